@@ -1,14 +1,14 @@
-"""etcd 3.4 and Quorate under the same load, in turn, on this machine: `python bench/etcd.py --help`.
+"""Compares the throughput and latency of etcd 3.4 and Quorate under the same load on this machine.
 
-Three nodes each on loopback, with their defaults, so that both sync before they acknowledge.  Case follows case, one
-cluster up for it and then the other, so that a machine whose speed changes within minutes does both alike.  The load
-generator is nghttp's `h2load`, which competes with the servers for a small machine's cores.  One h2load writes one
-key: so there is one key by default, and `--keys 8` starts eight h2load of an eighth of the connections each (the loads
-of one connection have one key all the same).  All requests go to the leader's node unless `--target follower` says
-otherwise.
+Each cluster has three nodes on loopback with default settings, so both sync before they acknowledge. Each case runs on
+one cluster and then immediately on the other, so that changes in the machine's speed affect both equally.
 
-h2load sees no gRPC status.  That the requests did what they should is seen by the revision before and after, and by
-the size of the answers.
+The load generator is nghttp2's `h2load`, which competes with the servers for CPU on a small machine. One h2load process
+writes one key, so the default is a single key. `--keys 8` starts eight processes with an eighth of the connections each
+(single-connection cases still use one key). Requests go to the leader unless `--target follower` is given.
+
+h2load cannot see the gRPC status, so the benchmark verifies the requests by checking the revision before and after the
+run, and the size of the responses.
 """
 
 from __future__ import annotations
@@ -27,39 +27,41 @@ from pathlib import Path
 import msgspec
 from google.protobuf.message import Message
 
-from harness.cluster import BenchmarkError, Cluster, QuorateNodes, make_certificates, reported_errors, wait_idle
-from harness.etcd_cluster import PUT, RANGE, TXN, Calls, EtcdCluster, etcd_mode, refused_is_an_error, status
+from harness.cluster import BenchmarkError, Cluster, QuorateNodes, exit_on_error, make_certificates, wait_idle
+from harness.etcd_cluster import PUT, RANGE, TXN, EtcdCluster, UnaryClient, etcd_mode, get_status, translate_rpc_errors
 from loadgen import h2load, watch_fanout
-from loadgen.h2load import Load, Shape
+from loadgen.h2load import Concurrency, H2LoadResult
 from quorate.wire.etcd import etcd_pb2 as pb
 
-SMALL, LARGE = 100, 4096
-"""Bytes of a value."""
-SHAPES = (Shape(1, 1), Shape(8, 8), Shape(8, 32))
-LEAST_RATIOS = {("put", SMALL, "8x32"): 4.0, ("range", SMALL, "8x32"): 4.0}
-"""Of Quorate's throughput to etcd's."""
-MOST_LATENCY_RATIOS = {("put", SMALL, "1x1"): 0.5, ("range", SMALL, "1x1"): 0.5}
-"""Of Quorate's median latency to etcd's."""
+SMALL_VALUE_BYTES, LARGE_VALUE_BYTES = 100, 4096
+"""Value sizes in bytes."""
+SHAPES = (Concurrency(1, 1), Concurrency(8, 8), Concurrency(8, 32))
+MIN_THROUGHPUT_RATIOS = {("put", SMALL_VALUE_BYTES, "8x32"): 4.0, ("range", SMALL_VALUE_BYTES, "8x32"): 4.0}
+"""Targets for the ratio of Quorate's throughput to etcd's."""
+MAX_LATENCY_RATIOS = {("put", SMALL_VALUE_BYTES, "1x1"): 0.5, ("range", SMALL_VALUE_BYTES, "1x1"): 0.5}
+"""Targets for the ratio of Quorate's median latency to etcd's."""
 
 
-Builder = Callable[[Path], Cluster]
+ClusterFactory = Callable[[Path], Cluster]
 
 
 @dataclass(frozen=True)
 class Operation:
+    """An etcd RPC to benchmark, and how to build its request."""
+
     name: str
     path: str
     response: type[Message]
-    writes: bool
-    request: Callable[[bytes, bytes], Message]
-    """Of a key and a value."""
+    is_write: bool
+    build_request: Callable[[bytes, bytes], Message]
+    """Builds the request from a key and a value."""
 
 
 def compare_and_put(key: bytes, value: bytes) -> pb.TxnRequest:
-    """What a client does that writes only over what it has seen."""
+    """Return a conditional put, as used by clients for optimistic concurrency control."""
     put = pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
-    seen = pb.Compare(key=key, target=pb.Compare.CREATE, result=pb.Compare.GREATER, create_revision=0)
-    return pb.TxnRequest(compare=[seen], success=[put])
+    key_exists = pb.Compare(key=key, target=pb.Compare.CREATE, result=pb.Compare.GREATER, create_revision=0)
+    return pb.TxnRequest(compare=[key_exists], success=[put])
 
 
 OPERATIONS = (
@@ -74,46 +76,53 @@ OPERATIONS = (
 
 @dataclass(frozen=True)
 class Case:
+    """One etcd benchmark case: an operation, a value size and a concurrency level."""
+
     operation: Operation
     value_bytes: int
-    shape: Shape
+    shape: Concurrency
 
     def __str__(self) -> str:
         return f"{self.operation.name}-{self.value_bytes}-{self.shape}"
 
 
-def chosen_cases(only: str | None, quick: bool) -> list[Case]:
-    """All, or those whose name contains a word of `only` (comma-separated), or the four that have targets."""
-    cases = [Case(operation, size, shape) for operation in OPERATIONS for size in (SMALL, LARGE) for shape in SHAPES]
+def select_cases(only: str | None, quick: bool) -> list[Case]:
+    """Return the cases that match a comma-separated word in `only`, those with targets if `quick`, or all cases."""
+    cases = [
+        Case(operation, size, shape)
+        for operation in OPERATIONS
+        for size in (SMALL_VALUE_BYTES, LARGE_VALUE_BYTES)
+        for shape in SHAPES
+    ]
     if only is not None:
         cases = [case for case in cases if any(word in str(case) for word in only.split(","))]
     elif quick:
         cases = [
             case
             for case in cases
-            if (case.operation.name, case.value_bytes, str(case.shape)) in LEAST_RATIOS | MOST_LATENCY_RATIOS
+            if (case.operation.name, case.value_bytes, str(case.shape)) in MIN_THROUGHPUT_RATIOS | MAX_LATENCY_RATIOS
         ]
     return cases
 
 
-def endpoint_of(cluster: Cluster, target: str) -> str:
-    """A node in the wanted role, found anew before each case, since leaders may change."""
+def find_endpoint(cluster: Cluster, target: str) -> str:
+    """Return a node that currently has the given role. Call this before each case, because leaders can change."""
     return next(endpoint for endpoint, mode in cluster.modes().items() if mode == target)
 
 
-def run_case(cluster: Cluster, case: Case, arguments: argparse.Namespace, folder: Path) -> Load:
-    """Raises BenchmarkError where the requests did not do what they should."""
+def run_case(cluster: Cluster, case: Case, arguments: argparse.Namespace, directory: Path) -> H2LoadResult:
+    """Run one case against a cluster. Raise `BenchmarkError` if the requests failed or had the wrong effect."""
     operation = case.operation
     keys = arguments.keys if case.shape.connections % arguments.keys == 0 else 1
     names = [b"key-%d" % i for i in range(keys)]
     value = os.urandom(case.value_bytes)
-    requests = [operation.request(name, value) for name in names]
-    with refused_is_an_error(), Calls(endpoint_of(cluster, "leader")) as calls:
+    requests = [operation.build_request(name, value) for name in names]
+    with translate_rpc_errors(), UnaryClient(find_endpoint(cluster, "leader")) as calls:
         for name in names:
             calls.call(PUT, pb.PutRequest(key=name, value=value), pb.PutResponse)
         size = len(calls.call(operation.path, requests[0], operation.response).SerializeToString())
-    endpoint = endpoint_of(cluster, arguments.target)
-    before = status(endpoint).header.revision
+    endpoint = find_endpoint(cluster, arguments.target)
+    before = get_status(endpoint).header.revision
     load = h2load.run(
         endpoint,
         operation.path,
@@ -121,84 +130,89 @@ def run_case(cluster: Cluster, case: Case, arguments: argparse.Namespace, folder
         case.shape,
         arguments.seconds,
         arguments.warmup,
-        folder,
+        directory,
     )
-    written = status(endpoint).header.revision - before
+    new_revisions = get_status(endpoint).header.revision - before
     if load.failed:
         raise BenchmarkError(f"{cluster.name}, {case}: {load.failed} requests failed")
-    if written < load.requests * operation.writes or (written and not operation.writes):
-        raise BenchmarkError(f"{cluster.name}, {case}: {load.requests} requests made {written} revisions")
+    if new_revisions < load.requests * operation.is_write or (new_revisions and not operation.is_write):
+        raise BenchmarkError(f"{cluster.name}, {case}: {load.requests} requests made {new_revisions} revisions")
     if load.response_bytes < 0.8 * size:
-        raise BenchmarkError(f"{cluster.name}, {case}: answers of {load.response_bytes:.0f} bytes instead of {size}")
+        raise BenchmarkError(f"{cluster.name}, {case}: responses of {load.response_bytes:.0f} bytes instead of {size}")
     return load
 
 
 @contextlib.contextmanager
-def fresh(build: Builder, folder: Path) -> Iterator[Cluster]:
-    with tempfile.TemporaryDirectory(dir=folder) as own, build(Path(own)) as cluster:
+def fresh_cluster(build: ClusterFactory, directory: Path) -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory(dir=directory) as data_dir, build(Path(data_dir)) as cluster:
         yield cluster
 
 
 def measure(
-    builders: Sequence[Builder], cases: Sequence[Case], arguments: argparse.Namespace, folder: Path
-) -> dict[str, dict[Case, Load]]:
-    loads: dict[str, dict[Case, list[Load]]] = {}
+    builders: Sequence[ClusterFactory], cases: Sequence[Case], arguments: argparse.Namespace, directory: Path
+) -> dict[str, dict[Case, H2LoadResult]]:
+    loads: dict[str, dict[Case, list[H2LoadResult]]] = {}
     for _ in range(arguments.rounds):
         for case in cases:
             for build in builders:
-                with fresh(build, folder) as cluster:
+                with fresh_cluster(build, directory) as cluster:
                     wait_idle()
-                    load = run_case(cluster, case, arguments, folder)
+                    load = run_case(cluster, case, arguments, directory)
                 print(
                     f"{cluster.name:>8}  {case!s:<22} {load.per_second:>9,.0f}/s  p50 {load.p50_us:>7,.0f} µs"
                     f"  p99 {load.p99_us:>8,.0f} µs",
                     flush=True,
                 )
                 loads.setdefault(cluster.name, {}).setdefault(case, []).append(load)
-    return {name: {case: median(rounds) for case, rounds in found.items()} for name, found in loads.items()}
+    return {name: {case: median_result(rounds) for case, rounds in by_case.items()} for name, by_case in loads.items()}
 
 
-def median(loads: Sequence[Load]) -> Load:
-    """Of each figure."""
+def median_result(loads: Sequence[H2LoadResult]) -> H2LoadResult:
+    """Return the median of each field."""
     rows = [msgspec.structs.astuple(load) for load in loads]
-    return Load(*map(statistics.median, zip(*rows, strict=True)))
+    return H2LoadResult(*map(statistics.median, zip(*rows, strict=True)))
 
 
-def measure_fan_out(cluster: Cluster, watchers: int, seconds: float) -> watch_fanout.FanOut:
-    found = watch_fanout.measure(endpoint_of(cluster, "leader"), watchers, seconds)
+def measure_fan_out(cluster: Cluster, watchers: int, seconds: float) -> watch_fanout.FanOutResult:
+    result = watch_fanout.measure(find_endpoint(cluster, "leader"), watchers, seconds)
     print(
-        f"{cluster.name:>8}  {watchers:,} watchers: {found.events_per_second:,.0f} events/s;"
-        f" all told p50 {found.all_told_p50_us:,.0f} µs  p99 {found.all_told_p99_us:,.0f} µs",
+        f"{cluster.name:>8}  {watchers:,} watchers: {result.events_per_second:,.0f} events/s; all notified p50 "
+        f"{result.all_told_p50_us:,.0f} µs  p99 {result.all_told_p99_us:,.0f} µs",
         flush=True,
     )
-    return found
+    return result
 
 
-def verdict(met: bool, ratio: float, wanted: str) -> str:
-    return f"{wanted} {'unknown' if math.isnan(ratio) else 'met' if met else 'MISSED'}"
+def format_verdict(met: bool, ratio: float, target: str) -> str:
+    return f"{target} {'unknown' if math.isnan(ratio) else 'met' if met else 'MISSED'}"
 
 
-def table(etcd: dict[Case, Load], quorate: dict[Case, Load], with_targets: bool) -> str:
-    """The comparison, with a verdict where there is a target."""
+def format_table(etcd: dict[Case, H2LoadResult], quorate: dict[Case, H2LoadResult], with_targets: bool) -> str:
+    """Format the comparison table, with a verdict for each case that has a target."""
     lines = [
         "                            etcd 3.4                      Quorate",
         "operation     value  load      req/s  p50 µs   p99 µs      req/s  p50 µs   p99 µs    req/s      p50  target",
     ]
-    for case, ours in quorate.items():
-        theirs = etcd[case]
-        ratio, slower = ours.per_second / theirs.per_second, ours.p50_us / theirs.p50_us
+    for case, quorate_result in quorate.items():
+        etcd_result = etcd[case]
+        ratio, latency_ratio = (
+            quorate_result.per_second / etcd_result.per_second,
+            quorate_result.p50_us / etcd_result.p50_us,
+        )
         key = (case.operation.name, case.value_bytes, str(case.shape))
         notes = []
-        if with_targets and key in LEAST_RATIOS:
-            notes.append(verdict(ratio >= LEAST_RATIOS[key], ratio, f">= {LEAST_RATIOS[key]:g}x"))
-        if with_targets and key in MOST_LATENCY_RATIOS:
-            most = MOST_LATENCY_RATIOS[key]
-            notes.append(verdict(slower <= most, slower, f"p50 <= {most:g}x"))
+        if with_targets and key in MIN_THROUGHPUT_RATIOS:
+            notes.append(
+                format_verdict(ratio >= MIN_THROUGHPUT_RATIOS[key], ratio, f">= {MIN_THROUGHPUT_RATIOS[key]:g}x")
+            )
+        if with_targets and key in MAX_LATENCY_RATIOS:
+            max_ratio = MAX_LATENCY_RATIOS[key]
+            notes.append(format_verdict(latency_ratio <= max_ratio, latency_ratio, f"p50 <= {max_ratio:g}x"))
         lines.append(
             f"{case.operation.name:<13} {case.value_bytes:>5}  {case.shape!s:<5}"
-            f" {theirs.per_second:>9,.0f} {theirs.p50_us:>7,.0f} {theirs.p99_us:>8,.0f}"
-            f"  {ours.per_second:>9,.0f} {ours.p50_us:>7,.0f} {ours.p99_us:>8,.0f}"
-            f" {ratio:>7.2f}x {slower:>7.2f}x  {'; '.join(notes)}".rstrip()
+            f" {etcd_result.per_second:>9,.0f} {etcd_result.p50_us:>7,.0f} {etcd_result.p99_us:>8,.0f}"
+            f"  {quorate_result.per_second:>9,.0f} {quorate_result.p50_us:>7,.0f} {quorate_result.p99_us:>8,.0f}"
+            f" {ratio:>7.2f}x {latency_ratio:>7.2f}x  {'; '.join(notes)}".rstrip()
         )
     return "\n".join(lines)
 
@@ -213,69 +227,78 @@ def tls_settings(certificates: Path | None, node: int) -> str:
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=int, default=5, help="length of each measurement (default 5)")
-    parser.add_argument("--warmup", type=int, default=2, help="load before each, not measured (default 2)")
-    parser.add_argument("--rounds", type=int, default=1, help="of all cases; medians of them are compared (default 1)")
+    parser.add_argument(
+        "--warmup", type=int, default=2, help="seconds of unmeasured load before each measurement (default 2)"
+    )
+    parser.add_argument("--rounds", type=int, default=1, help="runs per case; medians are compared (default 1)")
     parser.add_argument("--only", metavar="WORDS", help="cases whose name contains a word: put,range-100-8x32,watch")
     parser.add_argument("--quick", action="store_true", help="only the cases that have a target")
-    parser.add_argument("--keys", type=int, default=1, help="different keys, each of an h2load of its own (default 1)")
-    parser.add_argument("--watchers", type=int, default=1000, help="of one key (default 1000)")
-    parser.add_argument("--target", choices=("leader", "follower"), default="leader", help="node to load")
-    parser.add_argument("--nodes", type=int, default=3, help="nodes of each cluster (default 3)")
     parser.add_argument(
-        "--tls", action="store_true", help="both speak TLS, with clients and between their nodes; not for watchers"
+        "--keys", type=int, default=1, help="number of keys, each with its own h2load process (default 1)"
     )
-    parser.add_argument("--data", type=Path, help="parent of the data folders, to choose the disk (default: temporary)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures there")
-    one = parser.add_mutually_exclusive_group()
-    one.add_argument("--skip-etcd", action="store_true", help="only Quorate")
-    one.add_argument("--skip-quorate", action="store_true", help="only etcd")
+    parser.add_argument("--watchers", type=int, default=1000, help="watchers of one key (default 1000)")
+    parser.add_argument("--target", choices=("leader", "follower"), default="leader", help="node to load")
+    parser.add_argument("--nodes", type=int, default=3, help="nodes per cluster (default 3)")
+    parser.add_argument(
+        "--tls", action="store_true", help="use TLS for client and peer connections; skips the watch case"
+    )
+    parser.add_argument(
+        "--data", type=Path, help="parent of the data directories, to choose the disk (default: temporary)"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all results to this file")
+    skip_group = parser.add_mutually_exclusive_group()
+    skip_group.add_argument("--skip-etcd", action="store_true", help="only Quorate")
+    skip_group.add_argument("--skip-quorate", action="store_true", help="only etcd")
     return parser.parse_args()
 
 
 def main() -> None:
     arguments = parse_arguments()
-    cases = chosen_cases(arguments.only, arguments.quick)
-    fans_out = not arguments.quick if arguments.only is None else "watch" in arguments.only.split(",")
-    fans_out = fans_out and not arguments.tls
-    if fans_out and arguments.watchers % watch_fanout.CONNECTIONS:
+    cases = select_cases(arguments.only, arguments.quick)
+    run_fan_out = not arguments.quick if arguments.only is None else "watch" in arguments.only.split(",")
+    run_fan_out = run_fan_out and not arguments.tls
+    if run_fan_out and arguments.watchers % watch_fanout.CONNECTIONS:
         raise BenchmarkError(
-            f"--watchers {arguments.watchers}: they share {watch_fanout.CONNECTIONS} connections evenly"
+            f"--watchers {arguments.watchers}: must be a multiple of the {watch_fanout.CONNECTIONS} connections"
         )
-    if not cases and not fans_out:
+    if not cases and not run_fan_out:
         raise BenchmarkError(f"--only {arguments.only}: no such case; cases are named like put-100-8x32, and watch")
-    fans: dict[str, watch_fanout.FanOut] = {}
+    fan_out_results: dict[str, watch_fanout.FanOutResult] = {}
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-etcd-", dir=arguments.data)))
-        certificates = folder / "certificates" if arguments.tls else None
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-etcd-", dir=arguments.data)))
+        certificates = directory / "certificates" if arguments.tls else None
         if certificates is not None:
             make_certificates(certificates, arguments.nodes)
-        builders: list[Builder] = []
+        builders: list[ClusterFactory] = []
         if not arguments.skip_etcd:
-            builders.append(lambda own: EtcdCluster(own, arguments.nodes, certificates))
+            builders.append(lambda data_dir: EtcdCluster(data_dir, arguments.nodes, certificates))
         if not arguments.skip_quorate:
             settings = partial(tls_settings, certificates)
-            builders.append(lambda own: QuorateNodes(own, arguments.nodes, "etcd", etcd_mode, settings))
-        results = measure(builders, cases, arguments, folder)
-        if fans_out:
+            builders.append(lambda data_dir: QuorateNodes(data_dir, arguments.nodes, "etcd", etcd_mode, settings))
+        results = measure(builders, cases, arguments, directory)
+        if run_fan_out:
             for build in builders:
-                with fresh(build, folder) as cluster:
-                    fans[cluster.name] = measure_fan_out(cluster, arguments.watchers, arguments.seconds)
+                with fresh_cluster(build, directory) as cluster:
+                    fan_out_results[cluster.name] = measure_fan_out(cluster, arguments.watchers, arguments.seconds)
     if len(builders) == 2:
-        how = f"against the {arguments.target}{', over TLS' if arguments.tls else ''}; {arguments.keys} key(s)"
-        print(f"\n{how}; the last ratios are Quorate's to etcd's\n")
+        description = f"against the {arguments.target}{', over TLS' if arguments.tls else ''}; {arguments.keys} key(s)"
+        print(f"\n{description}; the last ratios are Quorate's to etcd's\n")
         if cases:
-            print(table(results["etcd"], results["Quorate"], arguments.target == "leader"))
-        if fans_out:
-            theirs, ours = fans["etcd"], fans["Quorate"]
+            print(format_table(results["etcd"], results["Quorate"], arguments.target == "leader"))
+        if run_fan_out:
+            etcd_result, quorate_result = fan_out_results["etcd"], fan_out_results["Quorate"]
             print(
-                f"{theirs.watchers:,} watchers: {ours.events_per_second / theirs.events_per_second:.2f}x the events/s,"
-                f" all told in {ours.all_told_p50_us / theirs.all_told_p50_us:.2f}x the time"
+                f"{etcd_result.watchers:,} watchers: "
+                f"{quorate_result.events_per_second / etcd_result.events_per_second:.2f}x the events/s, all notified "
+                f"in {quorate_result.all_told_p50_us / etcd_result.all_told_p50_us:.2f}x the time"
             )
     if arguments.json is not None:
-        figures = {name: {str(case): load for case, load in loads.items()} for name, loads in results.items()}
-        arguments.json.write_bytes(msgspec.json.format(msgspec.json.encode({"loads": figures, "watch": fans})))
+        json_results = {name: {str(case): load for case, load in loads.items()} for name, loads in results.items()}
+        arguments.json.write_bytes(
+            msgspec.json.format(msgspec.json.encode({"loads": json_results, "watch": fan_out_results}))
+        )
 
 
 if __name__ == "__main__":
-    with reported_errors():
+    with exit_on_error():
         main()

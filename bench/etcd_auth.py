@@ -1,11 +1,10 @@
-"""What users cost the leader, in processor time for each request: under the same load, with users off and on in turn.
-
-The least of all rounds counts: what else runs on the machine only adds to it.
+"""Measures the leader's CPU time per etcd request with authentication disabled and enabled.
 
     python bench/etcd_auth.py --rounds 5
 
-The loads are those of `bench/etcd.py`, 8 connections with 32 streams; with users they are one's who may use one prefix.
-Every change of a user ends old tokens, so each round logs in anew.
+The minimum over all rounds is reported, because other activity on the machine can only add to it. The load is the 8x32
+load of `bench/etcd.py` (8 connections with 32 streams each). With authentication enabled, requests come from a user who
+has permission for one prefix. Every auth change invalidates existing tokens, so each round logs in again.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ from pathlib import Path
 
 from google.protobuf.message import Message
 
-from harness.cluster import QuorateNodes, cpu_seconds, reported_errors
-from harness.etcd_cluster import PUT, RANGE, Calls, etcd_mode, refused_is_an_error
+from harness.cluster import QuorateNodes, cpu_seconds, exit_on_error
+from harness.etcd_cluster import PUT, RANGE, UnaryClient, etcd_mode, translate_rpc_errors
 from loadgen import h2load
-from loadgen.h2load import Shape
+from loadgen.h2load import Concurrency
 from quorate.wire.etcd import etcd_pb2 as pb
 
-SHAPE = Shape(8, 32)
+SHAPE = Concurrency(8, 32)
 KEY = b"key-0"
-AUTH = "/etcdserverpb.Auth/"
+AUTH_PREFIX = "/etcdserverpb.Auth/"
 
 
-def prepare(calls: Calls) -> None:
+def create_users(calls: UnaryClient) -> None:
     permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"key-", range_end=b"key.")
     requests: list[tuple[str, Message]] = [
         *(("UserAdd", pb.AuthUserAddRequest(name=name, password=name)) for name in ("root", "ann")),
@@ -38,57 +37,60 @@ def prepare(calls: Calls) -> None:
         ("UserGrantRole", pb.AuthUserGrantRoleRequest(user="ann", role="keys")),
     ]
     for name, request in requests:
-        calls.call(AUTH + name, request, pb.AuthEnableResponse)
+        calls.call(AUTH_PREFIX + name, request, pb.AuthEnableResponse)
 
 
-def switch(endpoint: str, on: bool) -> list[str]:
-    """The headers for the load."""
-    with refused_is_an_error(), Calls(endpoint) as calls:
-        if on:
-            calls.call(AUTH + "AuthEnable", pb.AuthEnableRequest(), pb.AuthEnableResponse)
+def set_auth(endpoint: str, enabled: bool) -> list[str]:
+    """Enable or disable authentication, and return the request headers that the load must use."""
+    with translate_rpc_errors(), UnaryClient(endpoint) as calls:
+        if enabled:
+            calls.call(AUTH_PREFIX + "AuthEnable", pb.AuthEnableRequest(), pb.AuthEnableResponse)
             request = pb.AuthenticateRequest(name="ann", password="ann")
-            return [f"token: {calls.call(AUTH + 'Authenticate', request, pb.AuthenticateResponse).token}"]
+            return [f"token: {calls.call(AUTH_PREFIX + 'Authenticate', request, pb.AuthenticateResponse).token}"]
         root = pb.AuthenticateRequest(name="root", password="root")
-        token = calls.call(AUTH + "Authenticate", root, pb.AuthenticateResponse).token
-        calls.call(AUTH + "AuthDisable", pb.AuthDisableRequest(), pb.AuthDisableResponse, token)
+        token = calls.call(AUTH_PREFIX + "Authenticate", root, pb.AuthenticateResponse).token
+        calls.call(AUTH_PREFIX + "AuthDisable", pb.AuthDisableRequest(), pb.AuthDisableResponse, token)
         return []
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=3, help="of each load, without users and with them (default 3)")
-    parser.add_argument("--requests", type=int, default=20_000, help="in each measurement (default 20000)")
+    parser.add_argument("--rounds", type=int, default=3, help="runs of each load, with auth off and on (default 3)")
+    parser.add_argument("--requests", type=int, default=20_000, help="requests per measurement (default 20000)")
     arguments = parser.parse_args()
     loads: list[tuple[str, str, Message]] = [
         ("put", PUT, pb.PutRequest(key=KEY, value=os.urandom(100))),
         ("range", RANGE, pb.RangeRequest(key=KEY)),
     ]
-    found: dict[tuple[str, bool], list[float]] = {}
+    cpu_us_by_case: dict[tuple[str, bool], list[float]] = {}
     with (
         tempfile.TemporaryDirectory(prefix="bench-etcd-users-") as name,
         QuorateNodes(Path(name) / "nodes", 3, "etcd", etcd_mode) as cluster,
     ):
         modes = cluster.modes()
         endpoint = next(endpoint for endpoint, mode in modes.items() if mode == "leader")
-        leader = cluster.processes[[*modes].index(endpoint)].pid
-        with refused_is_an_error(), Calls(endpoint) as calls:
-            prepare(calls)
+        leader_pid = cluster.processes[[*modes].index(endpoint)].pid
+        with translate_rpc_errors(), UnaryClient(endpoint) as calls:
+            create_users(calls)
             calls.call(*loads[0][1:], pb.PutResponse)
         for _ in range(arguments.rounds):
-            for on in (False, True):
-                headers = switch(endpoint, True) if on else []
-                for kind, path, request in loads:
-                    before_s = cpu_seconds(leader)
+            for enabled in (False, True):
+                headers = set_auth(endpoint, True) if enabled else []
+                for operation, path, request in loads:
+                    before_s = cpu_seconds(leader_pid)
                     h2load.send(endpoint, path, request.SerializeToString(), SHAPE, arguments.requests, headers)
-                    used_us = (cpu_seconds(leader) - before_s) * 1e6 / arguments.requests
-                    found.setdefault((kind, on), []).append(used_us)
-                if on:
-                    switch(endpoint, False)
-    for kind, _, _ in loads:
-        without, with_users = (min(found[kind, on]) for on in (False, True))
-        print(f"{kind:<6} {without:5.1f} us without users  {with_users:5.1f} us with them  {with_users / without:.2f}x")
+                    used_us = (cpu_seconds(leader_pid) - before_s) * 1e6 / arguments.requests
+                    cpu_us_by_case.setdefault((operation, enabled), []).append(used_us)
+                if enabled:
+                    set_auth(endpoint, False)
+    for operation, _, _ in loads:
+        without_auth, with_auth = (min(cpu_us_by_case[operation, enabled]) for enabled in (False, True))
+        print(
+            f"{operation:<6} {without_auth:5.1f} us without auth  {with_auth:5.1f} us with auth  "
+            f"{with_auth / without_auth:.2f}x"
+        )
 
 
 if __name__ == "__main__":
-    with reported_errors():
+    with exit_on_error():
         main()

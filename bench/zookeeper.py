@@ -1,8 +1,8 @@
-"""ZooKeeper 3.8 and Quorate under the same load, in turn, on this machine: `python bench/zookeeper.py --help`.
+"""Compares the throughput and latency of ZooKeeper 3.8 and Quorate under the same load on this machine.
 
-Three nodes each on loopback, both syncing before they acknowledge; 100-byte values; the load generator is
-`zkload.c`, whose own share of one core is printed, since on a small machine it competes with the servers.
-Each operation is run under the heaviest load before anything is measured, for ZooKeeper's JIT.
+Each cluster has three nodes on loopback and syncs before it acknowledges. Values are 100 bytes. The load generator is
+`zkload.c`. Its own CPU use is printed, because on a small machine it competes with the servers. Each operation first
+runs under the heaviest load without being measured, to warm up ZooKeeper's JIT compiler.
 """
 
 from __future__ import annotations
@@ -21,25 +21,27 @@ import msgspec
 from harness.cluster import (
     BenchmarkError,
     Cluster,
-    Load,
-    LoadGenerator,
     QuorateCluster,
+    ZkLoadGenerator,
+    ZkLoadResult,
     ZooKeeperCluster,
-    reported_errors,
+    exit_on_error,
 )
 
 VALUE_BYTES = 100
 OPERATIONS = ("setData", "getData", "create")
 LOADS = ((1, 1), (16, 1), (64, 1), (64, 8))
-"""(connections, window)"""
+"""Pairs of the number of connections and the requests in flight per connection."""
 HEAVIEST_LOAD = LOADS[-1]
 CASE_WARMUP_SECONDS = 1.0
-TARGETS = {("setData", 64, 8): 3.0, ("getData", 64, 8): 2.0, ("setData", 1, 1): 1.0, ("getData", 1, 1): 1.0}
-"""Least ratio of Quorate's throughput to ZooKeeper's, against the leader."""
+MIN_RATIOS = {("setData", 64, 8): 3.0, ("getData", 64, 8): 2.0, ("setData", 1, 1): 1.0, ("getData", 1, 1): 1.0}
+"""Targets for the ratio of Quorate's throughput to ZooKeeper's, with requests sent to the leader."""
 
 
 @dataclass(frozen=True)
 class Case:
+    """One ZooKeeper benchmark case: an operation, a number of connections and a window size."""
+
     operation: str
     connections: int
     window: int
@@ -48,30 +50,30 @@ class Case:
         return f"{self.operation}-{self.connections}x{self.window}"
 
 
-def chosen_cases(only: str | None, quick: bool) -> list[Case]:
-    """All, or those whose name contains a word of `only` (comma-separated), or the four that have targets."""
+def select_cases(only: str | None, quick: bool) -> list[Case]:
+    """Return the cases that match a comma-separated word in `only`, those with targets if `quick`, or all cases."""
     cases = [Case(operation, *load) for operation in OPERATIONS for load in LOADS]
     if only is not None:
         cases = [case for case in cases if any(word in str(case) for word in only.split(","))]
     elif quick:
-        cases = [case for case in cases if (case.operation, case.connections, case.window) in TARGETS]
+        cases = [case for case in cases if (case.operation, case.connections, case.window) in MIN_RATIOS]
     if not cases:
         raise BenchmarkError(f"--only {only}: no such case; cases are named like setData-64x8")
     return cases
 
 
-def endpoint_of(cluster: Cluster, target: str) -> str:
-    """A node in the wanted role, found anew before each case, since leaders may change."""
-    wanted = {"leader", "standalone"} if target == "leader" else {"follower"}
+def find_endpoint(cluster: Cluster, target: str) -> str:
+    """Return a node that currently has the given role. Call this before each case, because leaders can change."""
+    roles = {"leader", "standalone"} if target == "leader" else {"follower"}
     for endpoint, mode in cluster.modes().items():
-        if mode in wanted:
+        if mode in roles:
             return endpoint
     raise BenchmarkError(f"{cluster.name} has no {target}")
 
 
-def run_case(cluster: Cluster, generator: LoadGenerator, case: Case, target: str, **times: float) -> Load:
+def run_case(cluster: Cluster, generator: ZkLoadGenerator, case: Case, target: str, **times: float) -> ZkLoadResult:
     return generator.run(
-        [endpoint_of(cluster, target)],
+        [find_endpoint(cluster, target)],
         op=case.operation,
         connections=case.connections,
         window=case.window,
@@ -83,15 +85,15 @@ def run_case(cluster: Cluster, generator: LoadGenerator, case: Case, target: str
 
 def measure(
     cluster: Cluster,
-    generator: LoadGenerator,
+    generator: ZkLoadGenerator,
     cases: Sequence[Case],
     target: str,
     seconds: float,
     warmup_seconds: float,
-) -> dict[Case, Load]:
-    """Each operation is first run under the heaviest load for the warm-up, then its cases, with a second of their own.
+) -> dict[Case, ZkLoadResult]:
+    """Warm up each operation under the heaviest load, then run its cases with one second of warm-up each.
 
-    What earlier cases left for the disk to write is written before each: it is not this case's.
+    Dirty pages are flushed before each case, so that it does not pay for the writes of earlier cases.
     """
     results = {}
     for operation in dict.fromkeys(case.operation for case in cases):
@@ -99,42 +101,47 @@ def measure(
         for case in [case for case in cases if case.operation == operation]:
             os.sync()
             load = run_case(cluster, generator, case, target, seconds=seconds, warmup=CASE_WARMUP_SECONDS)
-            print(f"{cluster.name:>9}  {case!s:<14} {describe(load)}", flush=True)
+            print(f"{cluster.name:>9}  {case!s:<14} {format_result(load)}", flush=True)
             results[case] = load
     return results
 
 
-def describe(load: Load) -> str:
+def format_result(load: ZkLoadResult) -> str:
     text = f"{load.ops_per_second:>9,.0f}/s  p50 {load.p50_us:>7,.0f} µs  p99 {load.p99_us:>8,.0f} µs"
     text += f"  generator {load.cpu_share:>4.0%}"
     return f"{text}  FAILURES: {load.failures()}" if load.failures() else text
 
 
-def verdict_of(ratio: float, wanted: float) -> str:
+def format_verdict(ratio: float, min_ratio: float) -> str:
     if math.isnan(ratio):
         return "unknown"
-    return "met" if ratio >= wanted else "MISSED"
+    return "met" if ratio >= min_ratio else "MISSED"
 
 
-def table(zookeeper: dict[Case, Load], quorate: dict[Case, Load], target: str) -> str:
-    """The comparison, with a verdict where there is a target."""
+def format_table(zookeeper: dict[Case, ZkLoadResult], quorate: dict[Case, ZkLoadResult], target: str) -> str:
+    """Format the comparison table, with a verdict for each case that has a target."""
     lines = [
         f"against the {target}; {VALUE_BYTES}-byte values; latencies in µs; generator: its share of one core",
         "",
         "                       ZooKeeper 3.8              Quorate                             generator",
         "operation  load      ops/s    p50      p99     ops/s    p50      p99   ratio  target    zk    quorate",
     ]
-    for case, ours in quorate.items():
-        theirs = zookeeper[case]
-        # A peer that answered nothing is a failed measurement, and no target is met by that.
-        ratio = ours.ops_per_second / theirs.ops_per_second if theirs.ops_per_second else float("nan")
-        wanted = TARGETS.get((case.operation, case.connections, case.window)) if target == "leader" else None
-        verdict = "" if wanted is None else f"{wanted:g} {verdict_of(ratio, wanted)}"
+    for case, quorate_result in quorate.items():
+        zookeeper_result = zookeeper[case]
+        # If ZooKeeper completed no requests, the measurement failed and must not count as meeting a target.
+        ratio = (
+            quorate_result.ops_per_second / zookeeper_result.ops_per_second
+            if zookeeper_result.ops_per_second
+            else float("nan")
+        )
+        min_ratio = MIN_RATIOS.get((case.operation, case.connections, case.window)) if target == "leader" else None
+        verdict = "" if min_ratio is None else f"{min_ratio:g} {format_verdict(ratio, min_ratio)}"
         lines.append(
             f"{case.operation:<9} {case.connections:>3}x{case.window}"
-            f" {theirs.ops_per_second:>9,.0f} {theirs.p50_us:>6,.0f} {theirs.p99_us:>8,.0f}"
-            f" {ours.ops_per_second:>9,.0f} {ours.p50_us:>6,.0f} {ours.p99_us:>8,.0f}"
-            f" {ratio:>6.2f}x {verdict:<9} {theirs.cpu_share:>4.0%} {ours.cpu_share:>6.0%}"
+            f" {zookeeper_result.ops_per_second:>9,.0f} {zookeeper_result.p50_us:>6,.0f} "
+            f"{zookeeper_result.p99_us:>8,.0f}"
+            f" {quorate_result.ops_per_second:>9,.0f} {quorate_result.p50_us:>6,.0f} {quorate_result.p99_us:>8,.0f}"
+            f" {ratio:>6.2f}x {verdict:<9} {zookeeper_result.cpu_share:>4.0%} {quorate_result.cpu_share:>6.0%}"
         )
     return "\n".join(lines)
 
@@ -142,46 +149,50 @@ def table(zookeeper: dict[Case, Load], quorate: dict[Case, Load], target: str) -
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=5.0, help="length of each measurement (default 5)")
-    parser.add_argument("--warmup", type=float, default=5.0, help="warm-up with each operation (default 5)")
+    parser.add_argument("--warmup", type=float, default=5.0, help="seconds of warm-up per operation (default 5)")
     parser.add_argument("--only", metavar="WORDS", help="cases whose name contains a word: setData,getData-64x8")
     parser.add_argument("--quick", action="store_true", help="only the cases that have a target")
     parser.add_argument("--target", choices=("leader", "follower"), default="leader", help="node to load")
-    parser.add_argument("--nodes", type=int, default=3, help="nodes of each cluster (default 3)")
-    parser.add_argument("--data", type=Path, help="parent of the data folders, to choose the disk (default: temporary)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures there")
-    one = parser.add_mutually_exclusive_group()
-    one.add_argument("--skip-zookeeper", action="store_true", help="only Quorate")
-    one.add_argument("--skip-quorate", action="store_true", help="only ZooKeeper")
+    parser.add_argument("--nodes", type=int, default=3, help="nodes per cluster (default 3)")
+    parser.add_argument(
+        "--data", type=Path, help="parent of the data directories, to choose the disk (default: temporary)"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all results to this file")
+    skip_group = parser.add_mutually_exclusive_group()
+    skip_group.add_argument("--skip-zookeeper", action="store_true", help="only Quorate")
+    skip_group.add_argument("--skip-quorate", action="store_true", help="only ZooKeeper")
     return parser.parse_args()
 
 
 def main() -> None:
     arguments = parse_arguments()
-    cases = chosen_cases(arguments.only, arguments.quick)
+    cases = select_cases(arguments.only, arguments.quick)
     builders: list[Callable[[Path, int], Cluster]] = []
     if not arguments.skip_zookeeper:
         builders.append(ZooKeeperCluster)
     if not arguments.skip_quorate:
         builders.append(QuorateCluster)
-    results: dict[str, dict[Case, Load]] = {}
+    results: dict[str, dict[Case, ZkLoadResult]] = {}
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-zookeeper-", dir=arguments.data)))
-        generator = LoadGenerator(folder)
+        directory = Path(
+            stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-zookeeper-", dir=arguments.data))
+        )
+        generator = ZkLoadGenerator(directory)
         for build in builders:
-            with build(folder, arguments.nodes) as cluster:
+            with build(directory, arguments.nodes) as cluster:
                 results[cluster.name] = measure(
                     cluster, generator, cases, arguments.target, arguments.seconds, arguments.warmup
                 )
     if len(results) == 2:
-        print(f"\n{table(results['ZooKeeper'], results['Quorate'], arguments.target)}")
+        print(f"\n{format_table(results['ZooKeeper'], results['Quorate'], arguments.target)}")
     if arguments.json is not None:
-        figures = {name: {str(case): load for case, load in loads.items()} for name, loads in results.items()}
-        arguments.json.write_bytes(msgspec.json.format(msgspec.json.encode(figures)))
+        json_results = {name: {str(case): load for case, load in loads.items()} for name, loads in results.items()}
+        arguments.json.write_bytes(msgspec.json.format(msgspec.json.encode(json_results)))
     failures = [load.failures() for loads in results.values() for load in loads.values() if load.failures()]
     if failures:
-        raise BenchmarkError("requests failed, so these figures are not to be used: " + "; ".join(failures))
+        raise BenchmarkError("requests failed, so these results are invalid: " + "; ".join(failures))
 
 
 if __name__ == "__main__":
-    with reported_errors():
+    with exit_on_error():
         main()

@@ -1,11 +1,11 @@
-"""A state machine of one's own, replicated and tested under every fault: copy this and put your own code in.
+"""Example: test a replicated counter in the fault simulator. Copy this file to test your own state machine.
 
     pip install . pytest        # in a checkout of Quorate
     pytest examples/simulate_counter.py
     pytest examples/simulate_counter.py --simulate-seeds 200
 
-Each seed is a cluster of three whole nodes, simulated: crashes, partitions, lost power, bad disks and clocks come as
-the seed says.  docs/simulation_own.md explains what a failure looks like, and how to find out more.
+Each seed simulates a cluster of three complete nodes and determines its crashes, partitions, power failures, disk
+faults and clock faults. docs/simulation_own.md explains how to read and debug a failure.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from quorate.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simula
 
 
 class Counter:
-    """What is replicated.  Deterministic: nothing but the state, the command and the time that is handed in."""
+    """The replicated state machine: a counter.
+
+    It must be deterministic, so it may use only its own state, the command and the time that is passed in.
+    """
 
     def __init__(self) -> None:
         self.value = 0
@@ -36,48 +39,51 @@ class Counter:
 
 
 async def increment(world: ClientWorld) -> None:
-    """What each client does, until the run ends."""
+    """Increment the counter until the run ends. Every simulated client runs this function."""
     async with StateMachineClient(world.servers, world.random) as counter:
         while not world.stopping:
             try:
                 with world.history.operation("increment") as operation:
                     operation.ok(int(await counter.call(b"increment")))
             except Refused:
-                pass  # certainly not done: the next round tries again
+                pass  # The command was definitely not applied, so the next iteration can try again.
             except OutcomeUnknown:
-                pass  # perhaps done: to do it again would perhaps count twice, so it is left at that
+                pass  # The command may have been applied. Retrying it could count it twice.
             await asyncio.sleep(world.random.uniform(0.0, 0.1))
 
 
-async def read_at_the_end(world: ClientWorld) -> None:
-    """Once, when all faults are over and all clients have ended."""
+async def read_final_value(world: ClientWorld) -> None:
+    """Read the counter once, after all faults have healed and all clients have finished."""
     async with StateMachineClient(world.servers, world.random) as counter:
         with world.history.operation("read") as operation:
             operation.ok(int(await counter.call(b"read")))
 
 
-def counts_each_increment_once(operations: Sequence[Operation]) -> Iterator[str]:
-    """What must hold of all that the clients recorded: each text is a violation."""
-    done = [each for each in operations if each.f == "increment" and each.returned_at is not None]
-    in_doubt = [each for each in operations if each.f == "increment" and each.returned_at is None]
-    values = [each.result for each in done]
+def check_exactly_once(operations: Sequence[Operation]) -> Iterator[str]:
+    """Check the recorded history, and yield a message for each violation."""
+    completed = [op for op in operations if op.f == "increment" and op.returned_at is not None]
+    in_doubt = [op for op in operations if op.f == "increment" and op.returned_at is None]
+    values = [op.result for op in completed]
     if len(set(map(str, values))) < len(values):
-        yield f"two increments came to the same value: {values}"
+        yield f"two increments returned the same value: {values}"
     for read in operations:
         if read.f == "read" and isinstance(read.result, int):
-            if read.result < len(done):
-                yield f"{len(done)} increments were done, but {read.result} counted"
-            if read.result > len(done) + len(in_doubt):
-                yield f"{len(done)} increments were done and {len(in_doubt)} perhaps, but {read.result} counted"
+            if read.result < len(completed):
+                yield f"{len(completed)} increments succeeded, but the counter is {read.result}"
+            if read.result > len(completed) + len(in_doubt):
+                yield (
+                    f"{len(completed)} increments succeeded and {len(in_doubt)} are in doubt, but the counter is "
+                    f"{read.result}"
+                )
 
 
 def test_counter(simulate: Simulate) -> None:
     coverage = simulate(
         client=increment,
-        finish=read_at_the_end,
-        check=counts_each_increment_once,
+        finish=read_final_value,
+        check=check_exactly_once,
         state_machine=Counter,
         seeds=20,
     )
-    # A test that met no trouble has shown nothing.
+    # A passing test proves little unless faults actually occurred.
     assert coverage["increment"] and coverage["unknown outcomes"] and coverage["crashes"]

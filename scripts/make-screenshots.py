@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Make the pictures of the console in docs/pictures, from a cluster that runs and has something to show.
+"""Generates the console screenshots in docs/pictures from a live cluster with sample data.
 
-    python scripts/make-screenshots.py              all of them
+    python scripts/make-screenshots.py              # all screenshots
     python scripts/make-screenshots.py --only data
 
-It starts `quorate up` in a temporary folder, with clients that lock, elect, queue and write.  It kills a node, and
-looks at the page with Chromium.  It needs `pip install '.[dev]'` and scripts/install-peers.sh.
+The script starts `quorate up` in a temporary directory and runs clients that use locks, elections, queues and keys. It
+then kills the leader and captures the console with Chromium. It requires `pip install '.[dev]'` and
+scripts/install-peers.sh.
 """
 
 from __future__ import annotations
@@ -32,37 +33,37 @@ from playwright.async_api import Page, async_playwright
 
 import quorate
 
-PICTURES = Path(__file__).parents[1] / "docs" / "pictures"
+OUTPUT_DIR = Path(__file__).parents[1] / "docs" / "pictures"
 CHROMIUM = "/usr/bin/chromium"
 PORTS = {"zookeeper": 12181, "etcd": 12379}
-SIZE = (1180, 1160)
-SHOTS: dict[str, dict[str, Any]] = {
+VIEWPORT_SIZE = (1180, 1160)
+SCREENSHOTS: dict[str, dict[str, Any]] = {
     "cluster": {"view": "cluster"},
     "cluster-dark": {"view": "cluster", "scheme": "dark"},
     "data": {"view": "data/etcd/config%2Fshop%2Fprices", "size": (1180, 760)},
     "locks": {"view": "locks", "size": (1180, 640)},
 }
-"""Name -> what is shown, and how."""
-LOAD_S = 40.0
-"""Of writing and reading, before the pictures are made."""
+"""The console view and browser settings of each screenshot, by name."""
+LOAD_DURATION_S = 40.0
+"""How long to generate load before taking the screenshots."""
 
 
 @contextlib.contextmanager
-def running_cluster(folder: Path) -> Iterator[tuple[str, int]]:
-    """(the console's address, the process of a node that leads)"""
+def running_cluster(directory: Path) -> Iterator[tuple[str, int]]:
+    """Run a local cluster, and yield the console URL and the leader's process ID."""
     options = [text for name, port in PORTS.items() for text in (f"--{name}-port", str(port))]
-    output = folder / "up.txt"
-    output.touch(0o600)  # what others can read gets no link that logs in
+    output = directory / "up.txt"
+    output.touch(0o600)  # The login link is not printed to a file that other users can read.
     with output.open("w") as file:
-        command = [sys.executable, "-m", "quorate", "up", "--data", str(folder / "shop"), *options]
+        command = [sys.executable, "-m", "quorate", "up", "--data", str(directory / "shop"), *options]
         process = subprocess.Popen(command, stdout=file, stderr=file)
     try:
-        while "Ctrl-C" not in (said := output.read_text()):
+        while "Ctrl-C" not in (output_text := output.read_text()):
             if process.poll() is not None:
-                sys.exit(f"the cluster did not start:\n{said}")
+                sys.exit(f"the cluster did not start:\n{output_text}")
             time.sleep(0.1)
-        url = re.search(r"http\S+#\S+", said)
-        leader = re.search(r"^\d +lead.*? (\d+) +127", said, re.MULTILINE)
+        url = re.search(r"http\S+#\S+", output_text)
+        leader = re.search(r"^\d +lead.*? (\d+) +127", output_text, re.MULTILINE)
         assert url is not None and leader is not None
         yield url[0], int(leader[1])
     finally:
@@ -70,10 +71,10 @@ def running_cluster(folder: Path) -> Iterator[tuple[str, int]]:
         process.wait()
 
 
-# --- what there is to see ------------------------------------------------------------------------------
+# --- Sample data and load ------------------------------------------------------------------------------
 
 
-async def fill(client: quorate.AsyncClient) -> None:
+async def load_sample_data(client: quorate.AsyncClient) -> None:
     for number in range(1, 8):
         prices = {"currency": "EUR", "apples": 2 + number / 10, "pears": 3.4, "discounts": [{"from": 10, "percent": 5}]}
         await client.put("config/shop/prices", json.dumps(prices))
@@ -88,27 +89,27 @@ async def fill(client: quorate.AsyncClient) -> None:
     await asyncio.gather(*(jobs.put({"image": number}, delay=3600 * (number % 6 == 0)) for number in range(24)))
 
 
-async def stay(take: Callable[[], Any]) -> None:
-    """Hold something, and take it again whenever it is lost."""
+async def hold_forever(acquire: Callable[[], Any]) -> None:
+    """Hold a lock or similar resource, and reacquire it whenever it is lost."""
     while True:
         with contextlib.suppress(quorate.QuorateError):
-            async with take():
+            async with acquire():
                 await asyncio.Event().wait()
 
 
-async def work(client: quorate.AsyncClient) -> None:
-    """Writes and reads, more and less of them."""
-    began_s = time.monotonic()
+async def generate_load(client: quorate.AsyncClient) -> None:
+    """Write and read keys at a rate that rises and falls."""
+    started_s = time.monotonic()
     while True:
-        share = 0.5 + 0.5 * abs(((time.monotonic() - began_s) / 9) % 2 - 1)
-        with contextlib.suppress(quorate.QuorateError):  # a node is killed meanwhile
+        intensity = 0.5 + 0.5 * abs(((time.monotonic() - started_s) / 9) % 2 - 1)
+        with contextlib.suppress(quorate.QuorateError):  # A node is killed during the run.
             await client.put(f"stock/{random.randrange(90):02}", str(random.randrange(1000)))
             await asyncio.gather(*(client.get(f"stock/{random.randrange(90):02}") for _ in range(3)))
-        await asyncio.sleep(random.uniform(0.01, 0.06) / share)
+        await asyncio.sleep(random.uniform(0.01, 0.06) / intensity)
 
 
 @contextlib.asynccontextmanager
-async def clients() -> AsyncIterator[None]:
+async def running_clients() -> AsyncIterator[None]:
     address = ",".join(f"127.0.0.1:{PORTS['etcd'] + node}" for node in range(3))
     zookeeper = KazooClient(hosts=f"127.0.0.1:{PORTS['zookeeper']}")
     zookeeper.start()
@@ -116,25 +117,28 @@ async def clients() -> AsyncIterator[None]:
     for number in range(3):
         zookeeper.create(f"/brokers/ids/{number}", json.dumps({"port": 9092 + number}).encode(), ephemeral=True)
     async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
-        people = {
+        clients = {
             name: await stack.enter_async_context(quorate.AsyncClient(address, name=name))
             for name in ("web-1", "web-2", "web-3", "worker-1", "worker-2", "cron")
         }
-        await fill(people["cron"])
-        lasting = [
-            *(stay(partial(people[name].lock, "invoices")) for name in ("web-2", "web-1", "web-3")),
-            stay(partial(people["cron"].lock, "backup")),
-            *(stay(partial(people[name].election, "scheduler", value=name)) for name in ("worker-2", "worker-1")),
+        await load_sample_data(clients["cron"])
+        coroutines = [
+            *(hold_forever(partial(clients[name].lock, "invoices")) for name in ("web-2", "web-1", "web-3")),
+            hold_forever(partial(clients["cron"].lock, "backup")),
             *(
-                stay(partial(people[name].register, "shop", address=f"10.0.0.{name[-1]}:8000"))
+                hold_forever(partial(clients[name].election, "scheduler", value=name))
+                for name in ("worker-2", "worker-1")
+            ),
+            *(
+                hold_forever(partial(clients[name].register, "shop", address=f"10.0.0.{name[-1]}:8000"))
                 for name in ("web-1", "web-2")
             ),
-            *(stay(people[name].queue("thumbnails").get) for name in ("worker-1", "worker-2")),
-            *(work(client) for client in people.values()),
+            *(hold_forever(clients[name].queue("thumbnails").get) for name in ("worker-1", "worker-2")),
+            *(generate_load(client) for client in clients.values()),
         ]
         running = []
-        for each in lasting:
-            running.append(tasks.create_task(each))
+        for coroutine in coroutines:
+            running.append(tasks.create_task(coroutine))
             await asyncio.sleep(0.15)
         lock = zookeeper.Lock("/locks/ledger", "accounts-1")
         lock.acquire()
@@ -144,10 +148,10 @@ async def clients() -> AsyncIterator[None]:
     zookeeper.stop()
 
 
-# --- pictures ------------------------------------------------------------------------------------------
+# --- Screenshots ---------------------------------------------------------------------------------------
 
 
-async def photograph(url: str, names: list[str], folder: Path) -> None:
+async def take_screenshots(url: str, names: list[str], directory: Path) -> None:
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         context = await browser.new_context(locale="en-GB")
@@ -156,8 +160,8 @@ async def photograph(url: str, names: list[str], folder: Path) -> None:
         await page.wait_for_selector(".machine")
         login = await context.storage_state()
         for name in names:
-            shot = SHOTS[name]
-            width, height = shot.get("size", SIZE)
+            shot = SCREENSHOTS[name]
+            width, height = shot.get("size", VIEWPORT_SIZE)
             context = await browser.new_context(
                 storage_state=login,
                 viewport={"width": width, "height": height},
@@ -168,38 +172,43 @@ async def photograph(url: str, names: list[str], folder: Path) -> None:
             page.on("pageerror", lambda error: print("page:", error, file=sys.stderr))
             page.on("console", lambda message: print("page:", message.text, file=sys.stderr))
             await page.goto(f"{url.partition('#')[0]}#/{shot['view']}")
-            await settle(page)
-            await page.screenshot(path=folder / f"{name}.png", full_page=shot.get("full", False))
+            await wait_for_render(page)
+            await page.screenshot(path=directory / f"{name}.png", full_page=shot.get("full", False))
         await browser.close()
 
 
-async def settle(page: Page) -> None:
+async def wait_for_render(page: Page) -> None:
     await page.wait_for_selector(".card")
     await page.wait_for_timeout(2500)
 
 
-async def make(names: list[str], folder: Path, load_s: float) -> None:
+async def run(names: list[str], directory: Path, load_s: float) -> None:
     with (
-        tempfile.TemporaryDirectory(prefix="quorate-pictures-") as data,
-        running_cluster(Path(data)) as (url, leader),
+        tempfile.TemporaryDirectory(prefix="quorate-pictures-") as temp_dir,
+        running_cluster(Path(temp_dir)) as (url, leader),
     ):
-        async with clients():
+        async with running_clients():
             await asyncio.sleep(load_s / 2)
             os.kill(leader, signal.SIGKILL)
             await asyncio.sleep(load_s / 2)
-            await photograph(url, names, folder)
+            await take_screenshots(url, names, directory)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=SHOTS, action="append", help="this picture; may be given more than once")
-    parser.add_argument("--folder", type=Path, default=PICTURES)
     parser.add_argument(
-        "--seconds", type=float, default=LOAD_S, help="of load before the pictures  [default: %(default)s]"
+        "--only", choices=SCREENSHOTS, action="append", help="take only this screenshot; may be repeated"
+    )
+    parser.add_argument("--folder", type=Path, default=OUTPUT_DIR)
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        default=LOAD_DURATION_S,
+        help="seconds of load before the screenshots  [default: %(default)s]",
     )
     options = parser.parse_args()
     options.folder.mkdir(parents=True, exist_ok=True)
-    asyncio.run(make(options.only or [*SHOTS], options.folder, options.seconds))
+    asyncio.run(run(options.only or [*SCREENSHOTS], options.folder, options.seconds))
 
 
 if __name__ == "__main__":

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from quorate.compilation.finder import State, use_compiled
+from quorate.compilation.finder import BuildState, use_compiled
 
 # Half of hypothesis' own number, where a test names none: each run tries others.
 settings.register_profile("quorate", max_examples=50)
 settings.load_profile("quorate")
 
-if "QUORATE_COMPILED" in os.environ and (found := use_compiled()) is not State.CURRENT:
+if "QUORATE_COMPILED" in os.environ and (found := use_compiled()) is not BuildState.CURRENT:
     # `make test` sets it, so that tests run what nodes run.  Without it they run the source.
     pytest.exit(f"QUORATE_COMPILED is set, but nodes run {found.value}: quorate compile", returncode=1)
 

@@ -1,55 +1,55 @@
-"""Attacks on the admin port, by somebody who may do all that operators do."""
+"""Attacks on the admin port by a client with operator permissions."""
 
 from __future__ import annotations
 
 import threading
 from itertools import count
 
-from attacks.connections import Crowd
-from attacks.http1 import always, ask_for_ever, get
-from attacks.target import Target
+from attacks.connections import ConnectionSet
+from attacks.http1 import constant_request, get, run_clients
+from attacks.target import AttackTarget
 
 
-def not_read(target: Target, clients: int, path: str) -> None:
-    """So many connections ask for something and read nothing of it, again and again."""
-    target.begin()
+def request_without_reading(target: AttackTarget, clients: int, path: str) -> None:
+    """Every second, open `clients` connections that request `path` and never read the response."""
+    target.wait_for_start()
     while True:
-        crowd = Crowd(target, clients, target.admin_port)
-        crowd.say(get(path))
+        connections = ConnectionSet(target, clients, target.admin_port)
+        connections.broadcast(get(path))
         threading.Event().wait(1.0)
 
 
-def pages_of_metrics(target: Target) -> None:
-    """150 clients ask for the metrics, again and again."""
-    ask_for_ever(target, 150, always(get("/metrics")), target.admin_port)
+def pages_of_metrics(target: AttackTarget) -> None:
+    """Request the metrics repeatedly from 150 clients."""
+    run_clients(target, 150, constant_request(get("/metrics")), target.admin_port)
 
 
-def searches(target: Target) -> None:
-    """150 pages of the console search all data, each for something else that is not there."""
+def searches(target: AttackTarget) -> None:
+    """Run console searches over all data from 150 clients, each time for a different string that does not occur."""
     numbers = count()
-    ask_for_ever(
+    run_clients(
         target,
         150,
-        lambda _: lambda answer: get(f"/-/data?service=objects&view=entries&search=none{next(numbers)}"),
+        lambda _: lambda response: get(f"/-/data?service=objects&view=entries&search=none{next(numbers)}"),
         target.admin_port,
     )
 
 
-def console_not_read(target: Target) -> None:
-    """Pages of the console that read nothing, on as many connections as go."""
-    not_read(target, 190, "/-/stream")
+def console_not_read(target: AttackTarget) -> None:
+    """Open as many console event streams as possible, and never read them."""
+    request_without_reading(target, 190, "/-/stream")
 
 
-def silent_admin_connections(target: Target) -> None:
-    """12,000 connections to the admin port that never say a word."""
-    target.begin()
-    _crowd = Crowd(target, 12_000, target.admin_port)
+def silent_admin_connections(target: AttackTarget) -> None:
+    """Open 12,000 idle connections to the admin port."""
+    target.wait_for_start()
+    _connections = ConnectionSet(target, 12_000, target.admin_port)
     threading.Event().wait()
 
 
-def backups(target: Target) -> None:
-    """20 clients ask for backups, again and again, and read nothing of them."""
-    not_read(target, 20, "/backup")
+def backups(target: AttackTarget) -> None:
+    """Request backups repeatedly from 20 clients, and never read them."""
+    request_without_reading(target, 20, "/backup")
 
 
 ATTACKS = (pages_of_metrics, searches, console_not_read, silent_admin_connections, backups)

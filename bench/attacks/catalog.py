@@ -1,4 +1,4 @@
-"""All attacks, by name."""
+"""The list of all attacks that `hostile.py` can run."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from attacks import admin, connections, etcd, http2, json_gateway, objects, zookeeper
-from attacks.target import Target
+from attacks.target import AttackTarget
 
 
 @dataclass(frozen=True)
 class Attack:
+    """An attack function, with the service and TLS setting of the cluster that it needs."""
+
     service: str
-    """What the nodes serve that it meets."""
-    run: Callable[[Target], None]
+    """The service that the attacked cluster runs."""
+    run: Callable[[AttackTarget], None]
     tls: bool = False
-    """The nodes' clients speak TLS."""
+    """Whether client connections use TLS."""
 
     @property
     def name(self) -> str:
-        """Of the function."""
+        """Return the command-line name, which is derived from the service and the function name."""
         return f"{self.service}-{self.run.__name__.replace('_', '-')}"
 
 

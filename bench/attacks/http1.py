@@ -1,4 +1,4 @@
-"""Clients that ask over HTTP/1.1, as many at a time as an attack wants."""
+"""Lightweight concurrent HTTP/1.1 clients for attacks."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import uvloop
 
-from attacks.connections import raise_limit
-from attacks.target import Target
+from attacks.connections import raise_fd_limit
+from attacks.target import AttackTarget
 
-AGAIN_S = 0.1
-"""After a connection was lost or refused."""
+RECONNECT_DELAY_S = 0.1
+"""The delay before reconnecting after a connection was lost or refused."""
 
 
 def get(path: str, headers: str = "") -> bytes:
@@ -26,61 +26,67 @@ def post(path: str, arguments: dict[str, Any]) -> bytes:
     return f"{head}\r\n\r\n".encode() + body
 
 
-class _Asking(asyncio.Protocol):
-    """One request after another."""
+class _RequestLoop(asyncio.Protocol):
+    """An HTTP/1.1 connection that sends the next request as soon as the previous response is complete."""
 
-    def __init__(self, target: Target, requests: Callable[[bytes], bytes]) -> None:
+    def __init__(self, target: AttackTarget, next_request: Callable[[bytes], bytes]) -> None:
         self._target = target
-        self._next = requests
-        self._answer = bytearray()
-        self._size = 0
-        self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._next_request = next_request
+        self._buffer = bytearray()
+        self._response_size = 0
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self._next(b""))
+        self._transport.write(self._next_request(b""))
 
     def data_received(self, data: bytes) -> None:
-        self._answer += data
-        if not self._size:
-            head, end, _ = self._answer.partition(b"\r\n\r\n")
+        self._buffer += data
+        if not self._response_size:
+            head, separator, _ = self._buffer.partition(b"\r\n\r\n")
             length = head.lower().partition(b"content-length:")[2].partition(b"\r\n")[0]
-            if not end or not length:
+            if not separator or not length:
                 return
-            self._size = len(head) + len(end) + int(length)
-        if len(self._answer) >= self._size:
-            answer = bytes(self._answer)
-            self._answer.clear()
-            self._size = 0
-            self._target.answered(answer[9:12].decode())
-            self._transport.write(self._next(answer))
+            self._response_size = len(head) + len(separator) + int(length)
+        if len(self._buffer) >= self._response_size:
+            response = bytes(self._buffer)
+            self._buffer.clear()
+            self._response_size = 0
+            self._target.record(response[9:12].decode())
+            self._transport.write(self._next_request(response))
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.lost.set_result(None)
+        self.closed.set_result(None)
 
 
-def ask_for_ever(target: Target, clients: int, make: Callable[[int], Callable[[bytes], bytes]], port: int = 0) -> None:
-    """`make` gives each client what makes its next request of its last answer, which is empty at first."""
+def run_clients(
+    target: AttackTarget, clients: int, make_client: Callable[[int], Callable[[bytes], bytes]], port: int = 0
+) -> None:
+    """Run `clients` request loops forever.
+
+    `make_client` takes a client number and returns a function that builds the next request from the previous response,
+    which is empty at first.
+    """
 
     async def client(number: int) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            asking = _Asking(target, make(number))
+            protocol = _RequestLoop(target, make_client(number))
             try:
-                await loop.create_connection(lambda: asking, target.address[0], port or target.address[1])  # noqa: B023
-                await asking.lost
+                await loop.create_connection(lambda: protocol, target.address[0], port or target.address[1])  # noqa: B023
+                await protocol.closed
             except OSError as error:
-                target.answered(type(error).__name__)
-            await asyncio.sleep(AGAIN_S)
+                target.record(type(error).__name__)
+            await asyncio.sleep(RECONNECT_DELAY_S)
 
-    async def work() -> None:
+    async def run_all() -> None:
         await asyncio.gather(*map(client, range(clients)))
 
-    raise_limit()
-    target.begin()
-    uvloop.run(work())
+    raise_fd_limit()
+    target.wait_for_start()
+    uvloop.run(run_all())
 
 
-def always(request: bytes) -> Callable[[int], Callable[[bytes], bytes]]:
-    """The same, whoever asks and whatever was answered."""
-    return lambda number: lambda answer: request
+def constant_request(request: bytes) -> Callable[[int], Callable[[bytes], bytes]]:
+    """Return a `make_client` function for `run_clients` that always sends the same request."""
+    return lambda number: lambda response: request

@@ -1,4 +1,4 @@
-"""Attacks on etcd's JSON gateway, over HTTP/1.1."""
+"""Attacks on the etcd JSON gateway over HTTP/1.1."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import threading
 from collections.abc import Callable
 from http.client import HTTPConnection, HTTPException
 
-from attacks.connections import Crowd
-from attacks.target import Target
+from attacks.connections import ConnectionSet
+from attacks.target import AttackTarget
 
-EVERYTHING = b'{"key":"AA==","range_end":"AA=="}'
+ALL_KEYS_REQUEST = b'{"key":"AA==","range_end":"AA=="}'
 CLIENTS = 8
 
 
@@ -19,61 +19,61 @@ def post(path: str, body: bytes) -> bytes:
     return b"POST /v3/%b HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (path.encode(), len(body), body)
 
 
-def _ask_again_and_again(target: Target, path: str, body: bytes) -> None:
-    """By so many clients, each of which reads its answers."""
+def _post_forever(target: AttackTarget, path: str, body: bytes) -> None:
+    """Post the same request forever from `CLIENTS` threads that read their responses."""
 
     def client() -> None:
         while True:
             with (
                 contextlib.suppress(OSError, HTTPException),
-                contextlib.closing(HTTPConnection(target.endpoint)) as asked,
+                contextlib.closing(HTTPConnection(target.endpoint)) as connection,
             ):
                 while True:
-                    asked.request("POST", f"/v3/{path}", body)
-                    answer = asked.getresponse()
-                    answer.read()
-                    target.answered(str(answer.status))
+                    connection.request("POST", f"/v3/{path}", body)
+                    response = connection.getresponse()
+                    response.read()
+                    target.record(str(response.status))
 
-    target.begin()
+    target.wait_for_start()
     for _ in range(CLIENTS):
         threading.Thread(target=client, daemon=True).start()
     threading.Event().wait()
 
 
-def json_of_all_keys(target: Target) -> None:
-    """8 clients read everything, again and again."""
-    _ask_again_and_again(target, "kv/range", EVERYTHING)
+def json_of_all_keys(target: AttackTarget) -> None:
+    """Read all keys repeatedly from 8 clients."""
+    _post_forever(target, "kv/range", ALL_KEYS_REQUEST)
 
 
-def json_of_many_elements(target: Target) -> None:
-    """8 clients send transactions of 19,000 elements, which come to nothing."""
-    _ask_again_and_again(target, "kv/txn", json.dumps({"compare": [{}] * 9_500}).encode())
+def json_of_many_elements(target: AttackTarget) -> None:
+    """Send transactions of 19,000 JSON elements that have no effect, from 8 clients."""
+    _post_forever(target, "kv/txn", json.dumps({"compare": [{}] * 9_500}).encode())
 
 
-def json_asked_ahead(target: Target) -> None:
-    """1,000 connections ask for everything a hundred times, and read nothing."""
-    target.begin()
-    crowd = Crowd(target, 1_000)
-    crowd.say(post("kv/range", EVERYTHING) * 100)
+def json_asked_ahead(target: AttackTarget) -> None:
+    """Pipeline 100 requests for all keys on each of 1,000 connections, and never read the responses."""
+    target.wait_for_start()
+    connections = ConnectionSet(target, 1_000)
+    connections.broadcast(post("kv/range", ALL_KEYS_REQUEST) * 100)
     threading.Event().wait()
 
 
-def json_in_halves(target: Target) -> None:
-    """2,000 connections send half of a body of 2 MB."""
-    target.begin()
-    crowd = Crowd(target, 2_000)
-    crowd.say(post("kv/put", bytes(2_000_000))[:1_000_000])
+def json_in_halves(target: AttackTarget) -> None:
+    """Send half of a 2 MB body on each of 2,000 connections."""
+    target.wait_for_start()
+    connections = ConnectionSet(target, 2_000)
+    connections.broadcast(post("kv/put", bytes(2_000_000))[:1_000_000])
     threading.Event().wait()
 
 
-def json_watches_that_are_not_read(target: Target) -> None:
-    """1,000 connections watch everything from the beginning, and read nothing."""
-    target.begin()
-    crowd = Crowd(target, 1_000)
-    crowd.say(post("watch", b'{"create_request":{"key":"AA==","range_end":"AA==","start_revision":1}}'))
+def json_watches_that_are_not_read(target: AttackTarget) -> None:
+    """Watch all keys from the first revision on 1,000 connections, and never read the events."""
+    target.wait_for_start()
+    connections = ConnectionSet(target, 1_000)
+    connections.broadcast(post("watch", b'{"create_request":{"key":"AA==","range_end":"AA==","start_revision":1}}'))
     threading.Event().wait()
 
 
-ATTACKS: tuple[Callable[[Target], None], ...] = (
+ATTACKS: tuple[Callable[[AttackTarget], None], ...] = (
     *(json_of_all_keys, json_of_many_elements, json_asked_ahead, json_in_halves, json_watches_that_are_not_read),
 )

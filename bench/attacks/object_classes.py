@@ -1,4 +1,4 @@
-"""The classes that `hostile.py` serves as objects, to be attacked and to be used by bystanders."""
+"""The object classes that `hostile.py` serves to attackers and bystanders."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import quorate
 
 
 class Mark(quorate.Object):
-    """A bystander's write."""
+    """An object that records one write by a bystander, so that lost writes can be detected."""
 
     is_set: bool = False
 
@@ -15,7 +15,7 @@ class Mark(quorate.Object):
 
 
 class Thing(quorate.Object):
-    """One of many."""
+    """The object type that attacks target, with methods that are cheap, large, endless or schedule more calls."""
 
     text: str = ""
     count: int = 0

@@ -1,93 +1,95 @@
-"""Attacks on the port of objects."""
+"""Attacks on the HTTP port of the objects service."""
 
 from __future__ import annotations
 
 import threading
 from itertools import count
 
-from attacks.connections import Crowd
-from attacks.http1 import always, ask_for_ever, get, post
-from attacks.target import Target
+from attacks.connections import ConnectionSet
+from attacks.http1 import constant_request, get, post, run_clients
+from attacks.target import AttackTarget
 
-PAGE = "/thing?limit=1000"
-
-
-def hot_object(target: Target) -> None:
-    """2,000 clients call a method of one object, again and again."""
-    ask_for_ever(target, 2_000, always(post("/thing/hot/add", {})))
+FIRST_PAGE = "/thing?limit=1000"
 
 
-def lists_of_all(target: Target) -> None:
-    """20 clients read all 100,000 objects in pages of 1,000, again and again."""
-
-    def next_page(answer: bytes) -> bytes:
-        path = answer[-200:].rpartition(b'"next":"')[2].partition(b'"')[0].decode() if answer else ""
-        return get(path or PAGE)
-
-    ask_for_ever(target, 20, lambda number: next_page)
+def hot_object(target: AttackTarget) -> None:
+    """Call a method of the same object repeatedly from 2,000 clients."""
+    run_clients(target, 2_000, constant_request(post("/thing/hot/add", {})))
 
 
-def lists_not_read(target: Target) -> None:
-    """1,000 connections ask for 1,000 objects a hundred times, and read nothing."""
-    target.begin()
-    crowd = Crowd(target, 1_000)
-    crowd.say(get(PAGE) * 100)
+def lists_of_all(target: AttackTarget) -> None:
+    """List all 100,000 objects in pages of 1,000, repeatedly, from 20 clients."""
+
+    def next_page(response: bytes) -> bytes:
+        path = response[-200:].rpartition(b'"next":"')[2].partition(b'"')[0].decode() if response else ""
+        return get(path or FIRST_PAGE)
+
+    run_clients(target, 20, lambda number: next_page)
+
+
+def lists_not_read(target: AttackTarget) -> None:
+    """Pipeline 100 requests for 1,000 objects on each of 1,000 connections, and never read the responses."""
+    target.wait_for_start()
+    connections = ConnectionSet(target, 1_000)
+    connections.broadcast(get(FIRST_PAGE) * 100)
     threading.Event().wait()
 
 
-def bodies_in_halves(target: Target) -> None:
-    """2,000 connections send half of a body of 1 MB."""
-    target.begin()
-    crowd = Crowd(target, 2_000)
+def bodies_in_halves(target: AttackTarget) -> None:
+    """Send half of a 1 MB body on each of 2,000 connections."""
+    target.wait_for_start()
+    connections = ConnectionSet(target, 2_000)
     body = post("/thing/half/measure", {"numbers": [0] * 300_000})
-    crowd.say(body[: len(body) // 2])
+    connections.broadcast(body[: len(body) // 2])
     threading.Event().wait()
 
 
-def endless_heads(target: Target) -> None:
-    """200 connections whose headers go on and on."""
-    target.begin()
+def endless_heads(target: AttackTarget) -> None:
+    """Send endless request headers on 200 connections."""
+    target.wait_for_start()
     while True:
-        crowd = Crowd(target, 200)
-        crowd.say(b"GET / HTTP/1.1\r\nHost: localhost\r\n")
+        connections = ConnectionSet(target, 200)
+        connections.broadcast(b"GET / HTTP/1.1\r\nHost: localhost\r\n")
         for _ in range(100):
-            crowd.say(b"x-more: and more\r\n" * 50)
+            connections.broadcast(b"x-more: and more\r\n" * 50)
 
 
-def largest_arguments(target: Target) -> None:
-    """100 clients call a method with 1 MB of arguments, each of another object."""
+def largest_arguments(target: AttackTarget) -> None:
+    """Call a method with 1 MB of arguments from 100 clients, each on a different object."""
     numbers = list(range(140_000))
-    ask_for_ever(target, 100, lambda number: always(post(f"/thing/{number}/measure", {"numbers": numbers}))(number))
+    run_clients(
+        target, 100, lambda number: constant_request(post(f"/thing/{number}/measure", {"numbers": numbers}))(number)
+    )
 
 
-def largest_states(target: Target) -> None:
-    """8 clients change objects of 1 MB."""
-    ask_for_ever(target, 8, lambda number: always(post(f"/thing/{number}/fill", {"size": 1_000_000}))(number))
+def largest_states(target: AttackTarget) -> None:
+    """Update objects with 1 MB of state from 8 clients."""
+    run_clients(target, 8, lambda number: constant_request(post(f"/thing/{number}/fill", {"size": 1_000_000}))(number))
 
 
-def methods_without_end(target: Target) -> None:
-    """8 clients call a method that never ends."""
-    ask_for_ever(target, 8, lambda number: always(post(f"/thing/{number}/hang", {}))(number))
+def methods_without_end(target: AttackTarget) -> None:
+    """Call a method that never returns, from 8 clients."""
+    run_clients(target, 8, lambda number: constant_request(post(f"/thing/{number}/hang", {}))(number))
 
 
-def transactions_that_fight(target: Target) -> None:
-    """200 clients change the same ten objects together."""
-    ask_for_ever(target, 200, always(post("/add_to_all", {"keys": [f"{number:06}" for number in range(10)]})))
+def transactions_that_fight(target: AttackTarget) -> None:
+    """Run conflicting transactions on the same ten objects from 200 clients."""
+    run_clients(target, 200, constant_request(post("/add_to_all", {"keys": [f"{number:06}" for number in range(10)]})))
 
 
-def largest_transactions(target: Target) -> None:
-    """4 clients change 1,000 objects at once, each others."""
+def largest_transactions(target: AttackTarget) -> None:
+    """Run transactions that each update 1,000 objects, from 4 clients with disjoint objects."""
 
-    def make(number: int) -> bytes:
+    def build_request(number: int) -> bytes:
         return post("/add_to_all", {"keys": [f"{number * 1_000 + i:06}" for i in range(1_000)]})
 
-    ask_for_ever(target, 4, lambda number: always(make(number))(number))
+    run_clients(target, 4, lambda number: constant_request(build_request(number))(number))
 
 
-def reminders(target: Target) -> None:
-    """8 clients have objects ask for 1,000 calls each, to be made at once."""
+def reminders(target: AttackTarget) -> None:
+    """Make objects schedule 1,000 immediate calls per request, from 8 clients."""
     numbers = count()
-    ask_for_ever(target, 8, lambda _: lambda answer: post(f"/thing/{next(numbers)}/remind", {"count": 1_000}))
+    run_clients(target, 8, lambda _: lambda response: post(f"/thing/{next(numbers)}/remind", {"count": 1_000}))
 
 
 ATTACKS = (

@@ -1,4 +1,4 @@
-"""The node that is attacked, and a count of what it answers."""
+"""The attacker's handle on the attacked node."""
 
 from __future__ import annotations
 
@@ -6,29 +6,32 @@ import json
 import os
 from collections import Counter
 
-from harness.cluster import ADMIN_DISTANCE, PEER_DISTANCE
-from harness.helper_process import wait_for_begin
+from harness.cluster import ADMIN_PORT_OFFSET, PEER_PORT_OFFSET
+from harness.helper_process import wait_for_start_signal
 
 
-class Target:
-    """An attack calls `begin` once it has made ready, and `answered` for what comes of it."""
+class AttackTarget:
+    """The addresses of the attacked node, and a count of the results that the attacker has seen.
+
+    An attack calls `wait_for_start` after its setup, and `record` for each result.
+    """
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
         host, _, port = endpoint.rpartition(":")
         self.address = host, int(port)
-        self.peer_port = int(port) + PEER_DISTANCE
-        self.admin_port = int(port) + ADMIN_DISTANCE
-        self._answers: Counter[str] = Counter()
+        self.peer_port = int(port) + PEER_PORT_OFFSET
+        self.admin_port = int(port) + ADMIN_PORT_OFFSET
+        self._result_counts: Counter[str] = Counter()
 
-    def begin(self) -> None:
-        wait_for_begin(self._end)
+    def wait_for_start(self) -> None:
+        wait_for_start_signal(self._report_and_exit)
 
-    def answered(self, what: str, count: int = 1) -> None:
-        """`what` in few words: "done", an error's name."""
-        self._answers[what] += count
+    def record(self, result: str, count: int = 1) -> None:
+        """Count a result, given as a short label such as "done" or the name of an error."""
+        self._result_counts[result] += count
 
-    def _end(self) -> None:
-        """Whatever the attack is doing: connections end as if it had been killed."""
-        print(json.dumps(self._answers.copy()), flush=True)
+    def _report_and_exit(self) -> None:
+        """Print the counts and exit immediately, which drops all connections as if the process had been killed."""
+        print(json.dumps(self._result_counts.copy()), flush=True)
         os._exit(0)

@@ -1,7 +1,7 @@
-"""The load of `objects.py`: accounts in Quorate and in PostgreSQL.
+"""The bank account workload that `bench/objects.py` runs against Quorate and PostgreSQL.
 
-classes      the accounts as objects
-cases        the kinds of request, and the count of answers
-bare         clients that do as little as they can
-libraries    the clients that Python programs use: `quorate.AsyncObjects` and asyncpg
+- `cases`: the request types and latency statistics. Start here.
+- `classes`: the accounts as Quorate objects.
+- `raw_clients`: minimal clients that use as little CPU as possible.
+- `library_clients`: the clients that applications use, `quorate.AsyncObjects` and asyncpg.
 """

@@ -1,10 +1,10 @@
-"""The code that Quorate serves."""
+"""The account class and transfer transaction that Quorate serves in the bank workload."""
 
 import quorate
 
 
 class Account(quorate.Object):
-    """One row of PostgreSQL's table."""
+    """A bank account with a balance, equivalent to one row of the PostgreSQL table."""
 
     money: int = 0
 

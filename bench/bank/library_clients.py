@@ -1,4 +1,4 @@
-"""The same requests through the libraries that Python programs use: `quorate.AsyncObjects` and asyncpg."""
+"""Runs the bank workload through the libraries that applications use: `quorate.AsyncObjects` and asyncpg."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from typing import cast
 import asyncpg
 
 import quorate
-from bank.cases import ADD, MAX_AGE_S, READ, Tally, accounts
+from bank.cases import ADD_SQL, MAX_AGE_S, READ_SQL, LatencyStats, pick_accounts
 from bank.classes import Account, transfer
 from quorate.client.objects import Consistency
 
 
-async def load(requests: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> Tally:
-    """Run one task for each of `requests`, which calls it again and again."""
-    tally = Tally(seconds)
+async def run_load(requests: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> LatencyStats:
+    """Call each function in `requests` repeatedly in its own task for `seconds`, and return the statistics."""
+    stats = LatencyStats(seconds)
 
     async def repeat(request: Callable[[], Awaitable[object]]) -> None:
-        while (asked_s := time.perf_counter()) < tally.until_s:
+        while (sent_s := time.perf_counter()) < stats.deadline_s:
             await request()
-            tally.answered(asked_s)
+            stats.record(sent_s)
 
-    await asyncio.gather(*(request() for request in requests))  # connect, and prepare statements
-    tally.begin()
+    await asyncio.gather(*(request() for request in requests))  # Connect and prepare statements.
+    stats.start()
     await asyncio.gather(*map(repeat, requests))
-    return tally
+    return stats
 
 
-async def load_quorate(case: str, ports: Sequence[int], connections: int, seconds: float) -> Tally:
+async def load_quorate(case: str, ports: Sequence[int], connections: int, seconds: float) -> LatencyStats:
     def request(bank: quorate.AsyncObjects) -> Awaitable[object]:
-        source, target = accounts(case)
+        source, target = pick_accounts(case)
         if case.startswith("transfer"):
             return bank.run(transfer, source, target, 1)
         if case in ("one", "all"):
@@ -45,21 +45,21 @@ async def load_quorate(case: str, ports: Sequence[int], connections: int, second
 
     async with contextlib.AsyncExitStack() as stack:
         banks = [await stack.enter_async_context(quorate.AsyncObjects(f"127.0.0.1:{port}")) for port in ports]
-        return await load([partial(request, banks[number % len(banks)]) for number in range(connections)], seconds)
+        return await run_load([partial(request, banks[number % len(banks)]) for number in range(connections)], seconds)
 
 
-async def load_postgres(case: str, ports: Sequence[int], connections: int, seconds: float) -> Tally:
+async def load_postgres(case: str, ports: Sequence[int], connections: int, seconds: float) -> LatencyStats:
     async def request(connection: asyncpg.Connection) -> None:
-        source, target = accounts(case)
+        source, target = pick_accounts(case)
         if case.startswith("transfer"):
             async with connection.transaction():
-                # In one order everywhere, or two would wait for each other.
+                # Lock the rows in a consistent order to avoid deadlocks.
                 for key, amount in sorted([(source, -1), (target, 1)]):
-                    await connection.fetchval(ADD, key, amount)
+                    await connection.fetchval(ADD_SQL, key, amount)
         elif case in ("one", "all"):
-            await connection.fetchval(ADD, source, 1)
+            await connection.fetchval(ADD_SQL, source, 1)
         else:
-            await connection.fetchval(READ, source)
+            await connection.fetchval(READ_SQL, source)
 
     async with contextlib.AsyncExitStack() as stack:
         requests = []
@@ -67,4 +67,4 @@ async def load_postgres(case: str, ports: Sequence[int], connections: int, secon
             connection = await asyncpg.connect(f"postgresql://bench@127.0.0.1:{ports[number % len(ports)]}/postgres")
             stack.push_async_callback(connection.close)
             requests.append(partial(request, connection))
-        return await load(requests, seconds)
+        return await run_load(requests, seconds)

@@ -1,1 +1,1 @@
-"""Code that the benchmarks share: clusters, helper processes and reports."""
+"""Shared benchmark code for managing clusters, helper processes and reports. Start with `cluster`."""

@@ -1,8 +1,8 @@
-"""What the benchmarks share: clusters of ZooKeeper and of Quorate on loopback, and the load generator for ZooKeeper.
+"""Starts ZooKeeper and Quorate clusters on loopback for benchmarks, and wraps the ZooKeeper load generator.
 
-Both clusters are context managers that hold their data in a folder of the caller's, start their processes as
-children and end them by process id.  Both sync before they acknowledge: ZooKeeper as it comes (`forceSync=yes`,
-checked in what the running server says), Quorate because it has no switch for it.
+The clusters are context managers that keep their data in a directory of the caller's choice, run their nodes as child
+processes and stop them by process ID. Both systems sync before they acknowledge. ZooKeeper does so by default
+(`forceSync=yes`, which is verified on the running server), and Quorate has no option to disable it.
 """
 
 from __future__ import annotations
@@ -25,34 +25,36 @@ from typing import Any, Protocol, TypeAlias
 import msgspec
 
 BENCH_DIR = Path(__file__).parents[1]
-JAR_FOLDER = Path("/usr/share/java")
-"""Where Debian's `zookeeper` package and its dependencies put their jars."""
-LOG4J_FOLDER = Path("/etc/zookeeper/conf")
-START_SECONDS = 60.0
-STOP_SECONDS = 20.0
-IDLE_SECONDS = 30.0
-"""The longest that what an earlier load has left is waited for."""
-IDLE_LOAD = 0.15
-"""Of a core: a cluster without a load uses less."""
-PEER_DISTANCE, ADMIN_DISTANCE = 1000, 2000
-"""Distances of the other ports of a node from its client port, as `quorate up` lays them out."""
+JAR_DIR = Path("/usr/share/java")
+"""The directory in which Debian's `zookeeper` package and its dependencies install their jars."""
+LOG4J_DIR = Path("/etc/zookeeper/conf")
+START_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 20.0
+IDLE_TIMEOUT_S = 30.0
+"""The maximum time to wait for background work left over from an earlier load."""
+IDLE_CPU_FRACTION = 0.15
+"""A cluster without load uses less than this fraction of a core."""
+PEER_PORT_OFFSET, ADMIN_PORT_OFFSET = 1000, 2000
+"""The offsets of a node's peer and admin ports from its client port."""
 
 
-AUTHORITY = "BENCH_AUTHORITY"
-"""Variable that names the certificate of who vouches for the servers, where clients speak TLS.  Child processes have
-it, too."""
+CA_ENV_VAR = "BENCH_AUTHORITY"
+"""The environment variable that holds the path of the CA certificate if clients use TLS. Children inherit it."""
 
 
 class BenchmarkError(Exception):
-    """The benchmark cannot go on; the message says why and is all that the user sees."""
+    """The benchmark cannot continue. The user sees only the message, without a traceback."""
 
 
-class MissingPeer(BenchmarkError):
-    """Software to compare with is not installed."""
+class MissingSoftwareError(BenchmarkError):
+    """A program that the benchmark needs, such as etcd or ZooKeeper, is not installed."""
 
 
-class Load(msgspec.Struct, frozen=True):
-    """What `zkload` printed.  Latencies in microseconds; `cpu_share` is the generator's own, of one core."""
+class ZkLoadResult(msgspec.Struct, frozen=True):
+    """The throughput, latencies and errors reported by `zkload`.
+
+    `cpu_share` is the generator's own CPU use as a fraction of one core.
+    """
 
     operation: str
     connections: int
@@ -71,7 +73,7 @@ class Load(msgspec.Struct, frozen=True):
     errors: dict[str, int]
 
     def failures(self) -> str:
-        """What went wrong in words; empty where nothing did."""
+        """Return a description of all failures, or an empty string if there were none."""
         parts = [f"{count} x error {code}" for code, count in self.errors.items()]
         if self.disconnects:
             parts.append(f"{self.disconnects} disconnects")
@@ -80,54 +82,54 @@ class Load(msgspec.Struct, frozen=True):
         return ", ".join(parts)
 
 
-class LoadGenerator:
-    """`zkload.c`, compiled into a folder of the caller's."""
+class ZkLoadGenerator:
+    """Compiles and runs `zkload.c`, the load generator for the ZooKeeper protocol."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         compiler = shutil.which("cc")
         if compiler is None:
             raise BenchmarkError("no C compiler: the load generator needs `cc` (Debian: apt install gcc libc6-dev)")
-        self._program = folder / "zkload"
+        self._program = directory / "zkload"
         subprocess.run([compiler, "-O2", "-o", self._program, BENCH_DIR / "loadgen" / "zkload.c"], check=True)
 
     def start(self, endpoints: Iterable[str], **options: object) -> subprocess.Popen[str]:
-        """Start it; options are those of `zkload`, without their dashes."""
+        """Start the generator. `options` are the command-line options of `zkload` without the leading dashes."""
         arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
         return subprocess.Popen([self._program, *arguments, *endpoints], stdout=subprocess.PIPE, text=True)
 
-    def finish(self, process: subprocess.Popen[str]) -> Load:
-        """Wait for it.  Raises BenchmarkError where it could not run; its own words are on stderr by then."""
+    def finish(self, process: subprocess.Popen[str]) -> ZkLoadResult:
+        """Wait for the generator and return its result. If it fails, it prints why and this raises `BenchmarkError`."""
         output, _ = process.communicate()
         if process.returncode != 0:
-            raise BenchmarkError("the load generator could not do its work")
-        return msgspec.json.decode(output, type=Load)
+            raise BenchmarkError("the load generator failed")
+        return msgspec.json.decode(output, type=ZkLoadResult)
 
-    def run(self, endpoints: Iterable[str], **options: object) -> Load:
+    def run(self, endpoints: Iterable[str], **options: object) -> ZkLoadResult:
         return self.finish(self.start(endpoints, **options))
 
 
-# --- talking to nodes --------------------------------------------------------------------------
+# --- Querying nodes ----------------------------------------------------------------------------
 
 
-def free_ports(count: int, distances: Sequence[int] = (0,)) -> int:
-    """A port P such that P + distance + i is free for each distance and each i below `count`."""
-    # Benchmarks that begin at the same time do not look at the same ports.
-    for base in itertools.count(21_810 + 10 * (os.getpid() % 80), 10):
+def find_free_ports(count: int, offsets: Sequence[int] = (0,)) -> int:
+    """Return a port P such that P + offset + i is free for every offset and every i below `count`."""
+    # Start from a port based on the process ID, so that concurrent benchmarks probe different ports.
+    for base_port in itertools.count(21_810 + 10 * (os.getpid() % 80), 10):
         with contextlib.ExitStack() as stack:
             try:
-                for distance in distances:
+                for offset in offsets:
                     for i in range(count):
                         probe = stack.enter_context(socket.socket())
                         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                        probe.bind(("127.0.0.1", base + distance + i))
+                        probe.bind(("127.0.0.1", base_port + offset + i))
             except OSError:
                 continue
-            return base
+            return base_port
     raise AssertionError("unreachable")
 
 
-def four_letters(endpoint: str, word: str) -> str:
-    """The answer to one of ZooKeeper's four-letter words.  Raises OSError."""
+def send_four_letter_word(endpoint: str, word: str) -> str:
+    """Send a ZooKeeper four-letter command and return the response. Raise `OSError` on failure."""
     host, _, port = endpoint.rpartition(":")
     with socket.create_connection((host, int(port)), timeout=5) as connection:
         connection.sendall(word.encode())
@@ -135,122 +137,128 @@ def four_letters(endpoint: str, word: str) -> str:
         return b"".join(chunks).decode()
 
 
-def mode(endpoint: str) -> str | None:
-    """ "leader", "follower" or "standalone"; None while the node does not serve."""
+def zookeeper_mode(endpoint: str) -> str | None:
+    """Return "leader", "follower" or "standalone", or None if the node is not serving."""
     try:
-        answer = four_letters(endpoint, "srvr")
+        response = send_four_letter_word(endpoint, "srvr")
     except OSError:
         return None
-    modes = [line.removeprefix("Mode: ") for line in answer.splitlines() if line.startswith("Mode: ")]
+    modes = [line.removeprefix("Mode: ") for line in response.splitlines() if line.startswith("Mode: ")]
     return modes[0] if modes else None
 
 
-Ask: TypeAlias = Callable[[str], str | None]
-"""Asks an endpoint for its mode; None while the node does not serve."""
+ModeGetter: TypeAlias = Callable[[str], str | None]
+"""Returns the mode of the node at an endpoint, or None if it is not serving."""
 
 
-def wait_for_modes(endpoints: Sequence[str], still_runs: Callable[[], None], ask: Ask = mode) -> dict[str, str]:
-    """Endpoint -> mode, once all nodes serve and one leads.  Raises BenchmarkError after START_SECONDS."""
-    deadline = time.monotonic() + START_SECONDS
+def wait_for_modes(
+    endpoints: Sequence[str], check_alive: Callable[[], None], get_mode: ModeGetter = zookeeper_mode
+) -> dict[str, str]:
+    """Wait until all nodes serve and one leads, and return the mode of each endpoint.
+
+    Raises:
+        BenchmarkError: This did not happen within `START_TIMEOUT_S`.
+    """
+    deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline:
-        still_runs()
-        modes = {endpoint: ask(endpoint) for endpoint in endpoints}
-        served = {endpoint: found for endpoint, found in modes.items() if found is not None}
-        if len(served) == len(endpoints) and not {"leader", "standalone"}.isdisjoint(served.values()):
-            return served
+        check_alive()
+        modes = {endpoint: get_mode(endpoint) for endpoint in endpoints}
+        serving = {endpoint: mode for endpoint, mode in modes.items() if mode is not None}
+        if len(serving) == len(endpoints) and not {"leader", "standalone"}.isdisjoint(serving.values()):
+            return serving
         time.sleep(0.05)
-    raise BenchmarkError(f"no leader after {START_SECONDS:g} s; modes: {modes}")
+    raise BenchmarkError(f"no leader after {START_TIMEOUT_S:g} s; modes: {modes}")
 
 
 class Cluster(Protocol):
-    """Started on entering the context, stopped on leaving it."""
+    """The interface of a benchmark cluster: a context manager that starts its nodes on entry and stops them on exit."""
 
     name: str
     endpoints: list[str]
 
     def __enter__(self) -> Cluster: ...
 
-    def __exit__(self, *reason: object) -> None: ...
+    def __exit__(self, *exc_info: object) -> None: ...
 
     def modes(self) -> dict[str, str]:
-        """Endpoint -> "leader", "follower" or "standalone", waiting for a leader."""
+        """Wait for a leader, and return "leader", "follower" or "standalone" for each endpoint."""
         ...
 
 
 def last_zxid(endpoint: str) -> int:
-    """The newest transaction that a node has applied; -1 while it does not serve."""
+    """Return the zxid of the last transaction that a node has applied, or -1 if it is not serving."""
     try:
-        answer = four_letters(endpoint, "srvr")
+        response = send_four_letter_word(endpoint, "srvr")
     except OSError:
         return -1
-    found = [line.removeprefix("Zxid: ") for line in answer.splitlines() if line.startswith("Zxid: ")]
-    return int(found[0], 16) if found else -1
+    zxids = [line.removeprefix("Zxid: ") for line in response.splitlines() if line.startswith("Zxid: ")]
+    return int(zxids[0], 16) if zxids else -1
 
 
 def wait_caught_up(cluster: Cluster) -> dict[str, str]:
-    """Wait until every node serves and has applied what the leader had before; returns the modes."""
-    deadline = time.monotonic() + START_SECONDS
+    """Wait until every node serves and has reached the currently highest zxid, and return the modes."""
+    deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline:
         modes = cluster.modes()
-        reached = max(last_zxid(endpoint) for endpoint in cluster.endpoints)
+        target_zxid = max(last_zxid(endpoint) for endpoint in cluster.endpoints)
         while time.monotonic() < deadline:
-            if all(last_zxid(endpoint) >= reached for endpoint in cluster.endpoints):
+            if all(last_zxid(endpoint) >= target_zxid for endpoint in cluster.endpoints):
                 return modes
             time.sleep(0.05)
-    raise BenchmarkError(f"{cluster.name}: a node has not caught up after {START_SECONDS:g} s")
+    raise BenchmarkError(f"{cluster.name}: a node has not caught up after {START_TIMEOUT_S:g} s")
 
 
 def wait_idle() -> None:
-    """Wait until no child of this process has much to do any more, and the disk has nothing to write.
+    """Wait until all child processes are nearly idle and dirty pages are flushed.
 
-    What an earlier load has left behind, a snapshot for one, is not the next one's.
+    This keeps work left over from an earlier load, such as a snapshot, out of the next measurement.
     """
     os.sync()
-    deadline = time.monotonic() + IDLE_SECONDS
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
     before = children_cpu_seconds()
     while time.monotonic() < deadline:
         time.sleep(0.5)
         now = children_cpu_seconds()
-        if now - before < 0.5 * IDLE_LOAD:
+        if now - before < 0.5 * IDLE_CPU_FRACTION:
             break
         before = now
     os.sync()
 
 
 def children_cpu_seconds() -> float:
-    """What the running children of this process have used so far."""
+    """Return the total CPU time of this process's running children."""
     files = Path("/proc/self/task").glob("*/children")
     return sum(cpu_seconds(int(child)) for children in files for child in children.read_text().split())
 
 
 def cpu_seconds(process_id: int) -> float:
-    """What a process has used so far.  Raises OSError where it is gone."""
-    # Behind the name, which may hold anything: state, and eleven numbers later the times as user and as system.
+    """Return the CPU time of a process. Raise `OSError` if it no longer exists."""
+    # The command name may contain any character, so split after it. utime and stime are then at indexes 11 and 12.
     fields = Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def stop_process(process: subprocess.Popen[bytes]) -> None:
-    """SIGTERM, and SIGKILL for one that does not heed it."""
+    """Send SIGTERM, and SIGKILL if the process does not exit within `STOP_TIMEOUT_S`."""
     if process.poll() is None:
         process.terminate()
     try:
-        process.wait(STOP_SECONDS)
+        process.wait(STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
 
 
-# --- certificates ------------------------------------------------------------------------------
+# --- Certificates ------------------------------------------------------------------------------
 
 
-def make_certificates(folder: Path, nodes: int) -> None:
-    """Of an authority and of nodes on this machine.  From now on all clients speak TLS."""
-    issued = (["node", str(node), "127.0.0.1"] for node in range(nodes))
-    for words in (["authority", "bench"], *issued):
-        command = [sys.executable, "-m", "quorate", "certs", *words, "--folder", str(folder)]
+def make_certificates(directory: Path, nodes: int) -> None:
+    """Create a CA and certificates for local nodes, and make all benchmark clients use TLS from now on."""
+    node_args = (["node", str(node), "127.0.0.1"] for node in range(nodes))
+    for args in (["authority", "bench"], *node_args):
+        command = [sys.executable, "-m", "quorate", "certs", *args, "--folder", str(directory)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-    os.environ[AUTHORITY] = str(folder / "ca.pem")
+    os.environ[CA_ENV_VAR] = str(directory / "ca.pem")
 
 
 # --- ZooKeeper ---------------------------------------------------------------------------------
@@ -269,16 +277,20 @@ maxClientCnxns=0
 
 
 class ZooKeeperCluster:
-    """ZooKeeper from Debian's package, with its defaults but for ports, folders and the admin server's port 8080."""
+    """A ZooKeeper ensemble on loopback, run from Debian's package.
 
-    def __init__(self, folder: Path, nodes: int = 3) -> None:
+    It uses default settings, except for ports and directories, no admin server, no connection limit and all four-letter
+    commands enabled.
+    """
+
+    def __init__(self, directory: Path, nodes: int = 3) -> None:
         self.name = "ZooKeeper"
         self._java = shutil.which("java")
-        if self._java is None or not (JAR_FOLDER / "zookeeper.jar").exists():
-            raise MissingPeer("ZooKeeper or Java is not installed: scripts/install-peers.sh installs them")
-        self._folder = folder
-        base = free_ports(nodes, (0, PEER_DISTANCE, ADMIN_DISTANCE))
-        self._ports = [base + i for i in range(nodes)]
+        if self._java is None or not (JAR_DIR / "zookeeper.jar").exists():
+            raise MissingSoftwareError("ZooKeeper or Java is not installed: scripts/install-peers.sh installs them")
+        self._directory = directory
+        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self._ports = [base_port + i for i in range(nodes)]
         self.endpoints = [f"127.0.0.1:{port}" for port in self._ports]
         self.processes: list[subprocess.Popen[bytes]] = []
 
@@ -295,55 +307,55 @@ class ZooKeeperCluster:
         return self
 
     def start_node(self, index: int) -> None:
-        """Start a node that has ended, on its data."""
+        """Wait for a node's process to exit, then restart it with its existing data."""
         self.processes[index].wait()
         self.processes[index] = self._start(index)
 
     def _start(self, index: int) -> subprocess.Popen[bytes]:
         number, port = index + 1, self._ports[index]
         servers = "".join(
-            f"server.{i}=127.0.0.1:{port + PEER_DISTANCE}:{port + ADMIN_DISTANCE}\n"
+            f"server.{i}=127.0.0.1:{port + PEER_PORT_OFFSET}:{port + ADMIN_PORT_OFFSET}\n"
             for i, port in enumerate(self._ports, 1)
         )
-        folder = self._folder / f"zookeeper-{number}"
-        data = folder / "data"
-        data.mkdir(parents=True, exist_ok=True)
-        (data / "myid").write_text(f"{number}\n")
-        settings = folder / "zoo.cfg"
-        settings.write_text(ZOO_CFG.format(data=data, client_port=port) + (servers if len(self._ports) > 1 else ""))
+        directory = self._directory / f"zookeeper-{number}"
+        data_dir = directory / "data"
+        data_dir.mkdir(parents=True, exist_ok=True)
+        (data_dir / "myid").write_text(f"{number}\n")
+        settings = directory / "zoo.cfg"
+        settings.write_text(ZOO_CFG.format(data=data_dir, client_port=port) + (servers if len(self._ports) > 1 else ""))
         arguments = [
             str(self._java),
             "-cp",
-            f"{LOG4J_FOLDER}:{JAR_FOLDER / 'zookeeper.jar'}",
-            f"-Dzookeeper.log.dir={folder}",
+            f"{LOG4J_DIR}:{JAR_DIR / 'zookeeper.jar'}",
+            f"-Dzookeeper.log.dir={directory}",
             "-Dzookeeper.root.logger=INFO,ROLLINGFILE",
             "-Dzookeeper.jmx.log4j.disable=true",
             "org.apache.zookeeper.server.quorum.QuorumPeerMain",
             str(settings),
         ]
-        with (folder / "console.log").open("ab") as console:
+        with (directory / "console.log").open("ab") as console:
             return subprocess.Popen(arguments, stdout=console, stderr=subprocess.STDOUT)
 
     def _check_durable(self, endpoint: str) -> None:
-        """forceSync is on unless a system property says otherwise: ask the running server for its properties."""
-        for line in four_letters(endpoint, "envi").splitlines():
+        """Check that no system property has disabled `forceSync`, which is on by default."""
+        for line in send_four_letter_word(endpoint, "envi").splitlines():
             if "forceSync" in line and not line.endswith("=yes"):
                 raise BenchmarkError(f"ZooKeeper at {endpoint} does not sync its log: {line}")
         for process in self.processes:
             command_line = Path(f"/proc/{process.pid}/cmdline").read_bytes()
             if b"forceSync" in command_line or "JDK_JAVA_OPTIONS" in os.environ or "JAVA_TOOL_OPTIONS" in os.environ:
-                raise BenchmarkError("ZooKeeper's sync may have been turned off by an option of Java; unset it")
+                raise BenchmarkError("a Java option may have disabled ZooKeeper's sync; unset it")
 
     def modes(self) -> dict[str, str]:
-        def still_runs() -> None:
+        def check_alive() -> None:
             for number, process in enumerate(self.processes, 1):
                 if process.poll() is not None:
-                    console = (self._folder / f"zookeeper-{number}" / "console.log").read_text()
-                    raise BenchmarkError(f"ZooKeeper server {number} ended with {process.returncode}:\n{console}")
+                    console = (self._directory / f"zookeeper-{number}" / "console.log").read_text()
+                    raise BenchmarkError(f"ZooKeeper server {number} exited with code {process.returncode}:\n{console}")
 
-        return wait_for_modes(self.endpoints, still_runs)
+        return wait_for_modes(self.endpoints, check_alive)
 
-    def __exit__(self, *reason: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         for process in self.processes:
             process.terminate()
         for process in self.processes:
@@ -354,40 +366,41 @@ class ZooKeeperCluster:
 
 
 class QuorateNodes:
-    """`quorate node` once for each node, with default settings, so that each can be killed, stopped and started.
+    """A Quorate cluster of separate `quorate node` processes that can be killed and restarted individually.
 
-    It serves one service, and `ask` says how nodes of that service are asked for their modes.  `settings` of a node end
-    its `node.toml`.
+    The nodes run one service with default settings. `get_mode` queries the mode of a node of that service, and
+    `settings` returns extra text to append to a node's `node.toml`.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: int = 3,
         service: str = "zookeeper",
-        ask: Ask = mode,
+        get_mode: ModeGetter = zookeeper_mode,
         settings: Callable[[int], str] = lambda node: "",
     ) -> None:
         self.name = "Quorate"
-        self._ask = ask
-        base = free_ports(nodes, (0, PEER_DISTANCE, ADMIN_DISTANCE))
-        self.endpoints = [f"127.0.0.1:{base + i}" for i in range(nodes)]
+        self._get_mode = get_mode
+        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
         self.processes: list[subprocess.Popen[bytes]] = []
-        # Nodes stop once the writing end is closed, which the kernel does should the benchmark be killed.
-        self._pipe_reading, self._pipe_writing = os.pipe()
-        self._folders = [folder / f"quorate-{i}" for i in range(nodes)]
-        members = "".join(f'{i} = "127.0.0.1:{base + PEER_DISTANCE + i}"\n' for i in range(nodes))
-        for i, node_folder in enumerate(self._folders):
-            node_folder.mkdir(parents=True)
-            (node_folder / "node.toml").write_text(
+        # The nodes stop when the write end is closed, which the kernel does if the benchmark is killed.
+        self._stop_read_fd, self._stop_write_fd = os.pipe()
+        self._node_dirs = [directory / f"quorate-{i}" for i in range(nodes)]
+        members = "".join(f'{i} = "127.0.0.1:{base_port + PEER_PORT_OFFSET + i}"\n' for i in range(nodes))
+        for i, node_dir in enumerate(self._node_dirs):
+            node_dir.mkdir(parents=True)
+            (node_dir / "node.toml").write_text(
                 f'cluster = "bench"\nnode = {i}\ndata = "data"\nservices = ["{service}"]\n'
-                f'[listen]\n{service} = "127.0.0.1:{base + i}"\nadmin = "127.0.0.1:{base + ADMIN_DISTANCE + i}"\n'
+                f'[listen]\n{service} = "127.0.0.1:{base_port + i}"\nadmin = '
+                f'"127.0.0.1:{base_port + ADMIN_PORT_OFFSET + i}"\n'
                 f"[members]\n{members}{settings(i)}"
             )
 
     def __enter__(self) -> QuorateNodes:
         try:
-            self.processes = [self._start(i) for i in range(len(self._folders))]
+            self.processes = [self._start(i) for i in range(len(self._node_dirs))]
             self.modes()
         except BaseException:
             self.__exit__()
@@ -395,55 +408,57 @@ class QuorateNodes:
         return self
 
     def _start(self, index: int) -> subprocess.Popen[bytes]:
-        folder = self._folders[index]
-        command = [sys.executable, "-m", "quorate", "node", "--config", str(folder / "node.toml")]
-        command += ["--stop-with-fd", str(self._pipe_reading)]
-        with (folder / "node.log").open("ab") as log:
-            return subprocess.Popen(command, stdout=log, stderr=log, pass_fds=(self._pipe_reading,))
+        directory = self._node_dirs[index]
+        command = [sys.executable, "-m", "quorate", "node", "--config", str(directory / "node.toml")]
+        command += ["--stop-with-fd", str(self._stop_read_fd)]
+        with (directory / "node.log").open("ab") as log:
+            return subprocess.Popen(command, stdout=log, stderr=log, pass_fds=(self._stop_read_fd,))
 
     def start_node(self, index: int) -> None:
-        """Start a node that has ended, on its data."""
+        """Wait for a node's process to exit, then restart it with its existing data."""
         self.processes[index].wait()
         self.processes[index] = self._start(index)
 
     def modes(self) -> dict[str, str]:
-        def still_runs() -> None:
-            for process, folder in zip(self.processes, self._folders, strict=True):
+        def check_alive() -> None:
+            for process, directory in zip(self.processes, self._node_dirs, strict=True):
                 if process.poll() is not None:
-                    log = (folder / "node.log").read_text()[-4000:]
-                    raise BenchmarkError(f"{folder.name} ended with {process.returncode}; it said:\n{log}")
+                    log = (directory / "node.log").read_text()[-4000:]
+                    raise BenchmarkError(
+                        f"{directory.name} exited with code {process.returncode}; its log ends with:\n{log}"
+                    )
 
-        return wait_for_modes(self.endpoints, still_runs, self._ask)
+        return wait_for_modes(self.endpoints, check_alive, self._get_mode)
 
-    def __exit__(self, *reason: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         for process in self.processes:
             process.terminate()
         for process in self.processes:
             stop_process(process)
-        os.close(self._pipe_writing)
-        os.close(self._pipe_reading)
+        os.close(self._stop_write_fd)
+        os.close(self._stop_read_fd)
 
 
 class QuorateCluster:
-    """`quorate up` as a user runs it, in the Python that runs the benchmark."""
+    """A Quorate cluster started with `quorate up`, as a user would run it, using the benchmark's interpreter."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: int = 3,
         arguments: Sequence[str] = (),
         service: str = "zookeeper",
-        ask: Ask = mode,
+        get_mode: ModeGetter = zookeeper_mode,
     ) -> None:
         self.name = "Quorate"
         self._service = service
-        self._ask = ask
-        self.folder = folder / "quorate"
-        self._output = folder / "quorate-up.log"
+        self._get_mode = get_mode
+        self.directory = directory / "quorate"
+        self._output = directory / "quorate-up.log"
         self._nodes = nodes
         self._arguments = arguments
-        self._base = free_ports(nodes, (0, PEER_DISTANCE, ADMIN_DISTANCE))
-        self.endpoints = [f"127.0.0.1:{self._base + i}" for i in range(nodes)]
+        self._base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self.endpoints = [f"127.0.0.1:{self._base_port + i}" for i in range(nodes)]
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> QuorateCluster:
@@ -451,10 +466,15 @@ class QuorateCluster:
         return self
 
     def start(self) -> None:
-        """Start all nodes, on the data that is there, and wait for a leader."""
-        command = [sys.executable, "-m", "quorate", "up", "--nodes", str(self._nodes), "--data", str(self.folder)]
-        command += ["--services", self._service, f"--{self._service}-port", str(self._base)]
-        command += ["--peer-port", str(self._base + PEER_DISTANCE), "--admin-port", str(self._base + ADMIN_DISTANCE)]
+        """Start all nodes with any existing data, and wait for a leader."""
+        command = [sys.executable, "-m", "quorate", "up", "--nodes", str(self._nodes), "--data", str(self.directory)]
+        command += ["--services", self._service, f"--{self._service}-port", str(self._base_port)]
+        command += [
+            "--peer-port",
+            str(self._base_port + PEER_PORT_OFFSET),
+            "--admin-port",
+            str(self._base_port + ADMIN_PORT_OFFSET),
+        ]
         command += ["--no-restart", *self._arguments]
         with self._output.open("ab") as output:
             self._process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
@@ -465,11 +485,11 @@ class QuorateCluster:
             raise
 
     def modes(self) -> dict[str, str]:
-        def still_runs() -> None:
+        def check_alive() -> None:
             if self._process is None or self._process.poll() is not None:
-                raise BenchmarkError(f"quorate up has ended; it said:\n{self._output.read_text()}")
+                raise BenchmarkError(f"quorate up exited; its output was:\n{self._output.read_text()}")
 
-        return wait_for_modes(self.endpoints, still_runs, self._ask)
+        return wait_for_modes(self.endpoints, check_alive, self._get_mode)
 
     def stop(self) -> None:
         if self._process is not None:
@@ -477,15 +497,17 @@ class QuorateCluster:
                 self._process.send_signal(signal.SIGINT)
             stop_process(self._process)
 
-    def __exit__(self, *reason: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
     def status(self, node: int = 0) -> dict[str, Any]:
-        """The status document of one node's admin listener."""
-        return self.ask(node, "GET", "/status")
+        """Return the status document from a node's admin listener."""
+        return self.admin_request(node, "GET", "/status")
 
     def process_id(self, node: int) -> int:
-        """The process of one node: a child of `quorate up`, known by its settings file.  Raises BenchmarkError."""
+        """Return a node's process ID, found among the children of `quorate up`. Raise `BenchmarkError` if there is
+        none.
+        """
         assert self._process is not None
         for text in Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split():
             if f"/node-{node}/".encode() in Path(f"/proc/{text}/cmdline").read_bytes():
@@ -493,20 +515,20 @@ class QuorateCluster:
         raise BenchmarkError(f"node {node} has no process")
 
     def kill(self) -> None:
-        """SIGKILL to all nodes, then end `quorate up`."""
+        """Send SIGKILL to all nodes, then stop `quorate up`."""
         for node in range(self._nodes):
             os.kill(self.process_id(node), signal.SIGKILL)
         self.stop()
 
-    def ask(self, node: int, method: str, path: str) -> dict[str, Any]:
-        """A request to a node's admin listener; its JSON answer.  Raises BenchmarkError."""
-        url = f"http://127.0.0.1:{self._base + ADMIN_DISTANCE + node}{path}"
+    def admin_request(self, node: int, method: str, path: str) -> dict[str, Any]:
+        """Send a request to a node's admin listener and return the JSON response. Raise `BenchmarkError` on failure."""
+        url = f"http://127.0.0.1:{self._base_port + ADMIN_PORT_OFFSET + node}{path}"
         headers = {"Content-Type": "application/json"}
         try:
-            headers["Authorization"] = f"Bearer {(self.folder / 'operators').read_text().strip()}"
+            headers["Authorization"] = f"Bearer {(self.directory / 'operators').read_text().strip()}"
             request = urllib.request.Request(url, method=method, headers=headers)
-            with urllib.request.urlopen(request, timeout=30) as answer:
-                body = answer.read()
+            with urllib.request.urlopen(request, timeout=30) as response:
+                body = response.read()
         except OSError as error:
             raise BenchmarkError(f"{method} {url}: {error}") from error
         document = json.loads(body or b"{}")
@@ -516,14 +538,14 @@ class QuorateCluster:
 
 
 @contextlib.contextmanager
-def reported_errors() -> Iterator[None]:
-    """Ends the program with a message: exit code 2 where software is missing, 1 for other failures.
+def exit_on_error() -> Iterator[None]:
+    """Turn a `BenchmarkError` into a message and exit code: 2 if software is missing, otherwise 1.
 
-    `timeout` and `kill` leave no server behind either.
+    SIGTERM is handled like Ctrl-C, so that `timeout` and `kill` also stop all servers.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
     except BenchmarkError as error:
         print(f"error: {error}", file=sys.stderr)
-        sys.exit(2 if isinstance(error, MissingPeer) else 1)
+        sys.exit(2 if isinstance(error, MissingSoftwareError) else 1)

@@ -1,6 +1,6 @@
-"""What benchmarks of the etcd service share: a cluster of the real etcd on loopback, and calls to set up and check.
+"""Runs a real etcd cluster on loopback, and provides gRPC calls for setting up and checking benchmarks.
 
-What is measured is not asked by these calls, but by `h2load`.
+The measured load comes from `h2load`, not from these calls.
 """
 
 from __future__ import annotations
@@ -17,11 +17,18 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from harness.cluster import AUTHORITY, BenchmarkError, MissingPeer, free_ports, stop_process, wait_for_modes
+from harness.cluster import (
+    CA_ENV_VAR,
+    BenchmarkError,
+    MissingSoftwareError,
+    find_free_ports,
+    stop_process,
+    wait_for_modes,
+)
 from quorate.wire.etcd import etcd_pb2 as pb
 
-PEER_DISTANCE = 1000
-CALL_SECONDS = 10.0
+PEER_PORT_OFFSET = 1000
+CALL_TIMEOUT_S = 10.0
 
 PUT, RANGE, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 COMPACT = "/etcdserverpb.KV/Compact"
@@ -29,98 +36,100 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 WATCH = "/etcdserverpb.Watch/Watch"
 
 Response = TypeVar("Response", bound=Message)
-Done: TypeAlias = Callable[[str | None], None]
-"""Is told how a call ended: the name of its error, None where there was none."""
+DoneCallback: TypeAlias = Callable[[str | None], None]
+"""Called when an RPC ends, with the name of its error code, or None on success."""
 
 
-class Calls:
-    """Unary calls to one node, by grpcio, over TLS where AUTHORITY is set.  Use it as a context manager."""
+class UnaryClient:
+    """A context manager that makes unary gRPC calls to one node, using TLS if `CA_ENV_VAR` is set."""
 
     def __init__(self, endpoint: str) -> None:
         options = [("grpc.max_receive_message_length", -1)]
-        if AUTHORITY in os.environ:
-            credentials = grpc.ssl_channel_credentials(Path(os.environ[AUTHORITY]).read_bytes())
+        if CA_ENV_VAR in os.environ:
+            credentials = grpc.ssl_channel_credentials(Path(os.environ[CA_ENV_VAR]).read_bytes())
             self._channel = grpc.secure_channel(endpoint, credentials, options)
         else:
             self._channel = grpc.insecure_channel(endpoint, options)
 
-    def __enter__(self) -> Calls:
+    def __enter__(self) -> UnaryClient:
         return self
 
-    def __exit__(self, *reason: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._channel.close()
 
-    def call(self, path: str, request: Message, kind: type[Response], token: str = "") -> Response:
-        """`token` is a user's.  Raises grpc.RpcError."""
+    def call(self, path: str, request: Message, response_type: type[Response], token: str = "") -> Response:
+        """Make a blocking call, with an optional auth token. Raise `grpc.RpcError` on failure."""
         stub: Any = self._channel.unary_unary(
-            path, request_serializer=type(request).SerializeToString, response_deserializer=kind.FromString
+            path, request_serializer=type(request).SerializeToString, response_deserializer=response_type.FromString
         )
         metadata = (("token", token),) if token else None
-        response: Response = stub(request, timeout=CALL_SECONDS, metadata=metadata)
+        response: Response = stub(request, timeout=CALL_TIMEOUT_S, metadata=metadata)
         return response
 
-    def begin(self, path: str, request: Message, done: Done) -> None:
-        """`done` is called by another thread."""
+    def start_call(self, path: str, request: Message, on_done: DoneCallback) -> None:
+        """Start a call without waiting for it. `on_done` is called from another thread."""
         stub: Any = self._channel.unary_unary(path, request_serializer=type(request).SerializeToString)
-        stub.future(request, timeout=CALL_SECONDS).add_done_callback(lambda call: done(_error_of(call)))
+        stub.future(request, timeout=CALL_TIMEOUT_S).add_done_callback(lambda call: on_done(_error_name(call)))
 
-    def call_all(self, path: str, requests: Iterable[Message], at_a_time: int, done: Done) -> None:
-        """With each request; so many wait for their answers at a time."""
-        room = threading.Semaphore(at_a_time)
+    def call_all(self, path: str, requests: Iterable[Message], concurrency: int, on_done: DoneCallback) -> None:
+        """Send all requests with at most `concurrency` in flight, and wait for them to finish."""
+        slots = threading.Semaphore(concurrency)
 
-        def ended(error: str | None) -> None:
-            done(error)
-            room.release()
+        def on_call_done(error: str | None) -> None:
+            on_done(error)
+            slots.release()
 
         for request in requests:
-            room.acquire()
-            self.begin(path, request, ended)
-        for _ in range(at_a_time):
-            room.acquire()
+            slots.acquire()
+            self.start_call(path, request, on_call_done)
+        for _ in range(concurrency):
+            slots.acquire()
 
 
-def _error_of(call: grpc.Future[bytes]) -> str | None:
+def _error_name(call: grpc.Future[bytes]) -> str | None:
     error = call.exception()
     return error.code().name if isinstance(error, grpc.RpcError) else None
 
 
-def status(endpoint: str) -> pb.StatusResponse:
-    """Raises grpc.RpcError."""
-    with Calls(endpoint) as calls:
+def get_status(endpoint: str) -> pb.StatusResponse:
+    """Return a node's Maintenance/Status response. Raise `grpc.RpcError` on failure."""
+    with UnaryClient(endpoint) as calls:
         return calls.call(STATUS, pb.StatusRequest(), pb.StatusResponse)
 
 
 def etcd_mode(endpoint: str) -> str | None:
-    """ "leader" or "follower"; None while the node does not serve or knows no leader."""
+    """Return "leader" or "follower", or None if the node is not serving or knows no leader."""
     try:
-        found = status(endpoint)
-        with Calls(endpoint) as calls:
+        node_status = get_status(endpoint)
+        with UnaryClient(endpoint) as calls:
             calls.call(RANGE, pb.RangeRequest(key=b"served"), pb.RangeResponse)
     except grpc.RpcError:
         return None
-    if not found.leader:
+    if not node_status.leader:
         return None
-    return "leader" if found.leader == found.header.member_id else "follower"
+    return "leader" if node_status.leader == node_status.header.member_id else "follower"
 
 
 class EtcdCluster:
-    """etcd from Debian's package with its defaults, but for ports and folders: it syncs before it acknowledges."""
+    """An etcd cluster on loopback, run from Debian's package with default settings, so it syncs before
+    acknowledging.
+    """
 
-    def __init__(self, folder: Path, nodes: int = 3, certificates: Path | None = None) -> None:
-        """`certificates`: folder with those of the nodes, which speak TLS with clients and with one another then."""
+    def __init__(self, directory: Path, nodes: int = 3, certificates: Path | None = None) -> None:
+        """Configure the cluster. If a `certificates` directory is given, client and peer connections use TLS."""
         self.name = "etcd"
         program = shutil.which("etcd")
         if program is None:
-            raise MissingPeer("etcd is not installed: scripts/install-peers.sh installs it")
-        base = free_ports(nodes, (0, PEER_DISTANCE))
-        self.endpoints = [f"127.0.0.1:{base + i}" for i in range(nodes)]
+            raise MissingSoftwareError("etcd is not installed: scripts/install-peers.sh installs it")
+        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET))
+        self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
         scheme = "http" if certificates is None else "https"
-        peers = [f"{scheme}://127.0.0.1:{base + PEER_DISTANCE + i}" for i in range(nodes)]
+        peers = [f"{scheme}://127.0.0.1:{base_port + PEER_PORT_OFFSET + i}" for i in range(nodes)]
         members = ",".join(f"bench{i}={peer}" for i, peer in enumerate(peers))
-        self._folder = folder
+        self._directory = directory
         self._commands = [
             [
-                *(program, "--name", f"bench{i}", "--data-dir", str(folder / f"etcd-{i}")),
+                *(program, "--name", f"bench{i}", "--data-dir", str(directory / f"etcd-{i}")),
                 *("--listen-client-urls", f"{scheme}://{self.endpoints[i]}"),
                 *("--advertise-client-urls", f"{scheme}://{self.endpoints[i]}"),
                 *("--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i]),
@@ -132,11 +141,11 @@ class EtcdCluster:
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> EtcdCluster:
-        # Variables are options to etcd, and might turn its sync off.
+        # etcd reads options from ETCD_ environment variables, which could disable its sync.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
         try:
             for i, command in enumerate(self._commands):
-                with (self._folder / f"etcd-{i}.log").open("ab") as log:
+                with (self._directory / f"etcd-{i}.log").open("ab") as log:
                     self.processes.append(subprocess.Popen(command, stdout=log, stderr=log, env=environment))
             self.modes()
         except BaseException:
@@ -145,15 +154,15 @@ class EtcdCluster:
         return self
 
     def modes(self) -> dict[str, str]:
-        def still_runs() -> None:
+        def check_alive() -> None:
             for i, process in enumerate(self.processes):
                 if process.poll() is not None:
-                    log = (self._folder / f"etcd-{i}.log").read_text()[-4000:]
-                    raise BenchmarkError(f"etcd {i} ended with {process.returncode}:\n{log}")
+                    log = (self._directory / f"etcd-{i}.log").read_text()[-4000:]
+                    raise BenchmarkError(f"etcd {i} exited with code {process.returncode}:\n{log}")
 
-        return wait_for_modes(self.endpoints, still_runs, etcd_mode)
+        return wait_for_modes(self.endpoints, check_alive, etcd_mode)
 
-    def __exit__(self, *reason: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         for process in self.processes:
             process.terminate()
         for process in self.processes:
@@ -161,7 +170,7 @@ class EtcdCluster:
 
 
 def _tls_options(certificates: Path, node: int) -> list[str]:
-    """As strict as Quorate's nodes: each shows a certificate to the others."""
+    """Return etcd's TLS options, with mutual TLS between peers as in Quorate."""
     certificate, key = f"{certificates}/node-{node}.pem", f"{certificates}/node-{node}.key"
     return [
         *("--cert-file", certificate, "--key-file", key, "--peer-cert-file", certificate, "--peer-key-file", key),
@@ -170,8 +179,8 @@ def _tls_options(certificates: Path, node: int) -> list[str]:
 
 
 @contextlib.contextmanager
-def refused_is_an_error() -> Iterator[None]:
-    """A call that a server refuses ends the benchmark with its words."""
+def translate_rpc_errors() -> Iterator[None]:
+    """Convert a `grpc.RpcError` into a `BenchmarkError` with the server's message."""
     try:
         yield
     except grpc.RpcError as error:

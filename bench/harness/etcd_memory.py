@@ -1,10 +1,13 @@
-"""What a million keys of the etcd service cost a node: `python bench/memory.py --service etcd`.
+"""Measures the memory use and throughput of the etcd service with a million keys.
 
-(a) The keys are loaded; the resident memory of each node before and after, for each key and beyond key and value.
-(b) Every key is written once more, which leaves two versions of each, and then the history is compacted: what that
-gives back, and what it takes to write every key once more.  (c) Throughput beside that of a second cluster with 10,000
-keys: puts and linearizable ranges by h2load, 8x32, eight keys.  The two take turns, in rounds, because a machine's
-speed changes within minutes; the ratio is the median of the rounds' ratios.
+Run it with `python bench/memory.py --service etcd`. It has three steps:
+
+1. Load the keys. Measure each node's resident memory and the overhead per key.
+2. Write every key again, which leaves two versions of each, and compact the history. Measure how much memory is freed,
+   and how much another round of writes takes.
+3. Compare throughput with a second cluster of 10,000 keys, using h2load for puts and linearizable ranges (8x32, eight
+   keys). The clusters alternate over several rounds, because the machine's speed varies from minute to minute, and the
+   median of the per-round ratios is reported.
 """
 
 from __future__ import annotations
@@ -16,64 +19,64 @@ from pathlib import Path
 from typing import Any
 
 from harness.cluster import BenchmarkError, QuorateCluster
-from harness.etcd_cluster import COMPACT, PUT, RANGE, Calls, refused_is_an_error, status
-from harness.raw_http2 import Connection
-from harness.report import MIB, Figure, Report, memory_mib
+from harness.etcd_cluster import COMPACT, PUT, RANGE, UnaryClient, get_status, translate_rpc_errors
+from harness.raw_http2 import RawGrpcConnection
+from harness.report import MIB, Metric, Report, memory_mib
 from loadgen import h2load
 from quorate.wire.etcd import etcd_pb2 as pb
 
 VALUE_BYTES = 100
 FEW_KEYS = 10_000
-IN_FLIGHT = 512
-"""Puts of the loader that are not answered yet."""
-AT_ONCE = 64
+MAX_IN_FLIGHT = 512
+"""The maximum number of unacknowledged puts while loading."""
+PUT_BATCH_SIZE = 64
 LOAD_SECONDS, WARMUP_SECONDS = 3, 1
 ROUNDS = 5
 SETTLE_SECONDS = 2.0
-PATIENCE_SECONDS = 120.0
-SHAPE = h2load.Shape(8, 32)
+WAIT_TIMEOUT_S = 120.0
+SHAPE = h2load.Concurrency(8, 32)
 
 KEY_TARGET_BYTES = 600.0
-LEAST_RATIO = 0.8
-"""Of the throughput with all keys to that with FEW_KEYS."""
+MIN_RATIO = 0.8
+"""The target ratio of the throughput with all keys to the throughput with `FEW_KEYS` keys."""
 
 
-def key(number: int) -> bytes:
+def make_key(number: int) -> bytes:
     return b"/bench/%09d" % number
 
 
 def put_keys(endpoint: str, keys: int, value: bytes) -> None:
-    """Put so many keys, once each, and wait for all answers."""
-    header = status(endpoint).header
-    # Every answer opens with these bytes, and so the answers are counted without being decoded.
-    mark = pb.ResponseHeader(cluster_id=header.cluster_id, member_id=header.member_id).SerializeToString()
-    connection = Connection(endpoint, PUT)
-    answered = 0
-    for start in range(0, keys, AT_ONCE):
-        numbers = range(start, min(start + AT_ONCE, keys))
-        connection.request(*(pb.PutRequest(key=key(i), value=value).SerializeToString() for i in numbers))
-        while numbers.stop - answered > IN_FLIGHT:
-            answered += connection.read(mark)
-    while answered < keys:
-        answered += connection.read(mark)
+    """Put `keys` keys once each, and wait for all responses."""
+    header = get_status(endpoint).header
+    # Every response header starts with these bytes, so responses can be counted without decoding them.
+    marker = pb.ResponseHeader(cluster_id=header.cluster_id, member_id=header.member_id).SerializeToString()
+    connection = RawGrpcConnection(endpoint, PUT)
+    responses = 0
+    for start in range(0, keys, PUT_BATCH_SIZE):
+        numbers = range(start, min(start + PUT_BATCH_SIZE, keys))
+        connection.request(*(pb.PutRequest(key=make_key(i), value=value).SerializeToString() for i in numbers))
+        while numbers.stop - responses > MAX_IN_FLIGHT:
+            responses += connection.count_markers(marker)
+    while responses < keys:
+        responses += connection.count_markers(marker)
     connection.socket.close()
 
 
-class Loaded:
-    """A cluster with so many keys."""
+class LoadedCluster:
+    """Loads a cluster with a given number of etcd keys, and measures its memory and throughput."""
 
-    def __init__(self, cluster: QuorateCluster, report: Report, keys: int, folder: Path) -> None:
+    def __init__(self, cluster: QuorateCluster, report: Report, keys: int, directory: Path) -> None:
         self._cluster = cluster
         self._report = report
         self._keys = keys
-        self._folder = folder
+        self._directory = directory
         self._nodes = range(len(cluster.endpoints))
         self._idle_mib: list[float] = []
 
     def leader(self) -> str:
         return next(endpoint for endpoint, mode in self._cluster.modes().items() if mode == "leader")
 
-    def put(self, fill: bytes) -> None:
+    def put_all(self, fill: bytes) -> None:
         """Put every key once."""
         started = time.monotonic()
         put_keys(self.leader(), self._keys, fill * VALUE_BYTES)
@@ -81,110 +84,116 @@ class Loaded:
         print(f"        {self._keys:,} puts by one connection in {seconds:.1f} s, {self._keys / seconds:,.0f}/s")
         self.settle()
 
-    def group(self, node: int) -> dict[str, Any]:
-        """The service's group, in the status of a node."""
-        found: dict[str, Any] = self._cluster.status(node)["groups"][0]
-        return found
+    def group_status(self, node: int) -> dict[str, Any]:
+        """Return the etcd group's section of a node's status document."""
+        group: dict[str, Any] = self._cluster.status(node)["groups"][0]
+        return group
 
     def settle(self) -> None:
-        """Until all nodes have applied what the leader has, and no snapshot was finished for a while."""
-        wanted = status(self.leader()).header.revision
+        """Wait until all nodes have reached the leader's revision and no snapshot has completed for a while."""
+        leader_revision = get_status(self.leader()).header.revision
         self.wait_until(
-            lambda: all(status(endpoint).header.revision >= wanted for endpoint in self._cluster.endpoints),
-            "every node has applied all",
+            lambda: all(
+                get_status(endpoint).header.revision >= leader_revision for endpoint in self._cluster.endpoints
+            ),
+            "every node has reached the leader's revision",
         )
         snapshots: list[int] = []
 
-        def quiet() -> bool:
+        def snapshots_unchanged() -> bool:
             before = snapshots.copy()
-            snapshots[:] = [int(self.group(node)["snapshot_index"]) for node in self._nodes]
+            snapshots[:] = [int(self.group_status(node)["snapshot_index"]) for node in self._nodes]
             return snapshots == before
 
-        self.wait_until(quiet, "snapshots end", SETTLE_SECONDS)
+        self.wait_until(snapshots_unchanged, "snapshots have finished", SETTLE_SECONDS)
 
-    def wait_until(self, so: Callable[[], bool], what: str, every_seconds: float = 0.1) -> None:
-        """Raises BenchmarkError where it does not come to that."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while not so():
+    def wait_until(self, condition: Callable[[], bool], label: str, interval_s: float = 0.1) -> None:
+        """Poll until `condition` is true. Raise `BenchmarkError` on timeout."""
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
+        while not condition():
             if time.monotonic() > deadline:
-                raise BenchmarkError(f"after {PATIENCE_SECONDS:g} s still not so: {what}")
-            time.sleep(every_seconds)
+                raise BenchmarkError(f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {label}")
+            time.sleep(interval_s)
 
-    def resident(self) -> list[float]:
+    def resident_mib(self) -> list[float]:
         return [memory_mib(self._cluster.process_id(node)) for node in self._nodes]
 
-    def throughput(self) -> dict[str, float]:
-        """Requests/s by operation."""
-        chosen = [key(i * (self._keys // SHAPE.connections)) for i in range(SHAPE.connections)]
+    def measure_throughput(self) -> dict[str, float]:
+        """Return the requests per second for puts and ranges, by gRPC method."""
+        sample_keys = [make_key(i * (self._keys // SHAPE.connections)) for i in range(SHAPE.connections)]
         bodies = {
-            PUT: [pb.PutRequest(key=name, value=b"x" * VALUE_BYTES).SerializeToString() for name in chosen],
-            RANGE: [pb.RangeRequest(key=name).SerializeToString() for name in chosen],
+            PUT: [pb.PutRequest(key=name, value=b"x" * VALUE_BYTES).SerializeToString() for name in sample_keys],
+            RANGE: [pb.RangeRequest(key=name).SerializeToString() for name in sample_keys],
         }
-        found = {}
+        rates = {}
         for path, messages in bodies.items():
-            load = h2load.run(self.leader(), path, messages, SHAPE, LOAD_SECONDS, WARMUP_SECONDS, self._folder)
-            found[path] = load.per_second
+            load = h2load.run(self.leader(), path, messages, SHAPE, LOAD_SECONDS, WARMUP_SECONDS, self._directory)
+            rates[path] = load.per_second
             print(f"        {path} with {self._keys:,} keys: {load.per_second:,.0f}/s", flush=True)
-        return found
+        return rates
 
-    def figures(self, what: str, versions: int) -> None:
-        """Of the memory of all nodes, now."""
-        for node, resident in enumerate(self.resident()):
-            each = (resident - self._idle_mib[node]) * MIB / self._keys - versions * (len(key(0)) + VALUE_BYTES)
+    def report_memory(self, label: str, versions: int) -> None:
+        """Report each node's current resident memory and its overhead per key."""
+        for node, resident in enumerate(self.resident_mib()):
+            overhead_bytes = (resident - self._idle_mib[node]) * MIB / self._keys - versions * (
+                len(make_key(0)) + VALUE_BYTES
+            )
             target = KEY_TARGET_BYTES if versions == 1 else None
-            self._report.add(Figure(node, f"{what}, resident", resident, "MiB"))
-            self._report.add(Figure(node, f"{what}: a key beyond keys and values", each, "bytes", target))
+            self._report.add(Metric(node, f"{label}, resident", resident, "MiB"))
+            self._report.add(Metric(node, f"{label}: overhead per key", overhead_bytes, "bytes", target))
 
     def compact(self) -> None:
-        with refused_is_an_error(), Calls(self.leader()) as calls:
-            revision = status(self.leader()).header.revision
+        with translate_rpc_errors(), UnaryClient(self.leader()) as calls:
+            revision = get_status(self.leader()).header.revision
             calls.call(COMPACT, pb.CompactionRequest(revision=revision, physical=True), pb.CompactionResponse)
 
-        def swept() -> bool:
-            stores = [self.group(node)["store"] for node in self._nodes]
+        def is_compacted() -> bool:
+            stores = [self.group_status(node)["store"] for node in self._nodes]
             return all(store["versions"] == store["keys"] for store in stores)
 
-        self.wait_until(swept, "the sweep has forgotten all but one version of each key")
+        self.wait_until(is_compacted, "compaction has removed all but one version of each key")
         self.settle()
 
     def load(self) -> None:
         time.sleep(SETTLE_SECONDS)
-        self._idle_mib = self.resident()
-        self.put(b"a")
+        self._idle_mib = self.resident_mib()
+        self.put_all(b"a")
 
 
-def compare_throughput(many: Loaded, few: Loaded) -> None:
+def compare_throughput(large: LoadedCluster, small: LoadedCluster) -> None:
     ratios: dict[str, list[float]] = {PUT: [], RANGE: []}
     for number in range(ROUNDS):
-        # Who goes first changes too.
+        # Alternate which cluster runs first.
         if number % 2:
-            measured, beside = many.throughput(), few.throughput()
+            large_rates, small_rates = large.measure_throughput(), small.measure_throughput()
         else:
-            beside, measured = few.throughput(), many.throughput()
-        for path, of_path in ratios.items():
-            of_path.append(measured[path] / beside[path])
-    for path, of_path in ratios.items():
-        ratio = statistics.median(of_path)
-        verdict = "met" if ratio >= LEAST_RATIO else "MISSED"
+            small_rates, large_rates = small.measure_throughput(), large.measure_throughput()
+        for path, path_ratios in ratios.items():
+            path_ratios.append(large_rates[path] / small_rates[path])
+    for path, path_ratios in ratios.items():
+        ratio = statistics.median(path_ratios)
+        verdict = "met" if ratio >= MIN_RATIO else "MISSED"
         print(
-            f"        {path}: {ratio:.2f}x of that with few keys ({min(of_path):.2f} to {max(of_path):.2f})"
-            f"  target >= {LEAST_RATIO:g}: {verdict}"
+            f"        {path}: {ratio:.2f}x of that with few keys ({min(path_ratios):.2f} to {max(path_ratios):.2f})"
+            f"  target >= {MIN_RATIO:g}: {verdict}"
         )
 
 
-def measure(many_keys: QuorateCluster, few_keys: QuorateCluster, report: Report, keys: int, folder: Path) -> None:
-    with refused_is_an_error():
-        many = Loaded(many_keys, report, keys, folder)
-        many.load()
-        many.figures(f"{keys:,} keys of one version", 1)
-        many.compact()
-        many.put(b"b")
-        many.figures("two versions of each", 2)
-        many.compact()
-        many.figures("compacted", 1)
-        many.put(b"c")
-        many.figures("two versions of each again", 2)
-        many.compact()
-        few = Loaded(few_keys, report, min(FEW_KEYS, keys), folder)
-        few.load()
-        compare_throughput(many, few)
+def measure(
+    large_cluster: QuorateCluster, small_cluster: QuorateCluster, report: Report, keys: int, directory: Path
+) -> None:
+    with translate_rpc_errors():
+        large = LoadedCluster(large_cluster, report, keys, directory)
+        large.load()
+        large.report_memory(f"{keys:,} keys of one version", 1)
+        large.compact()
+        large.put_all(b"b")
+        large.report_memory("two versions of each", 2)
+        large.compact()
+        large.report_memory("compacted", 1)
+        large.put_all(b"c")
+        large.report_memory("two versions of each again", 2)
+        large.compact()
+        small = LoadedCluster(small_cluster, report, min(FEW_KEYS, keys), directory)
+        small.load()
+        compare_throughput(large, small)

@@ -1,4 +1,4 @@
-"""PostgreSQL on loopback: a primary and one standby, which must have each commit before it is acknowledged."""
+"""Runs PostgreSQL on loopback with one synchronous standby, for comparison benchmarks."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.cluster import BenchmarkError, MissingPeer, free_ports
+from harness.cluster import BenchmarkError, MissingSoftwareError, find_free_ports
 
-DEBIAN = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+BIN_DIRS = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
 SETTINGS = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
@@ -21,39 +21,61 @@ synchronous_commit = on
 
 
 class PostgresPair:
-    """`url` and `port` are the primary's."""
+    """A context manager that runs a PostgreSQL primary and a synchronous standby. `url` and `port` are the
+    primary's.
+    """
 
-    def __init__(self, folder: Path) -> None:
-        if not DEBIAN:
-            raise MissingPeer("PostgreSQL is not installed (Debian: apt install postgresql; scripts/install-peers.sh)")
-        self._programs = DEBIAN[-1]
-        self._folder = folder / "postgres"
-        self.port = free_ports(2)
+    def __init__(self, directory: Path) -> None:
+        if not BIN_DIRS:
+            raise MissingSoftwareError(
+                "PostgreSQL is not installed (Debian: apt install postgresql; scripts/install-peers.sh)"
+            )
+        self._bin_dir = BIN_DIRS[-1]
+        self._directory = directory / "postgres"
+        self.port = find_free_ports(2)
         self._user = "postgres" if os.geteuid() == 0 else None
-        """The server refuses to run as root."""
+        """The user to run the server as, because PostgreSQL cannot run as root."""
         self.url = f"postgresql://bench@127.0.0.1:{self.port}/postgres"
 
     def __enter__(self) -> PostgresPair:
-        self._folder.mkdir()
+        self._directory.mkdir()
         if self._user is not None:
-            # The benchmark's folder is root's alone.
-            self._folder.parent.chmod(0o755)
-            shutil.chown(self._folder, self._user)
-        primary, standby = self._folder / "primary", self._folder / "standby"
+            # Only root can access the benchmark's temporary directory by default.
+            self._directory.parent.chmod(0o755)
+            shutil.chown(self._directory, self._user)
+        primary, standby = self._directory / "primary", self._directory / "standby"
         self._run("initdb", "--username=bench", "--auth=trust", "--encoding=UTF8", "--no-locale", "--pgdata", primary)
         with (primary / "postgresql.conf").open("a") as settings:
             settings.write(SETTINGS)
         self._run(
-            "pg_ctl", "start", "--wait", "--pgdata", primary, "--log", self._folder / "1.log", "-o", f"-p {self.port}"
+            "pg_ctl",
+            "start",
+            "--wait",
+            "--pgdata",
+            primary,
+            "--log",
+            self._directory / "1.log",
+            "-o",
+            f"-p {self.port}",
         )
         try:
-            copy = ("--write-recovery-conf", "--wal-method=stream", "--checkpoint=fast")
+            backup_options = ("--write-recovery-conf", "--wal-method=stream", "--checkpoint=fast")
             source = f"host=127.0.0.1 port={self.port} user=bench application_name=standby"
-            self._run("pg_basebackup", *copy, "--dbname", source, "--pgdata", standby)
-            other = f"-p {self.port + 1}"
-            self._run("pg_ctl", "start", "--wait", "--pgdata", standby, "--log", self._folder / "2.log", "-o", other)
-            self.ask("ALTER SYSTEM SET synchronous_standby_names = '*'")
-            self.ask("SELECT pg_reload_conf()")
+            self._run("pg_basebackup", *backup_options, "--dbname", source, "--pgdata", standby)
+            standby_options = f"-p {self.port + 1}"
+            self._run(
+                "pg_ctl",
+                "start",
+                "--wait",
+                "--pgdata",
+                standby,
+                "--log",
+                self._directory / "2.log",
+                "-o",
+                standby_options,
+            )
+            self.query("ALTER SYSTEM SET synchronous_standby_names = '*'")
+            self.query("SELECT pg_reload_conf()")
             self._check_durable()
         except BaseException:
             self.__exit__()
@@ -61,39 +83,39 @@ class PostgresPair:
         return self
 
     def _check_durable(self) -> None:
-        """Nothing is acknowledged unless the standby has it."""
+        """Wait until the standby is synchronous, so that no commit is acknowledged before the standby has it."""
         for _ in range(100):
-            if self.ask("SELECT sync_state FROM pg_stat_replication") == "sync":
+            if self.query("SELECT sync_state FROM pg_stat_replication") == "sync":
                 return
-            self.ask("SELECT pg_sleep(0.1)")
-        raise BenchmarkError("PostgreSQL's standby does not become a synchronous one")
+            self.query("SELECT pg_sleep(0.1)")
+        raise BenchmarkError("PostgreSQL's standby did not become synchronous")
 
-    def ask(self, statement: str) -> str:
+    def query(self, statement: str) -> str:
         return self._run("psql", "--no-psqlrc", "--tuples-only", "--no-align", self.url, "--command", statement).strip()
 
     def _run(self, program: str, *arguments: object) -> str:
-        command = [str(self._programs / program), *map(str, arguments)]
-        # `pg_ctl start` leaves a server that keeps what it inherits open: so its output is no pipe.
-        output = self._folder / "output"
+        command = [str(self._bin_dir / program), *map(str, arguments)]
+        # Use a file, not a pipe, because the server that `pg_ctl start` launches keeps inherited descriptors open.
+        output = self._directory / "output"
         with output.open("wb") as file:
-            done = subprocess.run(
+            process = subprocess.run(
                 command,
                 stdout=file,
                 stderr=file,
                 user=self._user,
-                cwd=self._folder,
+                cwd=self._directory,
                 check=False,
                 stdin=subprocess.DEVNULL,
             )
         text = output.read_text()
-        if done.returncode != 0:
-            raise BenchmarkError(f"{program} ended with {done.returncode}:\n{text[-2000:]}")
+        if process.returncode != 0:
+            raise BenchmarkError(f"{program} exited with code {process.returncode}:\n{text[-2000:]}")
         return text
 
-    def __exit__(self, *reason: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         for name in ("standby", "primary"):
-            if (self._folder / name / "postmaster.pid").exists():
+            if (self._directory / name / "postmaster.pid").exists():
                 try:
-                    self._run("pg_ctl", "stop", "--mode=fast", "--wait", "--pgdata", self._folder / name)
+                    self._run("pg_ctl", "stop", "--mode=fast", "--wait", "--pgdata", self._directory / name)
                 except BenchmarkError as error:
                     print(error, file=sys.stderr)

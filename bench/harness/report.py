@@ -1,4 +1,4 @@
-"""Measured numbers with their targets, and how much memory a process has."""
+"""Reports benchmark measurements against their targets, and reads the memory use of processes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ MIB = 1 << 20
 
 
 @dataclass(frozen=True)
-class Figure:
-    """One measured number of one node, with the target that it must not pass, where it has one."""
+class Metric:
+    """One measured value for one node, with an optional upper limit as its target."""
 
     node: int
     what: str
@@ -28,18 +28,18 @@ class Figure:
 
 
 class Report:
-    """Prints each figure as it comes and keeps it."""
+    """Prints each measurement as it is added, and keeps all of them for JSON output."""
 
     def __init__(self) -> None:
-        self.figures: list[Figure] = []
+        self.metrics: list[Metric] = []
 
-    def add(self, figure: Figure) -> None:
-        self.figures.append(figure)
-        print(figure, flush=True)
+    def add(self, metric: Metric) -> None:
+        self.metrics.append(metric)
+        print(metric, flush=True)
 
 
 def memory_mib(process_id: int, field: str = "VmRSS") -> float:
-    """A field of /proc/PID/status in MiB: VmRSS is resident now, VmHWM its peak."""
+    """Return a field of /proc/PID/status in MiB. VmRSS is the current resident size, and VmHWM is its peak."""
     for line in Path(f"/proc/{process_id}/status").read_text().splitlines():
         if line.startswith(f"{field}:"):
             return int(line.split()[1]) / 1024

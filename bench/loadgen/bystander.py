@@ -1,8 +1,10 @@
-"""A client that has nothing to do with an attack: `python -m loadgen.bystander SERVICE NAME HOST:PORT`.
+"""A well-behaved client that measures latency and failures while an attack runs.
 
-100 times a second it begins a call, a write and a read in turn, whatever has become of those before: so a server that
-stands still for a second lets a hundred calls wait, as it would with a hundred clients.  Once its stdin has ended it
-waits for its last answers and prints a `Record`.  Each write makes a key of its own, so that a lost one is missed.
+Usage: `python -m loadgen.bystander SERVICE NAME HOST:PORT`.
+
+It starts 100 calls per second, alternating writes and reads, without waiting for earlier calls. A server that stalls
+for a second therefore delays a hundred calls, as it would with a hundred clients. When stdin is closed, it waits for
+the remaining responses and prints a `BystanderResult`. Each write creates its own key, so lost writes can be detected.
 """
 
 from __future__ import annotations
@@ -23,201 +25,206 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import KazooException
 from kazoo.interfaces import IAsyncResult
 
-from harness.etcd_cluster import CALL_SECONDS, PUT, RANGE, Calls, Done
-from harness.helper_process import wait_for_begin
+from harness.etcd_cluster import CALL_TIMEOUT_S, PUT, RANGE, DoneCallback, UnaryClient
+from harness.helper_process import wait_for_start_signal
 from quorate.wire.etcd import etcd_pb2 as pb
 
 INTERVAL_S = 0.01
 VALUE = b"x" * 100
-MOST_AT_ONCE = 200
-"""Calls that go over HTTP."""
+MAX_HTTP_CONCURRENCY = 200
+"""The maximum number of concurrent HTTP calls."""
 
 
-class Record(msgspec.Struct):
-    """What one bystander lived through."""
+class BystanderResult(msgspec.Struct):
+    """The latencies, failures and acknowledged writes that one bystander client observed."""
 
-    waits_ms: list[float]
-    """Of each call, failed ones too."""
+    latencies_ms: list[float]
+    """The latency of every call, including failed ones."""
     failures: dict[str, int]
     acknowledged: list[int]
-    """The numbers of the writes that were."""
+    """The sequence numbers of the acknowledged writes."""
 
 
-class Client(Protocol):
-    def write(self, number: int, done: Done) -> None: ...
+class ServiceClient(Protocol):
+    """The non-blocking read and write interface that a bystander uses for each service."""
 
-    def read(self, done: Done) -> None: ...
+    def write(self, number: int, on_done: DoneCallback) -> None: ...
 
-    def written(self) -> set[int]:
-        """The numbers of all writes that the cluster holds.  Raises OSError where this node cannot say."""
+    def read(self, on_done: DoneCallback) -> None: ...
+
+    def stored_writes(self) -> set[int]:
+        """Return the sequence numbers of all stored writes. Raise `OSError` if this node cannot serve the read."""
         ...
 
     def close(self) -> None: ...
 
 
 class EtcdClient:
-    """By grpcio."""
+    """A bystander's client for the etcd service, based on grpcio."""
 
     def __init__(self, endpoint: str, name: str) -> None:
-        self._calls = Calls(endpoint)
+        self._client = UnaryClient(endpoint)
         self._prefix = f"bystander/{name}/".encode()
 
-    def write(self, number: int, done: Done) -> None:
-        self._calls.begin(PUT, pb.PutRequest(key=self._prefix + b"%06d" % number, value=VALUE), done)
+    def write(self, number: int, on_done: DoneCallback) -> None:
+        self._client.start_call(PUT, pb.PutRequest(key=self._prefix + b"%06d" % number, value=VALUE), on_done)
 
-    def read(self, done: Done) -> None:
-        self._calls.begin(RANGE, pb.RangeRequest(key=self._prefix + b"%06d" % 0), done)
+    def read(self, on_done: DoneCallback) -> None:
+        self._client.start_call(RANGE, pb.RangeRequest(key=self._prefix + b"%06d" % 0), on_done)
 
-    def written(self) -> set[int]:
-        everything = pb.RangeRequest(key=self._prefix, range_end=self._prefix[:-1] + b"0", keys_only=True)
+    def stored_writes(self) -> set[int]:
+        request = pb.RangeRequest(key=self._prefix, range_end=self._prefix[:-1] + b"0", keys_only=True)
         try:
-            answer = self._calls.call(RANGE, everything, pb.RangeResponse)
+            response = self._client.call(RANGE, request, pb.RangeResponse)
         except grpc.RpcError as error:
             raise OSError(error.details()) from error
-        return {int(pair.key.rpartition(b"/")[2]) for pair in answer.kvs}
+        return {int(pair.key.rpartition(b"/")[2]) for pair in response.kvs}
 
     def close(self) -> None:
-        self._calls.__exit__()
+        self._client.__exit__()
 
 
 class ZooKeeperClient:
-    """By kazoo, with a session for writes and one for reads: in one session each would wait for the one before."""
+    """A bystander's client for the ZooKeeper service, based on kazoo.
+
+    Reads and writes use separate sessions, because requests in one session wait for each other.
+    """
 
     def __init__(self, endpoint: str, name: str) -> None:
-        """Raises OSError."""
-        self._writing, self._reading = (KazooClient(hosts=endpoint) for _ in range(2))
+        """Open both sessions. Raise `OSError` on timeout."""
+        self._write_session, self._read_session = (KazooClient(hosts=endpoint) for _ in range(2))
         self._parent = f"/bystander-{name}"
-        for client in (self._writing, self._reading):
+        for client in (self._write_session, self._read_session):
             try:
-                client.start(timeout=CALL_SECONDS)
+                client.start(timeout=CALL_TIMEOUT_S)
             except client.handler.timeout_exception as error:
-                raise OSError(f"no session at {endpoint}") from error
-        self._writing.ensure_path(self._parent)
+                raise OSError(f"could not open a session at {endpoint}") from error
+        self._write_session.ensure_path(self._parent)
 
-    def write(self, number: int, done: Done) -> None:
-        _tell(self._writing.create_async(f"{self._parent}/{number}", VALUE), done)
+    def write(self, number: int, on_done: DoneCallback) -> None:
+        _notify_when_done(self._write_session.create_async(f"{self._parent}/{number}", VALUE), on_done)
 
-    def read(self, done: Done) -> None:
-        _tell(self._reading.get_async("/"), done)
+    def read(self, on_done: DoneCallback) -> None:
+        _notify_when_done(self._read_session.get_async("/"), on_done)
 
-    def written(self) -> set[int]:
+    def stored_writes(self) -> set[int]:
         try:
-            self._reading.sync(self._parent)
-            return {int(name) for name in self._reading.get_children(self._parent)}
-        except (KazooException, self._reading.handler.timeout_exception) as error:
+            self._read_session.sync(self._parent)
+            return {int(name) for name in self._read_session.get_children(self._parent)}
+        except (KazooException, self._read_session.handler.timeout_exception) as error:
             raise OSError(repr(error)) from error
 
     def close(self) -> None:
-        for client in (self._writing, self._reading):
+        for client in (self._write_session, self._read_session):
             client.stop()
             client.close()
 
 
 class ObjectsClient:
-    """Over HTTP, with a connection for each call that is under way."""
+    """A bystander's client for the objects service, with one HTTP connection per call in flight."""
 
     def __init__(self, endpoint: str, name: str) -> None:
         self._endpoint = endpoint
         self._name = name
-        self._threads = ThreadPoolExecutor(MOST_AT_ONCE)
-        self._own = threading.local()
+        self._threads = ThreadPoolExecutor(MAX_HTTP_CONCURRENCY)
+        self._thread_local = threading.local()
 
-    def write(self, number: int, done: Done) -> None:
-        self._threads.submit(self._tell, done, "POST", f"/mark/{self._name}-{number:06}/set")
+    def write(self, number: int, on_done: DoneCallback) -> None:
+        self._threads.submit(self._request_and_notify, on_done, "POST", f"/mark/{self._name}-{number:06}/set")
 
-    def read(self, done: Done) -> None:
-        self._threads.submit(self._tell, done, "GET", f"/mark/{self._name}-000000")
+    def read(self, on_done: DoneCallback) -> None:
+        self._threads.submit(self._request_and_notify, on_done, "GET", f"/mark/{self._name}-000000")
 
-    def written(self) -> set[int]:
-        found: set[int] = set()
+    def stored_writes(self) -> set[int]:
+        numbers: set[int] = set()
         path = f"/mark?after={self._name}-&limit=1000"
-        while path and len(found) % 1000 == 0:
-            page = msgspec.json.decode(self._ask("GET", path))
-            names = [each["key"].rpartition("-") for each in page["objects"]]
-            found.update(int(number) for name, _, number in names if name == self._name)
+        while path and len(numbers) % 1000 == 0:
+            page = msgspec.json.decode(self._request("GET", path))
+            names = [item["key"].rpartition("-") for item in page["objects"]]
+            numbers.update(int(number) for name, _, number in names if name == self._name)
             path = page["next"]
-        return found
+        return numbers
 
-    def _ask(self, method: str, path: str) -> bytes:
-        """Raises OSError."""
-        connection: HTTPConnection | None = getattr(self._own, "connection", None)
+    def _request(self, method: str, path: str) -> bytes:
+        """Send a request on this thread's connection and return the body. Raise `OSError` on failure."""
+        connection: HTTPConnection | None = getattr(self._thread_local, "connection", None)
         if connection is None:
-            connection = self._own.connection = HTTPConnection(self._endpoint, timeout=CALL_SECONDS)
+            connection = self._thread_local.connection = HTTPConnection(self._endpoint, timeout=CALL_TIMEOUT_S)
         try:
             connection.request(method, path, headers={"Content-Type": "application/json"})
-            answer = connection.getresponse()
-            body = answer.read()
+            response = connection.getresponse()
+            body = response.read()
         except (OSError, HTTPException) as error:
             connection.close()
             raise OSError(type(error).__name__) from error
-        if answer.status != 200:
-            raise OSError(f"status {answer.status}")
+        if response.status != 200:
+            raise OSError(f"status {response.status}")
         return body
 
-    def _tell(self, done: Done, method: str, path: str) -> None:
+    def _request_and_notify(self, on_done: DoneCallback, method: str, path: str) -> None:
         try:
-            self._ask(method, path)
+            self._request(method, path)
         except OSError as error:
-            done(str(error))
+            on_done(str(error))
         else:
-            done(None)
+            on_done(None)
 
     def close(self) -> None:
         self._threads.shutdown(cancel_futures=True)
 
 
-def _tell(call: IAsyncResult, done: Done) -> None:
-    call.rawlink(lambda call: done(None if call.exception is None else type(call.exception).__name__))
+def _notify_when_done(call: IAsyncResult, on_done: DoneCallback) -> None:
+    call.rawlink(lambda call: on_done(None if call.exception is None else type(call.exception).__name__))
 
 
-CLIENTS: dict[str, Callable[[str, str], Client]] = {
+CLIENTS: dict[str, Callable[[str, str], ServiceClient]] = {
     "etcd": EtcdClient,
     "zookeeper": ZooKeeperClient,
     "objects": ObjectsClient,
 }
 
 
-def connect(service: str, endpoint: str, name: str) -> Client:
+def connect(service: str, endpoint: str, name: str) -> ServiceClient:
     return CLIENTS[service](endpoint, name)
 
 
 class Bystander:
-    """Begins calls and notes how long each takes."""
+    """Starts reads and writes at a fixed rate, and records the latency and result of each."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: ServiceClient) -> None:
         self._client = client
-        self._waits_ms: list[float] = []
+        self._latencies_ms: list[float] = []
         self._failures: Counter[str] = Counter()
         self._acknowledged: list[int] = []
-        self._begun: dict[int, float] = {}
-        """Call -> when, of those that are not answered."""
+        self._in_flight: dict[int, float] = {}
+        """The start time of each call in flight, by sequence number."""
 
-    def run(self, stop: threading.Event) -> Record:
+    def run(self, stop: threading.Event) -> BystanderResult:
         number, next_s = 0, time.monotonic()
         while not stop.wait(max(0.0, next_s - time.monotonic())):
-            self._call(number)
+            self._start_call(number)
             number += 1
             next_s = max(next_s + INTERVAL_S, time.monotonic() - INTERVAL_S)
-        give_up_s = time.monotonic() + CALL_SECONDS
-        while self._begun and time.monotonic() < give_up_s:
+        deadline_s = time.monotonic() + CALL_TIMEOUT_S
+        while self._in_flight and time.monotonic() < deadline_s:
             time.sleep(INTERVAL_S)
-        for call in list(self._begun):
-            self._done(call, "no answer")
-        return Record(self._waits_ms, dict(self._failures), self._acknowledged)
+        for call in list(self._in_flight):
+            self._on_call_done(call, "no response")
+        return BystanderResult(self._latencies_ms, dict(self._failures), self._acknowledged)
 
-    def _call(self, number: int) -> None:
-        self._begun[number] = time.monotonic()
+    def _start_call(self, number: int) -> None:
+        self._in_flight[number] = time.monotonic()
         if number % 2:
-            self._client.read(lambda error: self._done(number, error))
+            self._client.read(lambda error: self._on_call_done(number, error))
         else:
-            self._client.write(number, lambda error: self._done(number, error))
+            self._client.write(number, lambda error: self._on_call_done(number, error))
 
-    def _done(self, number: int, error: str | None) -> None:
-        """Called by threads of the client's library."""
-        begun_s = self._begun.pop(number, None)
-        if begun_s is None:
+    def _on_call_done(self, number: int, error: str | None) -> None:
+        """Record the result of a call. This runs on the client library's threads."""
+        started_s = self._in_flight.pop(number, None)
+        if started_s is None:
             return
-        self._waits_ms.append((time.monotonic() - begun_s) * 1000)
+        self._latencies_ms.append((time.monotonic() - started_s) * 1000)
         if error is not None:
             self._failures[error] += 1
         elif number % 2 == 0:
@@ -229,7 +236,7 @@ def main() -> None:
     logging.disable()
     client = connect(service, endpoint, name)
     stop = threading.Event()
-    wait_for_begin(stop.set)
+    wait_for_start_signal(stop.set)
     print(msgspec.json.encode(Bystander(client).run(stop)).decode(), flush=True)
     client.close()
 

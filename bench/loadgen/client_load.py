@@ -1,7 +1,7 @@
-"""The load of bench/client.py: one client library, one operation, some callers; prints a line of JSON.
+"""Measures one operation of one client library for bench/client.py, and prints the result as a line of JSON.
 
-It runs in the environment of its library, so it imports nothing else but the standard library.  Callers are threads
-where the library blocks, and tasks where it is asynchronous.  Each caller has a key and a lock of its own.
+It runs in the virtual environment of that library, so it imports only the library and the standard library. Callers are
+threads for blocking libraries and tasks for asynchronous ones. Each caller has its own key and lock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from statistics import median
 from typing import Any, TypeAlias
 
 Call: TypeAlias = Callable[[str], Any]
-"""Of the name of a key or lock.  Asynchronous libraries return what has to be awaited."""
+"""Performs one operation on the named key or lock. Asynchronous libraries return an awaitable."""
 
 VALUE = b"x" * 100
 LOCK_TTL_S = 10
@@ -123,46 +123,46 @@ LIBRARIES = {
 
 
 def run_threads(call: Call, names: Sequence[str], seconds: float) -> list[float]:
-    """Seconds that each call took, of those that ended in time."""
-    taken: list[list[float]] = [[] for _ in names]
-    until = time.perf_counter() + seconds
+    """Run `call` repeatedly in one thread per name for `seconds`, and return the latency of every call."""
+    latencies_s: list[list[float]] = [[] for _ in names]
+    deadline_s = time.perf_counter() + seconds
     failures: list[Exception] = []
 
-    def work(name: str, own: list[float]) -> None:
+    def run_caller(name: str, caller_latencies_s: list[float]) -> None:
         try:
-            before = time.perf_counter()
-            while before < until:
+            started_s = time.perf_counter()
+            while started_s < deadline_s:
                 call(name)
                 now = time.perf_counter()
-                own.append(now - before)
-                before = now
+                caller_latencies_s.append(now - started_s)
+                started_s = now
         except Exception as error:
             failures.append(error)
 
-    threads = [threading.Thread(target=work, args=pair) for pair in zip(names, taken, strict=True)]
+    threads = [threading.Thread(target=run_caller, args=pair) for pair in zip(names, latencies_s, strict=True)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     if failures:
         raise failures[0]
-    return [each for own in taken for each in own]
+    return [latency_s for caller_latencies_s in latencies_s for latency_s in caller_latencies_s]
 
 
 async def run_tasks(call: Call, names: Sequence[str], seconds: float) -> list[float]:
-    taken: list[float] = []
-    until = time.perf_counter() + seconds
+    latencies_s: list[float] = []
+    deadline_s = time.perf_counter() + seconds
 
-    async def work(name: str) -> None:
-        before = time.perf_counter()
-        while before < until:
+    async def run_caller(name: str) -> None:
+        started_s = time.perf_counter()
+        while started_s < deadline_s:
             await call(name)
             now = time.perf_counter()
-            taken.append(now - before)
-            before = now
+            latencies_s.append(now - started_s)
+            started_s = now
 
-    await asyncio.gather(*map(work, names))
-    return taken
+    await asyncio.gather(*map(run_caller, names))
+    return latencies_s
 
 
 def main() -> None:
@@ -183,16 +183,16 @@ def main() -> None:
             await run_tasks(calls[arguments.operation], names, warm_up_s)
             return await run_tasks(calls[arguments.operation], names, arguments.seconds)
 
-        taken = asyncio.run(run())
+        latencies_s = asyncio.run(run())
     else:
         calls = LIBRARIES[arguments.library](arguments.address)
         for name in names:
             calls.get("prepare", calls["put"])(name)
         run_threads(calls[arguments.operation], names, warm_up_s)
-        taken = run_threads(calls[arguments.operation], names, arguments.seconds)
-    load = {"calls_per_second": len(taken) / arguments.seconds, "median_us": median(taken) * 1e6}
-    print(json.dumps(load), flush=True)
-    os._exit(0)  # some libraries leave threads that would be waited for
+        latencies_s = run_threads(calls[arguments.operation], names, arguments.seconds)
+    result = {"calls_per_second": len(latencies_s) / arguments.seconds, "median_us": median(latencies_s) * 1e6}
+    print(json.dumps(result), flush=True)
+    os._exit(0)  # Some libraries leave threads that would block a normal exit.
 
 
 if __name__ == "__main__":

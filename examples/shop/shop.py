@@ -1,17 +1,19 @@
-"""A shop: what the cluster of `quorate serve shop.py` keeps, and what can be done with it."""
+"""The replicated objects and the order transaction of an example shop. Run it with `quorate serve shop.py`."""
 
 import quorate
 
 
 class OutOfStock(quorate.ObjectError):
-    """There is less than was asked for."""
+    """Fewer items are in stock than were requested."""
 
 
 class Broke(quorate.ObjectError):
-    """There is not enough money."""
+    """The purse does not hold enough money for the payment."""
 
 
 class Stock(quorate.Object):
+    """The number of items in stock and the unit price of one product."""
+
     items: int = 0
     price: int = 0
 
@@ -21,7 +23,7 @@ class Stock(quorate.Object):
         return self.items
 
     def take(self, count: int) -> int:
-        """What it costs."""
+        """Remove `count` items from the stock and return their total price."""
         if self.items < count:
             raise OutOfStock(self.key)
         self.items -= count
@@ -29,6 +31,8 @@ class Stock(quorate.Object):
 
 
 class Purse(quorate.Object):
+    """The balance of one customer."""
+
     money: int = 0
 
     def fill(self, amount: int) -> int:
@@ -43,6 +47,8 @@ class Purse(quorate.Object):
 
 
 class Order(quorate.Object):
+    """A record of one completed purchase."""
+
     customer: str
     product: str
     count: int

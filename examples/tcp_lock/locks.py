@@ -1,34 +1,34 @@
-"""What is replicated: locks with a queue each, sessions with a lease each, and fencing tokens."""
+"""The replicated state machine of the example lock service: FIFO locks, session leases and fencing tokens."""
 
 from __future__ import annotations
 
 import quorate
 
 
-class NoSession(quorate.CommandError):
-    """The session's lease is over, or there never was such a session: it holds nothing and waits for nothing."""
+class NoSessionError(quorate.CommandError):
+    """The session has expired or never existed, so it neither holds nor waits for any lock."""
 
 
-class AlreadyAsked(quorate.CommandError):
-    """The session holds this lock or waits for it."""
+class AlreadyRequestedError(quorate.CommandError):
+    """The session already holds this lock or is waiting for it."""
 
 
-class NotAsked(quorate.CommandError):
+class NotRequestedError(quorate.CommandError):
     """The session neither holds this lock nor waits for it."""
 
 
 class Locks(quorate.StateMachine):
-    """A session gets a lock when those that asked for it earlier are gone.
+    """A replicated state machine that grants locks to sessions in FIFO order.
 
-    Time is `now_ms`, which the log brings: all nodes agree on which lease is over, and when.
+    Leases use `now_ms`, which comes from the replicated log, so all nodes agree on when a lease expires.
     """
 
     queues: dict[str, list[str]]
-    """Lock -> sessions in the order in which they asked; the first one holds it.  Never empty."""
+    """For each lock, the sessions in request order. The first one holds the lock. A queue is never empty."""
     tokens: dict[str, int]
-    """Lock -> the fencing token of its holder.  Each grant, of any lock, has a higher one than all before."""
+    """For each lock, the fencing token of its holder. Tokens increase with every grant, across all locks."""
     leases: dict[str, int]
-    """Session -> until when it lives (ms) unless it is renewed."""
+    """For each session, the time in milliseconds at which it expires unless it is renewed."""
     last_token: int
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Locks(quorate.StateMachine):
 
     @quorate.command
     def renew(self, sessions: list[str], lease_ms: int) -> list[str]:
-        """Those that are no more."""
+        """Extend the leases of `sessions`, and return the sessions that no longer exist."""
         for session in sessions:
             if session in self.leases:
                 self.leases[session] = self.now_ms + lease_ms
@@ -51,27 +51,27 @@ class Locks(quorate.StateMachine):
 
     @quorate.command
     def close(self, session: str) -> None:
-        """Leave every queue.  Of a session that is no more this is no error: it may be done twice."""
+        """End a session and remove it from every queue. This is idempotent, so it is safe to retry."""
         if self.leases.pop(session, None) is not None:
             for name in [name for name, queue in self.queues.items() if session in queue]:
-                self._leave(session, name)
+                self._dequeue(session, name)
 
     @quorate.command
     def expire(self) -> list[str]:
-        """End the sessions whose lease is over; those."""
-        over = [session for session, until_ms in self.leases.items() if until_ms < self.now_ms]
-        for session in over:
+        """Close the sessions whose lease has expired, and return them."""
+        expired = [session for session, expires_ms in self.leases.items() if expires_ms < self.now_ms]
+        for session in expired:
             self.close(session)
-        return over
+        return expired
 
     @quorate.command
     def lock(self, session: str, name: str) -> int:
-        """Ask for a lock; how many are before this session, 0 where it holds it now."""
+        """Request a lock. Return the number of sessions ahead in the queue, which is 0 if the lock was granted."""
         if session not in self.leases:
-            raise NoSession(session)
+            raise NoSessionError(session)
         queue = self.queues.get(name, [])
         if session in queue:
-            raise AlreadyAsked(name)
+            raise AlreadyRequestedError(name)
         self.queues[name] = queue
         queue.append(session)
         if len(queue) == 1:
@@ -80,22 +80,22 @@ class Locks(quorate.StateMachine):
 
     @quorate.command
     def unlock(self, session: str, name: str) -> None:
-        """Give a lock back, or stop waiting for it."""
+        """Release a lock, or stop waiting for it."""
         if session not in self.queues.get(name, []):
-            raise NotAsked(name)
-        self._leave(session, name)
+            raise NotRequestedError(name)
+        self._dequeue(session, name)
 
-    def places(self, names: list[str]) -> dict[str, tuple[list[str], int]]:
-        """Lock -> who holds it and then who waits for it, and the holder's token (0 where there is none)."""
+    def get_queues(self, names: list[str]) -> dict[str, tuple[list[str], int]]:
+        """Return each lock's queue (holder first) and the holder's fencing token, which is 0 if the lock is free."""
         return {name: (self.queues.get(name, []), self.tokens.get(name, 0)) for name in names}
 
-    def _leave(self, session: str, name: str) -> None:
+    def _dequeue(self, session: str, name: str) -> None:
         queue = self.queues[name]
-        held = queue[0] == session
+        was_holder = queue[0] == session
         queue.remove(session)
         if not queue:
             del self.queues[name], self.tokens[name]
-        elif held:
+        elif was_holder:
             self._grant(name)
 
     def _grant(self, name: str) -> None:

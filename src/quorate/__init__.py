@@ -1,4 +1,14 @@
-"""Quorate: a coordination service and a consensus laboratory in pure Python."""
+"""Quorate: a distributed coordination service and consensus simulator in pure Python.
+
+The main entry points are:
+
+- `Client` and `AsyncClient`, for keys, watches, locks, queues and other recipes on a Quorate or etcd cluster.
+- `Object`, `Objects` and `AsyncObjects`, to define and call replicated objects.
+- `StateMachine`, `Replicated` and `AsyncReplicated`, to embed a replicated state machine in your own program.
+- `Server`, to run a server in tests.
+
+The exceptions are described in `quorate.errors`, and the architecture in `docs/internals/design.md`.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +55,7 @@ if TYPE_CHECKING:
     from quorate.statemachine.sync_replicated import Replicated
     from quorate.testing.server import Server
 
-_HOMES = MappingProxyType(
+_MODULE_BY_NAME = MappingProxyType(
     {
         **dict.fromkeys(
             (
@@ -86,7 +96,7 @@ _HOMES = MappingProxyType(
         "transaction": "quorate.objects.model.transaction",
     }
 )
-"""Name -> the module that has it, imported when somebody asks: every module of Quorate imports this one first."""
+"""Maps each public name to its module. Names are imported lazily, because importing any submodule runs this file."""
 
 
 __all__ = [
@@ -134,15 +144,15 @@ __all__ = [
 
 
 def __dir__() -> list[str]:
-    """For the Tab key."""
+    """Include the lazily imported names, so that tab completion finds them."""
     return sorted({*globals(), *__all__})
 
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept every misspelled name
 
     def __getattr__(name: str) -> Any:
-        if name not in _HOMES:
+        if name not in _MODULE_BY_NAME:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module
 
-        return getattr(import_module(_HOMES[name]), name)
+        return getattr(import_module(_MODULE_BY_NAME[name]), name)

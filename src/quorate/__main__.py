@@ -1,4 +1,4 @@
-"""The `quorate` command, also as `python -m quorate`.  A node runs compiled modules, where there are any."""
+"""Entry point of the `quorate` command and `python -m quorate`. Nodes use compiled modules if available."""
 
 import sys
 
@@ -6,7 +6,7 @@ import sys
 def run() -> None:
     try:
         _run()
-    except KeyboardInterrupt:  # while it imports
+    except KeyboardInterrupt:  # Ctrl-C during the imports.
         sys.exit(130)
 
 
@@ -18,11 +18,11 @@ def runs_node(arguments: list[str]) -> bool:
 
 def _run() -> None:
     if runs_node(sys.argv[1:]):
-        from quorate.compilation.finder import State, use_compiled
+        from quorate.compilation.finder import BuildState, use_compiled
 
-        found = use_compiled()
-        if found in (State.OUTDATED, State.UNUSABLE):
-            print(f"This node runs {found.value}: quorate compile", file=sys.stderr)
+        build_state = use_compiled()
+        if build_state in (BuildState.OUTDATED, BuildState.UNUSABLE):
+            print(f"This node runs {build_state.value}: quorate compile", file=sys.stderr)
     from quorate.cli.main import main
 
     main()

@@ -1,81 +1,104 @@
-"""What Quorate's Python interfaces raise: one tree for clients, recipes and replicated classes.
+"""The exceptions raised by Quorate's clients, recipes, replicated state machines and objects.
 
+The most important distinction is whether a failed request took effect. `Refused` means that it did not, so a retry is
+safe. `OutcomeUnknown` means that it may have.
+
+```text
 QuorateError
-  Refused               certainly not done, and never will be: it may be tried again
-    Unavailable         no server could be reached, or the cluster has no leader (not a TimeoutError)
-    NotAcquired         a lock, a permit or a leadership was not to be had within the time limit (also a TimeoutError)
-    QueueEmpty          no job came within the time limit (also a queue.Empty)
-    Conflict            a condition did not hold: the key is there, is missing, or has changed
-    ClientClosed        the client was closed before it asked
-  OutcomeUnknown        it may have been done, or may yet be: only the caller can know whether to ask again
-  LockLost              what a `with` block relied on is no longer held
-    LeadershipLost      the same, of an election
-  Compacted             the history that was asked for is no longer kept
+  Refused               the request had no effect and can be retried
+    Unavailable         no server was reachable, or the cluster has no leader (not a TimeoutError)
+    NotAcquired         a wait for a lock, permit or leadership timed out (also a TimeoutError)
+    QueueEmpty          a wait for a job timed out (also a TimeoutError and a queue.Empty)
+    Conflict            a precondition failed: the key exists, is missing or has changed
+    ClientClosed        the client is closed
+  OutcomeUnknown        the request may have taken effect, or may still do so
+  LockLost              a lock, permit or job is no longer held
+    LeadershipLost      this client is no longer the elected leader
+  Compacted             the requested revision is no longer available
+```
 
-Of replicated classes (`quorate.AsyncReplicated`):
+Raised by replicated state machines (`quorate.AsyncReplicated`):
 
-  CommandError          the command was carried out, and this is what it came to: the same on every node
-    InvalidState        the state now holds what its declaration does not allow, so no snapshot can be taken
-  InvalidCommand        never submitted: it is no command of the class, or too large (also a ValueError)
-  NodeStopped           never submitted: this node does not run
-  StateMachineFailed    why a node stopped: the class broke its word
-  CannotStart           the node's settings, folder or addresses are wrong
+```text
+  CommandError          a command failed deterministically, in the same way on every node
+    InvalidState        a command left the state in violation of its declared types
+  InvalidCommand        the call is not a valid command and was not submitted (also a ValueError)
+  NodeStopped           the node is not running, so the command was not submitted
+  StateMachineFailed    the state machine failed unexpectedly, which stopped the node
+  CannotStart           the node's settings, data directory or addresses are invalid
+```
 
-Of objects (`quorate.Object`):
+Raised by replicated objects (`quorate.Object`):
 
-  ObjectError           a method's or transaction's answer: it cannot do what it was asked for, and nothing was changed
-    ObjectNotFound      the object was never created, or is deleted, and its class has no default for each field
-    ObjectExists        it is there already
-  CallFailed            the code raised something else, or took too long: nothing was changed, and its author must look
+```text
+  ObjectError           a method or transaction rejected the call and changed nothing
+    ObjectNotFound      the object does not exist
+    ObjectExists        the object already exists
+  CallFailed            the code raised an unexpected exception or exceeded a resource limit
+```
 """
 
 from __future__ import annotations
 
 
 class QuorateError(Exception):
-    """Base of all."""
+    """Base class of Quorate's public exceptions."""
 
 
 class Refused(QuorateError):
-    """Certainly not done, and never will be.  It may be tried again."""
+    """The request had no effect and will not take effect later, so it is safe to retry."""
 
 
 class Unavailable(Refused):
-    """The cluster could not serve the request in time: no server was reachable, or there was no leader.
+    """The cluster could not serve the request in time, because no server was reachable or there was no leader.
 
-    The request had no effect and can be retried.  This is deliberately not a `TimeoutError`, so that code which handles
+    The request had no effect and can be retried. This is deliberately not a `TimeoutError`, so that code which handles
     `NotAcquired` or `QueueEmpty` does not mistake an outage for a busy lock or an empty queue.
     """
 
 
 class NotAcquired(Refused, TimeoutError):
-    """Others held it until the time limit had passed."""
+    """A wait for a lock, permit, leadership, barrier or service instance timed out.
+
+    The cluster was reachable and confirmed that the resource was still unavailable. An outage raises `Unavailable`
+    instead.
+    """
 
 
 class Conflict(Refused):
-    """A condition of the change did not hold.  Nothing was changed."""
+    """A precondition of the write failed, so nothing was changed.
+
+    For example, the key already exists, or it was modified after it was read. Read the current state before retrying.
+    """
 
 
 class ClientClosed(Refused):
-    """The client was closed before it asked."""
+    """The client was closed before it could complete the request."""
 
 
 class OutcomeUnknown(QuorateError):
-    """It may have been done, or may yet be, at any later time.  It is never sent twice where that could do harm."""
+    """No response arrived, so the request may have taken effect or may still take effect later.
+
+    The client never resends a request if executing it twice could do harm. Retry only if the operation is idempotent.
+    """
 
 
 class LockLost(QuorateError):
-    """What the block relied on is no longer held: another client may have it now."""
+    """A lock, permit or job is no longer held by this client, and another client may hold it now.
+
+    This happens when the client's session expires or when the key that represents the lock is deleted.
+    """
 
 
 class LeadershipLost(LockLost):
-    """This client no longer leads: another one may."""
+    """This client is no longer the leader of an election, and another client may be the leader now."""
 
 
 class Compacted(QuorateError):
-    """The history that was asked for is no longer kept: read the present state, and go on from there.
+    """The requested revision is no longer available. Read the current state and continue from its revision.
 
-    `revision` is the oldest that is kept, 0 where the server did not say.
+    Attributes:
+        revision: The oldest revision that is still available, or 0 if the server did not report it.
     """
 
     def __init__(self, message: str, revision: int = 0) -> None:
@@ -84,50 +107,69 @@ class Compacted(QuorateError):
 
 
 class CommandError(QuorateError):
-    """An answer of a command that cannot be done: raised by it, and the same on every node.
+    """Base class of the errors that a state machine command raises deliberately.
 
-    Derive your own from it.  It goes to the caller with its arguments; the command counts as carried out.
+    Subclass it for your application's errors. The command must raise the same error on every node. The caller receives
+    the error with its arguments, and the command counts as applied.
     """
 
 
 class InvalidState(CommandError):
-    """The command was carried out, and left in the state what its declaration does not allow.  Names it.
+    """A command was applied, but left a value in the state that violates the declared types.
 
-    Nothing is lost: no snapshot is taken, and no log is cut, until a command has mended the state.
+    The message names the value. No data is lost: the node takes no snapshots and does not compact its log until another
+    command repairs the state.
     """
 
 
 class InvalidCommand(QuorateError, ValueError):
-    """What was called is no command of the class, or does not fit it.  Nothing was submitted."""
+    """The call is not a valid command of the class, or its arguments are invalid. Nothing was submitted."""
 
 
 class NodeStopped(QuorateError):
-    """This node does not run: not yet, not any more, or it failed, with why as `__cause__`.  Nothing was submitted."""
+    """The command was not submitted because the node has not started, has stopped or has failed.
+
+    If the node failed, `__cause__` holds the reason.
+    """
 
 
 class StateMachineFailed(QuorateError):
-    """The class raised what is no CommandError, or does not fit the log or a snapshot.  It stops the node."""
+    """The state machine failed unexpectedly, which stops the node.
+
+    Either it raised an exception other than `CommandError`, or its class is incompatible with the log or a snapshot.
+    """
 
 
 class CannotStart(QuorateError):
-    """The node cannot start with these settings, this folder or these addresses; the message says what to mend."""
+    """The node cannot start with the given settings, data directory or addresses. The message says what to fix."""
 
 
 class ObjectError(QuorateError):
-    """A method's or a transaction's answer where it cannot do what it was asked for.  Nothing was changed.
+    """Base class of the errors that an object method or transaction raises to reject a call.
 
-    Derive your own from it.  It reaches the caller with its arguments and attributes, which must have a JSON form.
-    An attribute is converted back to its type if the class body or the `__init__` parameter of that name declares it.
+    Nothing is changed when it is raised. Subclass it for your application's errors. The caller receives the error with
+    its arguments and attributes, which must be JSON-serializable. An attribute is converted back to its original type
+    if the class body, or the `__init__` parameter of the same name, declares that type.
+
+    Example:
+        ```python
+        class OutOfStock(quorate.ObjectError):
+            pass
+        ```
     """
 
 
 class ObjectNotFound(ObjectError):
-    """It was never created, or was deleted, and its class has no default for each field."""
+    """The object does not exist, and it cannot be created implicitly because some field has no default."""
 
 
 class ObjectExists(ObjectError):
-    """It is there already."""
+    """The object cannot be created because it already exists."""
 
 
 class CallFailed(QuorateError):
-    """The code raised what is no ObjectError, or it took too long, or too much memory.  Nothing was changed."""
+    """A method or transaction raised an unexpected exception, or exceeded its time or memory limit.
+
+    Nothing was changed. Any exception that is not an `ObjectError` is unexpected, and usually indicates a bug in the
+    object's code.
+    """

@@ -1,7 +1,7 @@
-"""The pytest fixtures `simulate` (docs/simulation_own.md), `quorate_server` and `quorate_cluster` (docs/testing.md).
+"""A pytest plugin that provides the `simulate`, `quorate_server` and `quorate_cluster` fixtures.
 
-pytest imports this module at its start wherever Quorate is installed, so all else is imported when a test asks for a
-fixture, and no sooner.
+See docs/simulation_own.md for `simulate`, and docs/testing.md for the other two. pytest imports this module at startup
+wherever Quorate is installed, so the rest of Quorate is imported only when a test requests a fixture.
 """
 
 from __future__ import annotations
@@ -22,33 +22,37 @@ if TYPE_CHECKING:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("quorate", "simulation (quorate)")
-    group.addoption("--simulate-seed", type=int, metavar="N", help="run `simulate` with this seed, to repeat a failure")
-    group.addoption("--simulate-seeds", type=int, metavar="N", help="run `simulate` with so many seeds, from 0")
+    group.addoption(
+        "--simulate-seed", type=int, metavar="N", help="run `simulate` with this seed, to reproduce a failure"
+    )
+    group.addoption("--simulate-seeds", type=int, metavar="N", help="run `simulate` with seeds 0 to N-1")
 
 
 @pytest.fixture
 def simulate(request: pytest.FixtureRequest) -> Simulate:
-    """Simulate a state machine or client code of your own."""
+    """Return a callable that runs your state machine or client code in the deterministic simulator."""
     from quorate.simulation.user.runner import Simulate
 
     config = request.config
     file = os.path.relpath(request.path, config.invocation_params.dir)
-    test = "::".join([file, *request.node.nodeid.split("::")[1:]])
+    test_id = "::".join([file, *request.node.nodeid.split("::")[1:]])
 
-    def fail(text: str) -> NoReturn:
-        pytest.fail(text, pytrace=False)
+    def fail(message: str) -> NoReturn:
+        pytest.fail(message, pytrace=False)
 
-    def repeat(seed: int) -> str:
-        return f"pytest {shlex.quote(test)} --simulate-seed {seed}"
+    def replay_command(seed: int) -> str:
+        return f"pytest {shlex.quote(test_id)} --simulate-seed {seed}"
 
-    # What tests print is captured, so this asks the terminal behind it.
+    # pytest captures `sys.stdout`, so check the encoding of the real terminal.
     encoding = getattr(sys.__stdout__, "encoding", None) or ""
-    return Simulate(fail, repeat, _seeds(config), ascii_only=encoding.lower().replace("-", "") != "utf8")
+    return Simulate(
+        fail, replay_command, _seeds_from_options(config), ascii_only=encoding.lower().replace("-", "") != "utf8"
+    )
 
 
 @pytest.fixture
 def quorate_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    """An empty `quorate.Server` in this process, for clients of etcd and of ZooKeeper.
+    """Provide an empty in-process `quorate.Server` that accepts etcd and ZooKeeper clients.
 
     During the test, `quorate.Client()` without an address connects to it.
     """
@@ -61,9 +65,9 @@ def quorate_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 
 @pytest.fixture
 def quorate_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    """Three new node processes that can be killed, started again and cut off from each other.
+    """Provide a new cluster of three node processes that can be killed, restarted and partitioned.
 
-    During the test, `quorate.Client()` without an address connects to them.
+    During the test, `quorate.Client()` without an address connects to it.
     """
     from quorate.testing.cluster import Cluster
 
@@ -79,8 +83,8 @@ def _redirect_clients(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
         monkeypatch.setenv(name, value)
 
 
-def _seeds(config: pytest.Config) -> list[int] | None:
-    """Those of the command line."""
+def _seeds_from_options(config: pytest.Config) -> list[int] | None:
+    """Return the seeds selected on the command line, or None if no option was given."""
     seed, count = config.getoption("simulate_seed"), config.getoption("simulate_seeds")
     if seed is not None:
         return [seed]

@@ -22,9 +22,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.node.config.config import load_config, make_config, protections
-from quorate.security.ca import Authority
-from quorate.security.principal import OBSERVER_DENIED
+from quorate.node.config.config import listener_protections, load_config, make_config
+from quorate.security.ca import CertificateAuthority
+from quorate.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.services.etcd.gateway.routes import make_routes
 from quorate.statemachine.embedded import loopback_ports
 from tests.support.e2e.cluster import READY_S, eventually
@@ -71,7 +71,7 @@ class SecuredNode:
     def __init__(self, folder: Path, ports: list[int]) -> None:
         self.folder = folder
         self.ports = dict(zip(LISTENERS, ports, strict=True))
-        self.authority = Authority.create(folder, "prod", 1)
+        self.authority = CertificateAuthority.create(folder, "prod", 1)
         self.authority.issue("node", "0", ["127.0.0.1"], 1)
         self.authority.issue("operator", "ann", [], 1)
         self.authority.issue("observer", "prometheus", [], 1)
@@ -137,7 +137,7 @@ def test_an_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNod
 def test_an_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
     assert http(node.ports["objects"], "/stock", tls=node.tls("client-shop"))[0] == 200
     status, body = http(node.ports["objects"], "/stock", tls=node.tls("observer-prometheus"))
-    assert status == 401 and OBSERVER_DENIED in body
+    assert status == 401 and OBSERVER_DENIED_MESSAGE in body
 
     def opens_session(holder: str) -> bool:
         request = bytes(12) + (10_000).to_bytes(4) + bytes(8) + (16).to_bytes(4) + bytes(16)
@@ -171,7 +171,7 @@ def test_a_loopback_admin_address_need_not_be_in_the_node_certificate(node: Secu
     endpoint = ("--endpoint", f"localhost:{node.ports['admin']}")
     result = node.command("operator-ann", "status", *endpoint)
     assert result.exit_code == 0, result.output
-    Authority.create(tmp_path, "prod", 1)
+    CertificateAuthority.create(tmp_path, "prod", 1)
     result = node.command("operator-ann", "status", *endpoint, "--ca", str(tmp_path / "ca.pem"))
     assert "its certificate is not accepted" in result.output
 
@@ -210,7 +210,7 @@ def printed_config(output: str) -> str:
 def test_member_add_and_restore_print_configurations_as_closed_as_the_cluster(
     node: SecuredNode, tmp_path: Path
 ) -> None:
-    expected = protections(load_config(node.config))
+    expected = listener_protections(load_config(node.config))
     backup = str(tmp_path / "backup")
     assert node.admin("snapshot", "save", backup).exit_code == 0
     restore = ("snapshot", "restore", backup, "--data", str(tmp_path / "data"), "--node", "0", "--peer", "127.0.0.1:1")
@@ -218,7 +218,7 @@ def test_member_add_and_restore_print_configurations_as_closed_as_the_cluster(
     added = node.admin("member", "add", "1", "127.0.0.1:1")
     assert node.admin("member", "remove", "1").exit_code == 0
     for result in (restored, added):
-        assert protections(make_config(tomllib.loads(printed_config(result.output)))) == expected
+        assert listener_protections(make_config(tomllib.loads(printed_config(result.output)))) == expected
 
 
 @pytest.mark.thorough

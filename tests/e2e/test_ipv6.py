@@ -12,11 +12,11 @@ import pytest
 from quorate.node.config.address import parse_address, wildcard_mismatch
 from quorate.node.config.config import make_config
 from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually
-from tests.support.etcd.json_client import answer
+from tests.support.etcd.json_client import fetch
 
 
 def started_members(endpoint: str) -> list[Any] | None:
-    members = answer(endpoint, "/v3/cluster/member/list", "{}")[1]["members"]
+    members = fetch(endpoint, "/v3/cluster/member/list", "{}")[1]["members"]
     return sorted(members, key=lambda member: member["name"]) if all("name" in member for member in members) else None
 
 

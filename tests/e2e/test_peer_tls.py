@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from quorate.net.framing import FrameEncoder
-from quorate.net.peer.handshake import LocalIdentity, greet
-from quorate.net.peer.handshake_messages import ANY_NODE, Purpose
+from quorate.net.peer.handshake import LocalIdentity, make_hello
+from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose
 from quorate.node.config.config import TlsConfig, render_config
-from quorate.security.ca import Authority
+from quorate.security.ca import CertificateAuthority
 from tests.e2e.operations.test_rolling_restart import Increments, restart, wait_for_increments
 from tests.support.e2e.cluster import Cluster, Node, eventually, running
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -24,13 +24,13 @@ pytestmark = pytest.mark.processes
 
 CLEAR, BOTH, TLS = "clear", "both", "tls"
 WHO_IS_THERE = bytes(
-    FrameEncoder().encode(greet(LocalIdentity("tested", "", ANY_NODE, "", ""), ANY_NODE, Purpose.PROBE))
+    FrameEncoder().encode(make_hello(LocalIdentity("tested", "", ANY_NODE, "", ""), ANY_NODE, ConnectionPurpose.PROBE))
 )
 
 
 def certified(cluster: Cluster, folder: Path) -> None:
     """A certificate for each node."""
-    authority = Authority.create(folder, cluster.name, 1)
+    authority = CertificateAuthority.create(folder, cluster.name, 1)
     for node in cluster.nodes:
         authority.issue("node", str(node.node), ["127.0.0.1"], 1)
 

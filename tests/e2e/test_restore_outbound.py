@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.test_serve import ask
-from tests.support.cli.fake_admin_servers import http, listener
+from tests.support.cli.fake_admin_servers import fake_listener, http_response
 from tests.support.e2e.cluster import eventually, quorate, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -38,9 +38,9 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
 
     def refuse(request: bytes) -> bytes:
         received.append(request)
-        return http(b"", "503 Service Unavailable")
+        return http_response(b"", "503 Service Unavailable")
 
-    with listener(refuse) as port:
+    with fake_listener(refuse) as port:
         original = make_cluster(1, settings, services=["objects"]).start()
         ask(f"http://{original.nodes[0].config.listen.objects}/account/ann/bill", {"url": f"http://127.0.0.1:{port}/"})
         succeed(original.command("snapshot", "save", backup))

@@ -19,9 +19,9 @@ def logs(folder: Path) -> str:
 
 def test_never_two_hold_the_lock_and_everybody_gets_it_though_the_leader_is_killed(tmp_path: Path) -> None:
     report = asyncio.run(asyncio.wait_for(Demo(tmp_path, 12, 3, 1.0, "paxos").run(), 120))
-    assert report.killed >= 0
-    assert (report.done, report.printer.uses >= 36) == (12, True), logs(tmp_path)
-    assert (report.printer.at_once, report.printer.refused) == (0, 0), logs(tmp_path)
+    assert report.killed_node >= 0
+    assert (report.finished_clients, report.printer.uses >= 36) == (12, True), logs(tmp_path)
+    assert (report.printer.overlaps, report.printer.stale_tokens) == (0, 0), logs(tmp_path)
     assert "Traceback" not in logs(tmp_path)
 
 
@@ -60,7 +60,7 @@ def watched(talk: Talk) -> bool:
 async def talk(demo: Demo) -> None:
     for node in range(3):
         await demo.start(node)
-    await demo.leader()
+    await demo.wait_for_leader()
     ann, bob, eve = [await Talk.to(server) for server in demo.servers]
     await ann.say("LOCK door", "GRANTED door 1")
     await bob.say("LOCK door", "QUEUED door 1")

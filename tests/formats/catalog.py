@@ -22,8 +22,8 @@ from quorate.consensus.paxos import hard_state as paxos
 from quorate.consensus.raft import hard_state as raft
 from quorate.consensus.zab import hard_state as zab
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
-from quorate.node.replication.snapshot_header import GroupSlice, decode_header
-from quorate.objects.model.reflection import kind_of
+from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
+from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import without_shared_positions
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.etcd.store.store import Store as EtcdStore
@@ -37,9 +37,9 @@ from quorate.statemachine import store as machine_store
 from quorate.storage import backup
 from quorate.storage.datadir import atomic_rename, metadata
 from quorate.storage.disk.memory import MemoryDisk
-from quorate.storage.snapshots import SnapshotInfo, Snapshots, snapshot_path
-from quorate.storage.wal.log import Log
-from quorate.storage.wal.recovery import read_log
+from quorate.storage.snapshots import SnapshotInfo, SnapshotStore, snapshot_path
+from quorate.storage.wal.log import WriteAheadLog
+from quorate.storage.wal.recovery import read_wal_contents
 from quorate.wire.zookeeper.protocol import Op
 from tests.formats.service_samples import NOW_MS, SERVICES, ServiceSample, Values, sample_values
 
@@ -68,7 +68,7 @@ def golden_file(name: str, version: int) -> Path | None:
 def disk_with(path: str, data: bytes) -> MemoryDisk:
     disk = MemoryDisk()
     if "/" in path:
-        disk.make_folder(path.rpartition("/")[0])
+        disk.make_directory(path.rpartition("/")[0])
     with closing(disk.open(path, create=True)) as file:
         file.write_at(0, data)
     return disk
@@ -82,7 +82,7 @@ SNAPSHOT = snapshot_path("snapshots", 2, 40, 3, "etcd")
 
 def write_wal(version: int) -> bytes:
     disk = MemoryDisk()
-    log, _ = Log.open(disk, segment_bytes=4096)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=4096)
     log.append(1, [SaveState(b"state"), *(SaveEntry(Entry(index, 1, b"entry %d" % index)) for index in range(1, 5))])
     log.commit()
     log.append(1, [TruncateFrom(4), CompactedThrough(1, 1, b"configuration")])
@@ -95,15 +95,15 @@ def read_wal(data: bytes, version: int) -> object:
     return {
         group: (
             found.state,
-            (found.compacted.position, found.compacted.generation, found.compacted.configuration),
-            [(entry.position, entry.generation, entry.payload) for entry in found.entries],
+            (found.compacted.index, found.compacted.term, found.compacted.configuration),
+            [(entry.index, entry.term, entry.payload) for entry in found.entries],
         )
-        for group, found in read_log(disk_with(SEGMENT, data), "log").groups.items()
+        for group, found in read_wal_contents(disk_with(SEGMENT, data), "log").groups.items()
     }
 
 
 async def create_snapshot(disk: MemoryDisk) -> SnapshotInfo:
-    writer = Snapshots(disk).create(2, 40, 3, "etcd")
+    writer = SnapshotStore(disk).create(2, 40, 3, "etcd")
     for slice_ in (b"first", b"", b"third"):
         await writer.write(slice_)
     return await writer.finish()
@@ -115,8 +115,8 @@ def write_snapshot_file(version: int) -> bytes:
 
 
 def read_snapshot_file(data: bytes, version: int) -> object:
-    snapshots = Snapshots(disk_with(SNAPSHOT, data))
-    return [[*snapshots.open(info)] for info in snapshots.all(2)]
+    snapshots = SnapshotStore(disk_with(SNAPSHOT, data))
+    return [[*snapshots.open(info)] for info in snapshots.list_snapshots(2)]
 
 
 def write_backup(version: int) -> bytes:
@@ -132,22 +132,22 @@ def read_backup(data: bytes, version: int) -> object:
         path.write_bytes(data)
         info = backup.inspect(path)
     header = info.header
-    groups = [(group.group, group.service, group.position, group.generation) for group in info.groups]
+    groups = [(group.group, group.service, group.index, group.term) for group in info.groups]
     return header.created_ms, header.cluster, header.cluster_id, header.protocol, header.members, groups
 
 
 def write_identity(version: int) -> bytes:
     disk = MemoryDisk()
     created = metadata.Identity.create(
-        disk, "lab", 1, "1" * 32, "zab", cluster_id="c" * 32, formation={1: "1" * 32}, recovered_from="b" * 32
+        disk, "lab", 1, "1" * 32, "zab", cluster_id="c" * 32, founders={1: "1" * 32}, recovered_from="b" * 32
     )
-    created.remember_members({1: "10.0.0.1:3181", 2: "10.0.0.2:3181"}, [1])
-    created.raise_format(version)
-    return disk.read(metadata.FILE_NAME)
+    created.save_members({1: "10.0.0.1:3181", 2: "10.0.0.2:3181"}, [1])
+    created.upgrade_format(version)
+    return disk.read(metadata.IDENTITY_FILE_NAME)
 
 
 def read_identity(data: bytes, version: int) -> object:
-    found = metadata.Identity.load(disk_with(metadata.FILE_NAME, data))
+    found = metadata.Identity.load(disk_with(metadata.IDENTITY_FILE_NAME, data))
     assert found is not None
     return {
         "cluster": found.cluster,
@@ -155,7 +155,7 @@ def read_identity(data: bytes, version: int) -> object:
         "node": found.node,
         "incarnation": found.incarnation,
         "protocol": found.protocol,
-        "formation": found.formation,
+        "formation": found.founders,
         "addresses": found.addresses,
         "voters": found.voters,
         "recovered_from": found.recovered_from,
@@ -164,17 +164,19 @@ def read_identity(data: bytes, version: int) -> object:
 
 def write_unfinished_moves(version: int) -> bytes:
     disk = MemoryDisk()
-    atomic_rename.begin(
+    atomic_rename.save_plan(
         disk,
-        atomic_rename.Moves(atomic_rename.Purpose.START_OVER, "before-recovery-1", "why", (("a", "b"),), (("c", "d"),)),
+        atomic_rename.RenamePlan(
+            atomic_rename.RenamePurpose.REBUILD, "before-recovery-1", "why", (("a", "b"),), (("c", "d"),)
+        ),
     )
-    return disk.read(atomic_rename.UNFINISHED)
+    return disk.read(atomic_rename.PLAN_FILE_NAME)
 
 
 def read_unfinished_moves(data: bytes, version: int) -> object:
-    found = atomic_rename.unfinished_moves(disk_with(atomic_rename.UNFINISHED, data))
+    found = atomic_rename.load_plan(disk_with(atomic_rename.PLAN_FILE_NAME, data))
     assert found is not None
-    return found.purpose.value, found.folder, found.why, found.away, found.into
+    return found.purpose.value, found.archive_dir, found.reason, found.to_archive, found.to_install
 
 
 # --- records inside the files ----------------------------------------------------------------
@@ -182,7 +184,7 @@ def read_unfinished_moves(data: bytes, version: int) -> object:
 
 def read_paxos_hard_state(data: bytes, version: int) -> object:
     found = paxos.decode_hard_state(data)
-    return {"promised": found.promised, "chosen_position": found.chosen_position, "reaccepted": found.reaccepted}
+    return {"promised": found.promised, "chosen_position": found.chosen_index, "reaccepted": found.reaccepted}
 
 
 def read_zab_hard_state(data: bytes, version: int) -> object:
@@ -211,7 +213,7 @@ def read_snapshot_header(data: bytes, version: int) -> object:
 
 def read_entry(data: bytes, version: int) -> object:
     payload = PayloadCodec().decode(data)
-    return payload.time_ms, payload.format, [(b.origin, b.boot, b.sequence, b.commands) for b in payload.batches]
+    return payload.time_ms, payload.format, [(b.origin, b.boot_id, b.sequence, b.commands) for b in payload.batches]
 
 
 class Crate(quorate.Object):
@@ -220,12 +222,12 @@ class Crate(quorate.Object):
 
 
 def write_object_state(version: int) -> bytes:
-    state = kind_of(Crate).write(kind_of(Crate).create("key", {"values": sample_values()}))
+    state = object_type_of(Crate).encode_state(object_type_of(Crate).create("key", {"values": sample_values()}))
     return state if version >= 4 else without_shared_positions(state)
 
 
 def read_object_state(data: bytes, version: int) -> object:
-    crate = kind_of(Crate).read("key", 1, data)
+    crate = object_type_of(Crate).decode_state("key", 1, data)
     return crate.label, repr(crate.values)
 
 
@@ -234,7 +236,7 @@ def read_object_state(data: bytes, version: int) -> object:
 
 def new_store(service: ServiceSample, version: int) -> Any:
     store = service.create_store()
-    store.common_format = version
+    store.cluster_format = version
     return store
 
 
@@ -285,7 +287,7 @@ FORMATS = {
         lambda version: PayloadCodec().encode(Payload(NOW_MS, [Batch(1, 2, 3, [b"one", b"two"])], version)), read_entry
     ),
     "snapshot_header": Format(
-        lambda version: msgspec.msgpack.encode(GroupSlice(NOW_MS, b"configuration", version)),
+        lambda version: msgspec.msgpack.encode(SnapshotHeader(NOW_MS, b"configuration", version)),
         read_snapshot_header,
     ),
     "object_state": Format(write_object_state, read_object_state),
@@ -300,20 +302,20 @@ FORMATS = {
 # --- schema ----------------------------------------------------------------------------------
 
 STORED_TYPES: dict[str, Any] = {
-    "identity": metadata._Content,
-    "unfinished moves": atomic_rename.Moves,
+    "identity": metadata._IdentityRecord,
+    "unfinished moves": atomic_rename.RenamePlan,
     "backup": tuple[backup.BackupHeader, backup.BackupGroup],
     "configuration": Configuration,
     "log entry": Payload,
-    "snapshot header": GroupSlice,
+    "snapshot header": SnapshotHeader,
     "cluster command": cluster_commands.AnyCommand,
-    "cluster snapshot": cluster_store._Content,
-    "etcd snapshot": etcd_snapshot._Slice,
-    "zookeeper snapshot": zookeeper_snapshot._Slice,
+    "cluster snapshot": cluster_store._State,
+    "etcd snapshot": etcd_snapshot._Chunk,
+    "zookeeper snapshot": zookeeper_snapshot._Chunk,
     "objects command": objects_commands.Command,
-    "objects response": objects_commands.Told,
-    "objects snapshot": objects_snapshot._Slice,
-    "statemachine snapshot": machine_store._Head,
+    "objects response": objects_commands.CachedResult,
+    "objects snapshot": objects_snapshot._Chunk,
+    "statemachine snapshot": machine_store._SnapshotHeader,
 }
 
 
@@ -322,8 +324,8 @@ def schema() -> str:
     lines = [f"{name}: {layout(types.type_info(stored))}" for name, stored in STORED_TYPES.items()]
     zookeeper = ZooKeeperStore()
     lines.append(f"etcd command kinds: {sorted(EtcdStore()._handlers)}")
-    lines.append(f"etcd auth command kinds: {sorted(EtcdStore().accounts._changes)}")
-    operations = {*zookeeper._handlers, *zookeeper._long_handlers, Op.CREATE_SESSION, Op.DELETE_CONTAINER}
+    lines.append(f"etcd auth command kinds: {sorted(EtcdStore().auth_store._handlers)}")
+    operations = {*zookeeper._handlers, *zookeeper._incremental_handlers, Op.CREATE_SESSION, Op.DELETE_CONTAINER}
     lines.append(f"zookeeper operations: {sorted(map(int, operations))}")
     return "\n".join(lines) + "\n"
 

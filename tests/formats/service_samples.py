@@ -18,33 +18,33 @@ from uuid import UUID
 import msgspec
 
 import quorate
-from quorate.objects.protocol.messages import Later, ObjectName, Problem
+from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
 from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store import commands as etcd
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership import commands as cluster
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import (
+    CachedResult,
     Command,
     Commit,
     EnableOutbound,
     Postpone,
     Sweep,
     Task,
-    Told,
-    answer_key,
     commit_id,
+    make_result_key,
     object_key,
 )
+from quorate.services.objects.store.store import AbortReason
 from quorate.services.objects.store.store import Store as ObjectsStore
-from quorate.services.objects.store.store import Why
 from quorate.services.zookeeper.store import commands as zookeeper
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
-from quorate.statemachine.store import Definition
-from quorate.statemachine.store import Store as MachineStore
+from quorate.statemachine.store import MachineDefinition
+from quorate.statemachine.store import StateMachineStore as MachineStore
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, SetACL, SetData, pack_multi
-from tests.support.etcd.store_helpers import apply_all, command_of
+from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, SetACL, SetData, pack_multi
+from tests.support.etcd.store_helpers import apply_all, encode_command
 from tests.support.membership_store import address, folder, voter
 
 NOW_MS = 1_800_000_000_000
@@ -79,7 +79,7 @@ def zookeeper_commands(version: int) -> list[bytes]:
         write(Op.CREATE_CONTAINER, Create(b"/container", b"", flags=4).encode()),
         write(Op.SET_DATA, SetData(b"/a", b"3", 0).encode()),
         write(Op.SET_DATA, SetData(b"/a", b"4", 0).encode()),
-        write(Op.SET_ACL, SetACL(b"/a", (AccessRule(31, b"world", b"anyone"),)).encode()),
+        write(Op.SET_ACL, SetACL(b"/a", (AclEntry(31, b"world", b"anyone"),)).encode()),
         write(Op.MULTI, pack_multi((Check(b"/a", 1), Create(b"/d", b""), SetData(b"/d", b"5")))),
         write(Op.MULTI, pack_multi((SetData(b"/d", b"6"), Check(b"/a", 7)))),
         write(Op.DELETE, Delete(b"/a").encode()),
@@ -95,10 +95,10 @@ def apply_zookeeper(store: ZooKeeperStore, commands: Sequence[bytes]) -> object:
 
 
 def describe_zookeeper(store: ZooKeeperStore) -> object:
-    paths = sorted(path for part in store.parts() for path in part.split(b"\0"))
+    paths = sorted(path for part in store.checksum_parts() for path in part.split(b"\0"))
     return {
         "zxid": store.zxid,
-        "sessions": [(s.session_id, s.timeout_ms, s.password, s.owner, s.generation) for s in store.sessions.values()],
+        "sessions": [(s.session_id, s.timeout_ms, s.password, s.owner, s.epoch) for s in store.sessions.values()],
         "znodes": [(path, node.data_buffer, node.stat, node.acl) for path in paths if (node := store.tree.get(path))],
         "ephemerals": sorted(path for owned in store.tree.ephemerals.values() for path in owned),
         "containers": sorted(store.tree.containers),
@@ -127,19 +127,19 @@ def etcd_commands(version: int) -> list[bytes]:
         etcd.grant(7, 10),
         etcd.grant(8, 20),
         etcd.grant(9, 30),
-        command_of(pb.PutRequest(key=b"a", value=b"1")),
-        command_of(pb.PutRequest(key=b"b", value=b"2", lease=7)),
-        command_of(pb.PutRequest(key=b"a", value=b"3", prev_kv=True)),
-        command_of(pb.TxnRequest(compare=[greater], success=[put])),
-        command_of(pb.DeleteRangeRequest(key=b"a", range_end=b"b", prev_kv=True)),
-        command_of(pb.CompactionRequest(revision=4)),
-        command_of(pb.PutRequest(key=b"c", lease=6)),
-        command_of(pb.PutRequest(key=b"e", value=b"6", lease=9)),
+        encode_command(pb.PutRequest(key=b"a", value=b"1")),
+        encode_command(pb.PutRequest(key=b"b", value=b"2", lease=7)),
+        encode_command(pb.PutRequest(key=b"a", value=b"3", prev_kv=True)),
+        encode_command(pb.TxnRequest(compare=[greater], success=[put])),
+        encode_command(pb.DeleteRangeRequest(key=b"a", range_end=b"b", prev_kv=True)),
+        encode_command(pb.CompactionRequest(revision=4)),
+        encode_command(pb.PutRequest(key=b"c", lease=6)),
+        encode_command(pb.PutRequest(key=b"e", value=b"6", lease=9)),
         etcd.revoke(7),
         etcd.expire(8, 2),
-        *(etcd.ACCOUNTS + kind + request.SerializeToString() for kind, request in changes),
-        etcd.as_user("ann", 7) + command_of(pb.PutRequest(key=b"f", value=b"7")),
-        etcd.as_user("root", 7) + etcd.ALARM + alarm.SerializeToString(),
+        *(etcd.AUTH + kind + request.SerializeToString() for kind, request in changes),
+        etcd.encode_user_prefix("ann", 7) + encode_command(pb.PutRequest(key=b"f", value=b"7")),
+        etcd.encode_user_prefix("root", 7) + etcd.ALARM + alarm.SerializeToString(),
     ]
 
 
@@ -149,17 +149,17 @@ def apply_etcd(store: EtcdStore, commands: Sequence[bytes]) -> object:
 
 
 def describe_etcd(store: EtcdStore) -> object:
-    history = store.changes(store.compacted_revision)
+    history = store.changes_since(store.compacted_revision)
     return {
         "revision": store.revision,
         "compacted_revision": store.compacted_revision,
         "history": [(v.key, v.value, v.create_revision, v.mod_revision, v.version, v.lease) for v in history],
-        "leases": [(lease.lease_id, lease.ttl_s, lease.generation) for lease in store.leases.values()],
-        "auth": (store.accounts.enabled, store.accounts.revision),
-        "users": [(user.name, user.password, user.roles) for user in store.accounts.users.values()],
+        "leases": [(lease.lease_id, lease.ttl_s, lease.epoch) for lease in store.leases.values()],
+        "auth": (store.auth_store.enabled, store.auth_store.revision),
+        "users": [(user.name, user.password, user.roles) for user in store.auth_store.users.values()],
         "roles": [
             (role.name, [(p.kind, p.key, p.range_end) for p in role.permissions])
-            for role in store.accounts.roles.values()
+            for role in store.auth_store.roles.values()
         ],
         "alarms": store.alarms,
     }
@@ -170,24 +170,24 @@ def describe_etcd(store: EtcdStore) -> object:
 
 def cluster_commands(version: int) -> list[bytes]:
     def settle(members_version: int) -> list[cluster.AnyCommand]:
-        return [cluster.Reached(group, members_version) for group in (0, 1)]
+        return [cluster.VersionReached(group, members_version) for group in (0, 1)]
 
     commands: list[cluster.AnyCommand] = [
-        cluster.Form("b" * 32, [voter(1), voter(9)], [0, 1]),
+        cluster.FormCluster("b" * 32, [voter(1), voter(9)], [0, 1]),
         cluster.Recover("c" * 32, voter(1), [0, 1], 2),
-        cluster.Add(0, 2, address(2), votes=True),
-        cluster.Bind(2, folder(2), address(2), "10.0.0.2:4181", ""),
+        cluster.Add(0, 2, address(2), auto_promote=True),
+        cluster.BindIncarnation(2, folder(2), address(2), "10.0.0.2:4181", ""),
         *settle(4),
         cluster.Promote(4, 2),
         *settle(5),
-        cluster.Refill(2, folder(2, 2), address(2), "", folder(2)),
+        cluster.Resync(2, folder(2, 2), address(2), "", folder(2)),
         *settle(6),
         cluster.Add(0, 3, address(3), replaces=1),
-        cluster.Bind(3, folder(3), address(3), "10.0.0.3:4181"),
+        cluster.BindIncarnation(3, folder(3), address(3), "10.0.0.3:4181"),
         *settle(8),
         cluster.Swap(0, 3),
         *settle(9),
-        cluster.Moved(3, folder(3), address(3), "10.0.0.3:4182", "third", (("etcd", "10.0.0.3:2379"),)),
+        cluster.UpdateAddresses(3, folder(3), address(3), "10.0.0.3:4182", "third", (("etcd", "10.0.0.3:2379"),)),
         cluster.Remove(1, 2),
         cluster.Remove(0, 2),
     ]
@@ -203,11 +203,12 @@ def describe_cluster(store: ClusterStore) -> object:
         "cluster_id": store.cluster_id,
         "version": store.version,
         "members": [
-            (m.node, m.address, m.admin, m.incarnation, m.voter, m.name, m.clients) for m in store.members.values()
+            (m.node, m.address, m.admin, m.incarnation, m.voter, m.name, m.client_addresses)
+            for m in store.members.values()
         ],
         "leaving": sorted(store.leaving),
         "removed": sorted(store.removed.items()),
-        "reached": sorted(store.reached.items()),
+        "reached": sorted(store.group_versions.items()),
     }
 
 
@@ -216,24 +217,26 @@ def describe_cluster(store: ClusterStore) -> object:
 
 def objects_commands(version: int) -> list[bytes]:
     apples, pears = (object_key(ObjectName("stock", key)) for key in ("apples", "pears"))
-    call = Task(Later(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
-    post = Task(Later(NOW_MS + 6, "https://example.com/hook", b"[1]", (("a", "b"),)), apples)
-    timer = Later(NOW_MS + 7, "/restock", b"{}", is_timer=True)
-    success = (answer_key(f"{NOW_MS}-request1"), msgspec.msgpack.encode(Told(b"1", None, 11, 12)))
+    call = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
+    post = Task(TaskSpec(NOW_MS + 6, "https://example.com/hook", b"[1]", (("a", "b"),)), apples)
+    timer = TaskSpec(NOW_MS + 7, "/restock", b"{}", is_timer=True)
+    success = (make_result_key(f"{NOW_MS}-request1"), msgspec.msgpack.encode(CachedResult(b"1", None, 11, 12)))
     problem = Problem("object_error", "SoldOut", "no pears", b"{}")
-    failure = (answer_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(Told(b"", problem, 13)))
+    failure = (make_result_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(CachedResult(b"", problem, 13)))
     first = Commit(((apples, 0),), ((apples, b"10"), (pears, b"20")), (success,), (call, post, post))
     commands: list[Command] = [
         first,
         first,
         Commit(((apples, 0),)),
-        Commit(((pears, commit_id(*success)),), ((pears, None),), (failure,), done=(f"{NOW_MS}-00000001.2",)),
+        Commit(
+            ((pears, commit_id(*success)),), ((pears, None),), (failure,), completed_tasks=(f"{NOW_MS}-00000001.2",)
+        ),
         Postpone(f"{NOW_MS}-00000001.1", NOW_MS + 9),
     ]
     if version >= 4:
         commands += [
             Sweep(0, NOW_MS - 1),
-            Commit((), (), ((answer_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
+            Commit((), (), ((make_result_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
             Commit((), deleted=(pears,)),
             EnableOutbound(),
         ]
@@ -241,20 +244,20 @@ def objects_commands(version: int) -> list[bytes]:
 
 
 def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:
-    labels = {Why.ANSWERED: "duplicate", Why.CHANGED: "conflict"}
-    return [r if isinstance(r, int) else (labels[r.why], r.key) for r in store.apply(commands, NOW_MS)]
+    labels = {AbortReason.DUPLICATE: "duplicate", AbortReason.CONFLICT: "conflict"}
+    return [r if isinstance(r, int) else (labels[r.reason], r.key) for r in store.apply(commands, NOW_MS)]
 
 
 def describe_objects(store: ObjectsStore) -> object:
-    answers = {key: store.answers.get(key) for key in store.answers.keys(b"", None, 100)}
-    responses = {key: msgspec.msgpack.decode(row[1], type=Told) for key, row in answers.items() if row}
-    tasks = {key: task for key in store.tasks.keys(b"", None, 100) if (task := store.task(key))}
+    answers = {key: store.results.get(key) for key in store.results.keys(b"", None, 100)}
+    responses = {key: msgspec.msgpack.decode(row[1], type=CachedResult) for key, row in answers.items() if row}
+    tasks = {key: task for key in store.tasks.keys(b"", None, 100) if (task := store.get_task(key))}
     return {
         "revision": store.revision,
         "objects": [(key, store.objects.get(key)) for key in store.objects.keys(b"", None, 100)],
-        "responses": [(key, r.answer, r.problem and r.problem.name, r.gist) for key, r in responses.items()],
+        "responses": [(key, r.value, r.problem and r.problem.name, r.fingerprint) for key, r in responses.items()],
         "tasks": [
-            (key, t.origin, t.attempts, t.later.at_ms, t.later.url, t.later.body, t.later.headers, t.later.name)
+            (key, t.origin, t.attempts, t.spec.due_ms, t.spec.url, t.spec.body, t.spec.headers, t.spec.name)
             for key, t in tasks.items()
         ],
     }
@@ -319,7 +322,7 @@ class Shelf(quorate.StateMachine):
         return len(self.stored)
 
 
-SHELF = Definition(Shelf)
+SHELF = MachineDefinition(Shelf)
 
 SERVICES = {
     "zookeeper": ServiceSample(ZooKeeperStore, zookeeper_commands, apply_zookeeper, describe_zookeeper),
@@ -328,7 +331,7 @@ SERVICES = {
     "objects": ServiceSample(ObjectsStore, objects_commands, apply_objects, describe_objects),
     "statemachine": ServiceSample(
         lambda: MachineStore(SHELF),
-        lambda version: [SHELF.commands.encode(Shelf.put, ("key", sample_values()), {})],
+        lambda version: [SHELF.command_codec.encode(Shelf.put, ("key", sample_values()), {})],
         lambda store, commands: store.apply(commands, NOW_MS),
         lambda store: (store.commands, store.machine.now_ms, repr(store.machine.stored)),
     ),

@@ -42,55 +42,53 @@ from quorate.textbook.two_phase_commit import table as transactions_table
 
 SAMPLES: tuple[msgspec.Struct, ...] = (
     membership.Configuration(version=1, voters={2: "s3"}, learners={4: "s5"}, old_voters={6: "s7"}),
-    paxos_messages.AcceptedValue(entry=consensus_records.Entry(position=1, generation=2, payload=b"b3"), ballot=4),
-    paxos_messages.PreVote(ballot=1, commit_position=2),
-    paxos_messages.PreVoted(ballot=1, granted=True),
-    paxos_messages.Prepare(ballot=1, first_position=2, transfer=True),
+    paxos_messages.AcceptedValue(entry=consensus_records.Entry(index=1, term=2, payload=b"b3"), ballot=4),
+    paxos_messages.PreVote(ballot=1, commit_index=2),
+    paxos_messages.PreVoteResponse(ballot=1, granted=True),
+    paxos_messages.Prepare(ballot=1, first_index=2, transfer=True),
     paxos_messages.Promise(
         ballot=1,
-        commit_position=2,
-        first_position=3,
-        last_position=4,
+        commit_index=2,
+        first_index=3,
+        last_index=4,
         complete=True,
         accepted=(
-            paxos_messages.AcceptedValue(
-                entry=consensus_records.Entry(position=5, generation=6, payload=b"b7"), ballot=8
-            ),
+            paxos_messages.AcceptedValue(entry=consensus_records.Entry(index=5, term=6, payload=b"b7"), ballot=8),
         ),
     ),
     paxos_messages.Rejected(ballot=1, rejected_ballot=2),
     paxos_messages.Accept(
         ballot=1,
-        sent_position=2,
-        commit_position=3,
+        sent_index=2,
+        commit_index=3,
         round=4,
-        entries=(consensus_records.Entry(position=5, generation=6, payload=b"b7"),),
+        entries=(consensus_records.Entry(index=5, term=6, payload=b"b7"),),
         round_trip_ms=8,
     ),
-    paxos_messages.Accepted(ballot=1, round=2, first_position=3, last_position=4),
-    paxos_messages.Missing(ballot=1, round=2, first_position=3),
-    paxos_messages.Chosen(ballot=1, commit_position=2),
+    paxos_messages.Accepted(ballot=1, round=2, first_index=3, last_index=4),
+    paxos_messages.Missing(ballot=1, round=2, first_index=3),
+    paxos_messages.Chosen(ballot=1, commit_index=2),
     paxos_messages.TimeoutNow(ballot=1),
-    paxos_messages.BarrierRequest(ballot=1, asker=2, barrier_id=3),
-    paxos_messages.BarrierAnswer(ballot=1, asker=2, barrier_id=3, position=4),
-    raft_messages.RequestVote(term=1, last_position=2, last_term=3, pre_vote=True, transfer=False),
-    raft_messages.Vote(term=1, granted=True, pre_vote=False),
-    raft_messages.Append(
+    paxos_messages.ReadIndexRequest(ballot=1, read_nonce=2, read_id=3),
+    paxos_messages.ReadIndexResponse(ballot=1, read_nonce=2, read_id=3, index=4),
+    raft_messages.RequestVote(term=1, last_index=2, last_term=3, pre_vote=True, transfer=False),
+    raft_messages.RequestVoteResponse(term=1, granted=True, pre_vote=False),
+    raft_messages.AppendEntries(
         term=1,
-        previous_position=2,
+        previous_index=2,
         previous_term=3,
-        commit_position=4,
+        commit_index=4,
         round=5,
-        entries=(consensus_records.Entry(position=6, generation=7, payload=b"b8"),),
+        entries=(consensus_records.Entry(index=6, term=7, payload=b"b8"),),
         round_trip_ms=9,
     ),
-    raft_messages.Appended(term=1, round=2, match_position=3),
-    raft_messages.AppendRejected(term=1, round=2, rejected_position=3, hint_position=4, hint_term=5),
-    raft_messages.Commit(term=1, commit_position=2),
+    raft_messages.AppendEntriesResponse(term=1, round=2, match_index=3),
+    raft_messages.AppendEntriesRejection(term=1, round=2, rejected_index=3, hint_index=4, hint_term=5),
+    raft_messages.Commit(term=1, commit_index=2),
     raft_messages.TimeoutNow(term=1),
-    raft_messages.BarrierRequest(term=1, asker=2, barrier_id=3),
-    raft_messages.BarrierAnswer(term=1, asker=2, barrier_id=3, position=4),
-    consensus_records.Entry(position=1, generation=2, payload=b"b3"),
+    raft_messages.ReadIndexRequest(term=1, read_nonce=2, read_id=3),
+    raft_messages.ReadIndexResponse(term=1, read_nonce=2, read_id=3, index=4),
+    consensus_records.Entry(index=1, term=2, payload=b"b3"),
     single_decree_messages.Prepare(ballot=single_decree_messages.Ballot(round=1, node=2)),
     single_decree_messages.Promise(
         ballot=single_decree_messages.Ballot(round=1, node=2),
@@ -101,51 +99,51 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     single_decree_messages.Rejected(
         ballot=single_decree_messages.Ballot(round=1, node=2), promised=single_decree_messages.Ballot(round=3, node=4)
     ),
-    zab_messages.Vote(current_epoch=1, generation=2, position=3, node=4, aside=True),
+    zab_messages.Vote(current_epoch=1, term=2, index=3, node=4, deprioritized=True),
     zab_messages.Notification(
         epoch=1,
         round=2,
-        vote=zab_messages.Vote(current_epoch=3, generation=4, position=5, node=6, aside=True),
+        vote=zab_messages.Vote(current_epoch=3, term=4, index=5, node=6, deprioritized=True),
         looking=False,
     ),
     zab_messages.Leading(epoch=1),
     zab_messages.FollowerInfo(epoch=1, promised_to=2),
     zab_messages.NewEpoch(epoch=1, established=True),
-    zab_messages.AckEpoch(epoch=1, current_epoch=2, generation=3, position=4),
-    zab_messages.Truncate(epoch=1, round=2, previous_position=3, previous_generation=4),
+    zab_messages.AckEpoch(epoch=1, current_epoch=2, term=3, index=4),
+    zab_messages.Truncate(epoch=1, round=2, previous_index=3, previous_term=4),
     zab_messages.Diff(
         epoch=1,
         round=2,
-        previous_position=3,
-        previous_generation=4,
-        entries=(consensus_records.Entry(position=5, generation=6, payload=b"b7"),),
+        previous_index=3,
+        previous_term=4,
+        entries=(consensus_records.Entry(index=5, term=6, payload=b"b7"),),
     ),
     zab_messages.NewLeader(
         epoch=1,
         round=2,
-        previous_position=3,
-        previous_generation=4,
-        entries=(consensus_records.Entry(position=5, generation=6, payload=b"b7"),),
+        previous_index=3,
+        previous_term=4,
+        entries=(consensus_records.Entry(index=5, term=6, payload=b"b7"),),
     ),
     zab_messages.Propose(
         epoch=1,
         round=2,
-        previous_position=3,
-        previous_generation=4,
-        commit_position=5,
-        entries=(consensus_records.Entry(position=6, generation=7, payload=b"b8"),),
+        previous_index=3,
+        previous_term=4,
+        commit_index=5,
+        entries=(consensus_records.Entry(index=6, term=7, payload=b"b8"),),
     ),
-    zab_messages.Ping(epoch=1, round=2, previous_position=3, previous_generation=4, commit_position=5, round_trip_ms=6),
-    zab_messages.UpToDate(epoch=1, commit_position=2),
-    zab_messages.Commit(epoch=1, commit_position=2),
-    zab_messages.Ack(epoch=1, round=2, position=3),
-    zab_messages.AckLeader(epoch=1, round=2, position=3),
-    zab_messages.OutOfSync(epoch=1, round=2, rejected_position=3, hint_position=4, hint_generation=5),
-    zab_messages.HandOver(epoch=1),
+    zab_messages.Ping(epoch=1, round=2, previous_index=3, previous_term=4, commit_index=5, round_trip_ms=6),
+    zab_messages.UpToDate(epoch=1, commit_index=2),
+    zab_messages.Commit(epoch=1, commit_index=2),
+    zab_messages.Ack(epoch=1, round=2, index=3),
+    zab_messages.AckLeader(epoch=1, round=2, index=3),
+    zab_messages.OutOfSync(epoch=1, round=2, rejected_index=3, hint_index=4, hint_term=5),
+    zab_messages.TransferRequest(epoch=1),
     zab_messages.TakeOver(epoch=1),
-    zab_messages.BarrierRequest(epoch=1, asker=2, barrier_id=3),
-    zab_messages.BarrierAnswer(epoch=1, asker=2, barrier_id=3, position=4),
-    handshake._Frame(type="s1"),
+    zab_messages.ReadIndexRequest(epoch=1, read_nonce=2, read_id=3),
+    zab_messages.ReadIndexResponse(epoch=1, read_nonce=2, read_id=3, index=4),
+    handshake._FrameType(type="s1"),
     handshake._Preamble(wire_version=1, release="s2"),
     handshake_messages.Hello(
         wire_version=1,
@@ -156,7 +154,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         node=6,
         incarnation="s7",
         to_node=8,
-        purpose=handshake_messages.Purpose.MESSAGES,
+        purpose=handshake_messages.ConnectionPurpose.MESSAGES,
         admin="s9",
         address="s10",
         formation={11: "s12"},
@@ -164,10 +162,10 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         first_members=[13],
         services=("s14",),
         formats=(15, 16),
-        renews=False,
+        is_replacement=False,
         format=17,
     ),
-    handshake_messages.Welcome(
+    handshake_messages.HelloAck(
         release="s1",
         cluster_id="s2",
         node=3,
@@ -180,8 +178,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         formats=(10, 11),
         format=12,
     ),
-    handshake_messages.Unwelcome(reason="s1", code=handshake_messages.RefusalCode.INCOMPATIBLE, cluster_id="s2"),
-    handshake_messages.Portrait(
+    handshake_messages.HelloReject(reason="s1", code=handshake_messages.RejectionCode.INCOMPATIBLE, cluster_id="s2"),
+    handshake_messages.NodeInfo(
         wire_version=1,
         release="s2",
         cluster="s3",
@@ -192,99 +190,101 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         address="s8",
         services=("s9",),
     ),
-    shared_secret_auth.Opening(to_node=1, nonce=b"b2", proof=b"b3"),
-    shared_secret_auth.Challenge(nonce=b"b1", proof=b"b2"),
-    shared_secret_auth.Response(proof=b"b1", hello=b"b2"),
-    snapshot_transfer.Offer(group=1, generation=2, position=3, position_generation=4, size_bytes=5, service="s6"),
-    snapshot_transfer.Chunk(offset=1, data=b"b2"),
-    snapshot_transfer.Taken(problem="s1", damaged=True),
-    snapshot_header.GroupSlice(time_ms=1, configuration=b"b2", format=3),
-    replication_messages.Batch(origin=1, boot=2, sequence=3, commands=[b"b4"]),
+    shared_secret_auth.AuthRequest(to_node=1, nonce=b"b2", proof=b"b3"),
+    shared_secret_auth.AuthChallenge(nonce=b"b1", proof=b"b2"),
+    shared_secret_auth.AuthResponse(proof=b"b1", hello=b"b2"),
+    snapshot_transfer.SnapshotOffer(group=1, term=2, index=3, index_term=4, size_bytes=5, service="s6"),
+    snapshot_transfer.SnapshotChunk(offset=1, data=b"b2"),
+    snapshot_transfer.SnapshotAck(error_message="s1", is_corrupt=True),
+    snapshot_header.SnapshotHeader(time_ms=1, configuration=b"b2", format=3),
+    replication_messages.Batch(origin=1, boot_id=2, sequence=3, commands=[b"b4"]),
     replication_messages.Payload(
-        time_ms=1, batches=[replication_messages.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])], format=6
+        time_ms=1, batches=[replication_messages.Batch(origin=2, boot_id=3, sequence=4, commands=[b"b5"])], format=6
     ),
     replication_messages.Forward(
-        generation=1, batch=replication_messages.Batch(origin=2, boot=3, sequence=4, commands=[b"b5"])
+        term=1, batch=replication_messages.Batch(origin=2, boot_id=3, sequence=4, commands=[b"b5"])
     ),
-    replication_messages.ForwardRefused(boot=1, sequence=2, disk_full=True),
-    replication_messages.Note(content=b"b1"),
-    replication_messages.Room(full=True),
-    replication_messages.Hold(generation=1),
-    replication_messages.Held(generation=1),
-    replication_messages.HoldEnded(generation=1),
-    replication_messages.Question(position=1, part=b"b2", format=3),
-    replication_messages.Checksum(position=1, part=2, value=3),
-    replication_messages.Positions(
+    replication_messages.ForwardRejected(boot_id=1, sequence=2, disk_full=True),
+    replication_messages.ServiceMessage(content=b"b1"),
+    replication_messages.DiskStatus(full=True),
+    replication_messages.PauseForwarding(term=1),
+    replication_messages.ForwardingPaused(term=1),
+    replication_messages.ResumeForwarding(term=1),
+    replication_messages.ChecksumRequest(index=1, part=b"b2", format=3),
+    replication_messages.Checksum(index=1, part_crc=2, value=3),
+    replication_messages.AppliedIndexes(
         applied={1: 2},
-        questions={3: replication_messages.Question(position=4, part=b"b5", format=6)},
-        checksums={7: replication_messages.Checksum(position=8, part=9, value=10)},
-        members=11,
+        checksum_requests={3: replication_messages.ChecksumRequest(index=4, part=b"b5", format=6)},
+        checksums={7: replication_messages.Checksum(index=8, part_crc=9, value=10)},
+        membership_version=11,
         format=12,
     ),
-    replication_messages.Met(met={1: "s2"}),
+    replication_messages.BootstrapPeers(incarnations={1: "s2"}),
     replication_messages.Stopping(),
-    replication_messages.Look(after_ms=1, wants_samples=True),
-    replication_messages.Report(
+    replication_messages.StatusRequest(after_ms=1, wants_samples=True),
+    replication_messages.StatusResponse(
         status=b"b1",
-        happenings=[
-            event_log.Happening(at_ms=2, what="s3", service="s4", node=5, generation=6, former=7, why="s8", took_ms=9)
+        events=[
+            event_log.ClusterEvent(
+                at_ms=2, kind="s3", service="s4", node=5, generation=6, previous_leader=7, reason="s8", took_ms=9
+            )
         ],
         samples=b"b10",
     ),
-    replication_messages.Yield(to=1),
-    event_log.Sample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
-    objects_kinds._Stored(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
-    objects_messages.ObjectName(kind="s1", key="s2"),
+    replication_messages.TransferRequest(target=1),
+    event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
+    objects_kinds._StoredObject(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
+    objects_messages.ObjectName(type_name="s1", key="s2"),
     objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
-    objects_messages.Later(
-        at_ms=1,
+    objects_messages.TaskSpec(
+        due_ms=1,
         url="s2",
         body=b"b3",
         headers=(("s4", "s5"),),
         name="s6",
-        origin=objects_messages.ObjectName(kind="s7", key="s8"),
+        origin=objects_messages.ObjectName(type_name="s7", key="s8"),
         is_timer=True,
     ),
-    objects_messages.Call(method="s1", arguments=b"b2", request="s3", task_name="s4"),
-    objects_messages.Calls(
-        work=1,
-        target=objects_messages.ObjectName(kind="s2", key="s3"),
+    objects_messages.Call(method="s1", arguments=b"b2", request_id="s3", task_name="s4"),
+    objects_messages.CallBatch(
+        work_id=1,
+        target=objects_messages.ObjectName(type_name="s2", key="s3"),
         revision=4,
         state=b"b5",
-        calls=(objects_messages.Call(method="s6", arguments=b"b7", request="s8", task_name="s9"),),
+        calls=(objects_messages.Call(method="s6", arguments=b"b7", request_id="s8", task_name="s9"),),
         cache_tag=10,
     ),
-    objects_messages.Called(
-        answer=b"b1",
+    objects_messages.CallResult(
+        value=b"b1",
         problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"),
         has_changed=True,
-        later=(
-            objects_messages.Later(
-                at_ms=6,
+        tasks=(
+            objects_messages.TaskSpec(
+                due_ms=6,
                 url="s7",
                 body=b"b8",
                 headers=(("s9", "s10"),),
                 name="s11",
-                origin=objects_messages.ObjectName(kind="s12", key="s13"),
+                origin=objects_messages.ObjectName(type_name="s12", key="s13"),
                 is_timer=False,
             ),
         ),
     ),
-    objects_messages.CallsDone(
-        work=1,
+    objects_messages.BatchResult(
+        work_id=1,
         results=(
-            objects_messages.Called(
-                answer=b"b2",
+            objects_messages.CallResult(
+                value=b"b2",
                 problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
                 has_changed=True,
-                later=(
-                    objects_messages.Later(
-                        at_ms=7,
+                tasks=(
+                    objects_messages.TaskSpec(
+                        due_ms=7,
                         url="s8",
                         body=b"b9",
                         headers=(("s10", "s11"),),
                         name="s12",
-                        origin=objects_messages.ObjectName(kind="s13", key="s14"),
+                        origin=objects_messages.ObjectName(type_name="s13", key="s14"),
                         is_timer=False,
                     ),
                 ),
@@ -293,57 +293,63 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         state=b"b15",
         needs_state=True,
         problem=objects_messages.Problem(code="s16", name="s17", message="s18", details=b"b19"),
-        took_s=20.5,
+        duration_s=20.5,
         cache_tag=21,
     ),
-    objects_messages.Read(work=1, target=objects_messages.ObjectName(kind="s2", key="s3")),
-    objects_messages.State(work=1, target=objects_messages.ObjectName(kind="s2", key="s3"), revision=4, state=b"b5"),
-    objects_messages.Run(
-        work=1,
+    objects_messages.ReadObject(work_id=1, target=objects_messages.ObjectName(type_name="s2", key="s3")),
+    objects_messages.ObjectState(
+        work_id=1, target=objects_messages.ObjectName(type_name="s2", key="s3"), revision=4, state=b"b5"
+    ),
+    objects_messages.RunTransaction(
+        work_id=1,
         transaction="s2",
         arguments=b"b3",
-        request="s4",
-        states=(
-            objects_messages.State(
-                work=5, target=objects_messages.ObjectName(kind="s6", key="s7"), revision=8, state=b"b9"
+        request_id="s4",
+        prefetched=(
+            objects_messages.ObjectState(
+                work_id=5, target=objects_messages.ObjectName(type_name="s6", key="s7"), revision=8, state=b"b9"
             ),
         ),
     ),
-    objects_messages.Write(target=objects_messages.ObjectName(kind="s1", key="s2"), state=b"b3", was_deleted=True),
-    objects_messages.RunDone(
-        work=1,
-        answer=b"b2",
+    objects_messages.ObjectWrite(
+        target=objects_messages.ObjectName(type_name="s1", key="s2"), state=b"b3", was_deleted=True
+    ),
+    objects_messages.TransactionResult(
+        work_id=1,
+        value=b"b2",
         problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
         writes=(
-            objects_messages.Write(
-                target=objects_messages.ObjectName(kind="s7", key="s8"), state=b"b9", was_deleted=True
+            objects_messages.ObjectWrite(
+                target=objects_messages.ObjectName(type_name="s7", key="s8"), state=b"b9", was_deleted=True
             ),
         ),
-        later=(
-            objects_messages.Later(
-                at_ms=10,
+        tasks=(
+            objects_messages.TaskSpec(
+                due_ms=10,
                 url="s11",
                 body=b"b12",
                 headers=(("s13", "s14"),),
                 name="s15",
-                origin=objects_messages.ObjectName(kind="s16", key="s17"),
+                origin=objects_messages.ObjectName(type_name="s16", key="s17"),
                 is_timer=False,
             ),
         ),
-        unread=(objects_messages.ObjectName(kind="s18", key="s19"),),
+        unused_prefetches=(objects_messages.ObjectName(type_name="s18", key="s19"),),
         needs_revision=True,
     ),
-    objects_messages.Stop(work=1),
-    objects_messages.Send(work=1, url="s2", body=b"b3", headers=(("s4", "s5"),)),
-    objects_messages.Sent(work=1, status=2),
+    objects_messages.CancelWork(work_id=1),
+    objects_messages.OutboundRequest(work_id=1, url="s2", body=b"b3", headers=(("s4", "s5"),)),
+    objects_messages.OutboundResult(work_id=1, status=2),
     objects_messages.Catalogue(
-        digest="s1", kinds=("s2",), transactions=("s3",), schema=b"b4", disabled=(("s5", "s6"),)
+        digest="s1", type_names=("s2",), transactions=("s3",), openapi=b"b4", disabled=(("s5", "s6"),)
     ),
-    objects_offer.Shape(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
-    objects_offer.Offer(
+    objects_offer.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
+    objects_offer.Schema(
         digest="s1",
         classes={
-            "s2": objects_offer.Shape(name="s3", version=4, fields={"s5": "s6"}, with_default=("s7",), has_upgrade=True)
+            "s2": objects_offer.StateSchema(
+                name="s3", version=4, fields={"s5": "s6"}, with_default=("s7",), has_upgrade=True
+            )
         },
         transactions=("s8",),
         example=("s9", "s10"),
@@ -354,13 +360,13 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         admin="s3",
         incarnation="s4",
         voter=True,
-        refilling=False,
+        auto_promote=False,
         replaces=5,
-        voting_since=6,
+        voter_since_version=6,
         name="s7",
-        clients=(("s8", "s9"),),
+        client_addresses=(("s8", "s9"),),
     ),
-    cluster_commands.Form(
+    cluster_commands.FormCluster(
         cluster_id="s1",
         members=[
             cluster_commands.Member(
@@ -369,23 +375,25 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
                 admin="s4",
                 incarnation="s5",
                 voter=True,
-                refilling=False,
+                auto_promote=False,
                 replaces=6,
-                voting_since=7,
+                voter_since_version=7,
                 name="s8",
-                clients=(("s9", "s10"),),
+                client_addresses=(("s9", "s10"),),
             )
         ],
         groups=[11],
     ),
-    cluster_commands.Add(expected=1, node=2, address="s3", replaces=4, votes=True),
-    cluster_commands.Promote(expected=1, node=2),
-    cluster_commands.Remove(expected=1, node=2),
-    cluster_commands.Swap(expected=1, node=2),
-    cluster_commands.Bind(node=1, incarnation="s2", address="s3", admin="s4", former="s5"),
-    cluster_commands.Refill(node=1, incarnation="s2", address="s3", admin="s4", former="s5"),
-    cluster_commands.Moved(node=1, incarnation="s2", address="s3", admin="s4", name="s5", clients=(("s6", "s7"),)),
-    cluster_commands.Reached(group=1, version=2),
+    cluster_commands.Add(expected_version=1, node=2, address="s3", replaces=4, auto_promote=True),
+    cluster_commands.Promote(expected_version=1, node=2),
+    cluster_commands.Remove(expected_version=1, node=2),
+    cluster_commands.Swap(expected_version=1, node=2),
+    cluster_commands.BindIncarnation(node=1, incarnation="s2", address="s3", admin="s4", previous_incarnation="s5"),
+    cluster_commands.Resync(node=1, incarnation="s2", address="s3", admin="s4", previous_incarnation="s5"),
+    cluster_commands.UpdateAddresses(
+        node=1, incarnation="s2", address="s3", admin="s4", name="s5", client_addresses=(("s6", "s7"),)
+    ),
+    cluster_commands.VersionReached(group=1, version=2),
     cluster_commands.Recover(
         cluster_id="s1",
         member=cluster_commands.Member(
@@ -394,16 +402,16 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
             admin="s4",
             incarnation="s5",
             voter=True,
-            refilling=False,
+            auto_promote=False,
             replaces=6,
-            voting_since=7,
+            voter_since_version=7,
             name="s8",
-            clients=(("s9", "s10"),),
+            client_addresses=(("s9", "s10"),),
         ),
         groups=[11],
         version=12,
     ),
-    cluster_store._Content(
+    cluster_store._State(
         format=1,
         cluster_id="s2",
         version=3,
@@ -414,11 +422,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
                 admin="s6",
                 incarnation="s7",
                 voter=True,
-                refilling=False,
+                auto_promote=False,
                 replaces=8,
-                voting_since=9,
+                voter_since_version=9,
                 name="s10",
-                clients=(("s11", "s12"),),
+                client_addresses=(("s11", "s12"),),
             )
         ],
         leaving=[
@@ -428,57 +436,60 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
                 admin="s15",
                 incarnation="s16",
                 voter=True,
-                refilling=False,
+                auto_promote=False,
                 replaces=17,
-                voting_since=18,
+                voter_since_version=18,
                 name="s19",
-                clients=(("s20", "s21"),),
+                client_addresses=(("s20", "s21"),),
             )
         ],
         removed={"s22": 23},
-        reached={24: 25},
+        group_versions={24: 25},
     ),
-    auth_accounts.Switch(enabled=True, revision=1, enabled_revision=2),
+    auth_accounts.AuthState(enabled=True, revision=1, enabled_revision=2),
     auth_records.Permission(kind=1, key=b"b2", range_end=b"b3"),
     auth_records.Role(name="s1", permissions=(auth_records.Permission(kind=2, key=b"b3", range_end=b"b4"),)),
     auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",)),
-    etcd_snapshot.Head(
+    etcd_snapshot.SnapshotHeader(
         format_version=1,
         revision=2,
         compacted_revision=3,
         time_ms=4,
-        lease_generation=5,
+        lease_epoch=5,
         size_bytes=6,
         lease_count=7,
         version_count=8,
-        swept_revision=9,
-        swept_kept=10,
-        switch=auth_accounts.Switch(enabled=True, revision=11, enabled_revision=12),
-        account_count=13,
+        compactor_revision=9,
+        compactor_kept_count=10,
+        auth_state=auth_accounts.AuthState(enabled=True, revision=11, enabled_revision=12),
+        auth_record_count=13,
         alarms=((14, 15),),
     ),
-    etcd_snapshot.Leases(leases=[(1, 2, 3)]),
-    etcd_snapshot.Versions(
+    etcd_snapshot.LeaseChunk(leases=[(1, 2, 3)]),
+    etcd_snapshot.VersionChunk(
         versions=[etcd_versions.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6)]
     ),
-    etcd_snapshot.Records(
+    etcd_snapshot.AuthChunk(
         users=[auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",))],
         roles=[
             auth_records.Role(name="s4", permissions=(auth_records.Permission(kind=5, key=b"b6", range_end=b"b7"),))
         ],
     ),
     etcd_versions.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6),
-    objects_commands.Told(
-        answer=b"b1", problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"), gist=6, run=7
+    objects_commands.CachedResult(
+        value=b"b1",
+        problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"),
+        fingerprint=6,
+        nonce=7,
     ),
     objects_commands.Task(
-        later=objects_messages.Later(
-            at_ms=1,
+        spec=objects_messages.TaskSpec(
+            due_ms=1,
             url="s2",
             body=b"b3",
             headers=(("s4", "s5"),),
             name="s6",
-            origin=objects_messages.ObjectName(kind="s7", key="s8"),
+            origin=objects_messages.ObjectName(type_name="s7", key="s8"),
             is_timer=True,
         ),
         origin=b"b9",
@@ -487,68 +498,76 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Commit(
         reads=((b"b1", 2),),
         writes=((b"b3", b"b4"),),
-        answers=((b"b5", b"b6"),),
+        results=((b"b5", b"b6"),),
         tasks=(
             objects_commands.Task(
-                later=objects_messages.Later(
-                    at_ms=7,
+                spec=objects_messages.TaskSpec(
+                    due_ms=7,
                     url="s8",
                     body=b"b9",
                     headers=(("s10", "s11"),),
                     name="s12",
-                    origin=objects_messages.ObjectName(kind="s13", key="s14"),
+                    origin=objects_messages.ObjectName(type_name="s13", key="s14"),
                     is_timer=True,
                 ),
                 origin=b"b15",
                 attempts=16,
             ),
         ),
-        done=("s17",),
+        completed_tasks=("s17",),
         deleted=(b"b18",),
     ),
-    objects_commands.Postpone(task="s1", at_ms=2),
-    objects_commands.Sweep(expired_ms=1, time_ms=2),
+    objects_commands.Postpone(task_id="s1", due_ms=2),
+    objects_commands.Sweep(expire_before_ms=1, time_ms=2),
     objects_commands.EnableOutbound(),
-    objects_notes.Ask(
-        number=1,
-        target=objects_messages.ObjectName(kind="s2", key="s3"),
-        call=objects_messages.Call(method="s4", arguments=b"b5", request="s6", task_name="s7"),
-        left_ms=8,
+    objects_notes.ForwardRequest(
+        call_id=1,
+        target=objects_messages.ObjectName(type_name="s2", key="s3"),
+        call=objects_messages.Call(method="s4", arguments=b"b5", request_id="s6", task_name="s7"),
+        timeout_ms=8,
         attempt=9,
-        again=True,
+        is_retry=True,
     ),
-    objects_notes.Answer(
-        number=1,
-        answer=b"b2",
+    objects_notes.ForwardResponse(
+        call_id=1,
+        value=b"b2",
         problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
         token=7,
         attempt=8,
     ),
-    objects_snapshot.Head(
+    objects_snapshot.SnapshotHeader(
         format_version=1,
         revision=2,
         time_ms=3,
         horizon_ms=4,
-        counts=(5,),
+        row_counts=(5,),
         log_time_ms=6,
-        forgotten=((7, 8),),
+        evicted=((7, 8),),
         opaque_bytes=9,
         outbound_paused=True,
     ),
-    objects_snapshot.Part(rows=[(b"b1", 2, b"b3")], table=4),
-    zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, generation=5),
-    zookeeper_snapshot.Head(format_version=1, zxid=2, time_ms=3, node_count=4, session_count=5, container_count=6),
-    zookeeper_snapshot.Sessions(
-        sessions=[zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, generation=5)]
+    objects_snapshot.RowChunk(rows=[(b"b1", 2, b"b3")], table=4),
+    zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5),
+    zookeeper_snapshot.HeaderChunk(
+        format_version=1, zxid=2, time_ms=3, node_count=4, session_count=5, container_count=6
     ),
-    zookeeper_snapshot.Containers(paths=[b"b1"]),
-    zookeeper_snapshot.Nodes(names=[b"b1"], data_buffers=[b"b2"], stats=[b"b3"], acls=[4]),
-    zookeeper_snapshot.Families(
+    zookeeper_snapshot.SessionsChunk(
+        sessions=[zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5)]
+    ),
+    zookeeper_snapshot.ContainersChunk(paths=[b"b1"]),
+    zookeeper_snapshot.ZnodeColumns(names=[b"b1"], data_buffers=[b"b2"], stats=[b"b3"], acl_indexes=[4]),
+    zookeeper_snapshot.ChildrenChunk(
         acl_table=[b"b1"],
-        families=[(b"b2", zookeeper_snapshot.Nodes(names=[b"b3"], data_buffers=[b"b4"], stats=[b"b5"], acls=[6]))],
+        groups=[
+            (
+                b"b2",
+                zookeeper_snapshot.ZnodeColumns(names=[b"b3"], data_buffers=[b"b4"], stats=[b"b5"], acl_indexes=[6]),
+            )
+        ],
     ),
-    zookeeper_snapshot.Preimages(
-        acl_table=[b"b1"], nodes=zookeeper_snapshot.Nodes(names=[b"b2"], data_buffers=[b"b3"], stats=[b"b4"], acls=[5])
+    zookeeper_snapshot.PreimagesChunk(
+        acl_table=[b"b1"],
+        nodes=zookeeper_snapshot.ZnodeColumns(names=[b"b2"], data_buffers=[b"b3"], stats=[b"b4"], acl_indexes=[5]),
     ),
     plan.Injection(fault="s1", at_s=2.5, for_s=3.5, target="s4", amount=5.5),
     plan.Plan(
@@ -564,31 +583,35 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         client_numbers=(14,),
         max_operations=15,
     ),
-    trace._Line(
+    trace._TraceLine(
         number=1, time_s=2.5, place="s3", kind="s4", text="s5", lamport=6, vector={"s7": 8}, message=9, peer="s10"
     ),
-    statemachine_store._Head(commands=1, now_ms=2, state_bytes=3, format=4),
+    statemachine_store._SnapshotHeader(applied_count=1, now_ms=2, state_bytes=3, format=4),
     backup.BackupHeader(
         created_ms=1, quorate_version="s2", cluster="s3", cluster_id="s4", protocol="s5", members=b"b6"
     ),
-    backup.BackupGroup(group=1, service="s2", position=3, generation=4, size_bytes=5),
-    backup._End(groups=1, snapshot_bytes=2, file_bytes=3),
-    metadata._Content(
+    backup.BackupGroup(group=1, service="s2", index=3, term=4, size_bytes=5),
+    backup._Trailer(group_count=1, snapshot_bytes=2, file_bytes=3),
+    metadata._IdentityRecord(
         format=1,
         cluster="s2",
         cluster_id="s3",
         node=4,
         incarnation="s5",
-        formation={6: "s7"},
-        met={8: "s9"},
+        founders={6: "s7"},
+        discovered_founders={8: "s9"},
         addresses={10: "s11"},
         voters=[12],
         recovered_from="s13",
         protocol="s14",
     ),
-    metadata._Version(format=1),
-    atomic_rename.Moves(
-        purpose=atomic_rename.Purpose.SET_ASIDE, folder="s1", why="s2", away=(("s3", "s4"),), into=(("s5", "s6"),)
+    metadata._FormatHeader(format=1),
+    atomic_rename.RenamePlan(
+        purpose=atomic_rename.RenamePurpose.QUARANTINE,
+        archive_dir="s1",
+        reason="s2",
+        to_archive=(("s3", "s4"),),
+        to_install=(("s5", "s6"),),
     ),
     transactions_messages.TransactionId(coordinator="s1", number=2),
     transactions_messages.Prepare(
@@ -611,11 +634,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         results={"s3": b"b4"},
         reason="s5",
     ),
-    transactions_records.Opened(generation=1, follows=2),
-    transactions_records.Committed(generation=1, number=2, participants=("s3",)),
-    transactions_records.Forgotten(generation=1, number=2),
+    transactions_records.IncarnationStarted(incarnation=1, preceding_records=2),
+    transactions_records.Committed(incarnation=1, number=2, participants=("s3",)),
+    transactions_records.Forgotten(incarnation=1, number=2),
     transactions_records.Prepared(
-        generation=1,
+        incarnation=1,
         transaction=transactions_messages.TransactionId(coordinator="s2", number=3),
         participants=("s4",),
         finished_below=5,
@@ -624,7 +647,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         result=b"b9",
     ),
     transactions_records.Resolved(
-        generation=1, transaction=transactions_messages.TransactionId(coordinator="s2", number=3), committed=True
+        incarnation=1, transaction=transactions_messages.TransactionId(coordinator="s2", number=3), committed=True
     ),
     transactions_table.Read(key="s1"),
     transactions_table.Create(key="s1", value=2),

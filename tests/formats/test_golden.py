@@ -7,13 +7,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from quorate.objects.protocol.messages import Later, ObjectName
+from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.runtime.format_version import NEWEST, OLDEST
-from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, answer_key, object_key
-from quorate.services.objects.store.store import NotTaken, Store, Why
+from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, make_result_key, object_key
+from quorate.services.objects.store.store import Aborted, AbortReason, Store
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.service_samples import NOW_MS
-from tests.unit.services.objects.test_store import apply, restored
+from tests.unit.services.objects.test_store import apply, restore_store
 
 HOW = (
     "an on-disk format changed. Raise formats.NEWEST, use the change only from that version on, and run "
@@ -55,21 +55,21 @@ def test_objects_log_and_snapshot_of_format_3_give_the_same_checksums() -> None:
     commands, slices = (
         msgspec.msgpack.decode(golden(f"objects_{name}.bin", 3).read_bytes()) for name in ("commands", "snapshot")
     )
-    replayed, loaded = Store(), restored(slices)
+    replayed, loaded = Store(), restore_store(slices)
     replayed.apply(commands, NOW_MS)
-    assert [*map(replayed.checksum, loaded.parts())] == [*map(loaded.checksum, loaded.parts())]
+    assert [*map(replayed.checksum, loaded.checksum_parts())] == [*map(loaded.checksum, loaded.checksum_parts())]
 
 
 def test_objects_store_in_format_3_ignores_what_format_4_adds() -> None:
     """The previous release skips unknown commands and fields, so this one must do the same."""
     apples = object_key(ObjectName("stock", "apples"))
-    call = Later(NOW_MS + 7, "/stock/apples/rot", b"{}")
-    opaque = answer_key("opaque")
+    call = TaskSpec(NOW_MS + 7, "/stock/apples/rot", b"{}")
+    opaque = make_result_key("opaque")
     store, expected = Store(), Store()
     apply(expected, Commit((), tasks=(Task(call, apples),)), Commit(()))
     timer = Task(msgspec.structs.replace(call, is_timer=True), apples)
     assert apply(store, Commit((), tasks=(timer,)), Commit((), deleted=(apples,))) == [1, 2]
-    assert apply(store, Sweep(0, NOW_MS - 1), EnableOutbound()) == [NotTaken(Why.UNREADABLE)] * 2
-    assert apply(store, Commit((), (), ((opaque, b"result"),))) == [NotTaken(Why.TOO_OLD, opaque)]
+    assert apply(store, Sweep(0, NOW_MS - 1), EnableOutbound()) == [Aborted(AbortReason.INVALID_COMMAND)] * 2
+    assert apply(store, Commit((), (), ((opaque, b"result"),))) == [Aborted(AbortReason.TOO_OLD, opaque)]
     assert [*store.snapshot()] == [*expected.snapshot()]
-    assert {msgspec.msgpack.decode(part)[0] for part in store.parts()} <= {0, 1, 2}
+    assert {msgspec.msgpack.decode(part)[0] for part in store.checksum_parts()} <= {0, 1, 2}

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.services.objects.store.store import NotTaken
+from quorate.services.objects.store.store import Aborted
 from tests.formats.catalog import GOLDEN
 from tests.formats.structs import SAMPLES
 
@@ -22,7 +22,7 @@ GOLDEN_STRUCTS = GOLDEN / "structs.txt"
 SIMULATOR_PACKAGE = "quorate.simulation."
 """Its structs are exchanged within one process, except for those of plan and trace files, which have samples."""
 
-NEVER_SERIALIZED = frozenset({NotTaken})
+NEVER_SERIALIZED = frozenset({Aborted})
 
 
 def structs_that_need_a_sample() -> Iterator[type[msgspec.Struct]]:

@@ -1,9 +1,9 @@
-"""Deliberate bugs, each a few lines put into the real code while it is imported, and a runner that looks for them.
+"""Mutation tests, which inject deliberate bugs into the real code and check that the simulator finds them.
 
-The simulator must be able to fail.  Each *mutant* of the catalogue breaks one promise; the default campaign, with no
-scenario written for it, must find every one within 300 seeds.  `make mutants` says how many it took and which check
-caught it.  A mutant that survives is a hole in the checks or in the faults.
+Each mutant in the catalog changes a few lines at import time and violates one guarantee. The default campaign must find
+every mutant within 300 seeds, without a scenario written for it. `make mutants` reports how many seeds each one took
+and which check caught it. A surviving mutant reveals a gap in the checks or in the injected faults.
 
-Nothing outside the process that asks for a mutant is touched: no file, no bytecode cache, no switch in production code.
-This package imports nothing of `quorate` until a mutant is applied.
+A mutant affects only the process that applies it. It changes no file or bytecode cache and needs no switch in
+production code. This package imports nothing from `quorate` until a mutant has been applied.
 """

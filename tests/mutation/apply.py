@@ -1,10 +1,10 @@
-"""Puts a mutant into the modules that it changes, while they are imported.
+"""Applies a mutant to its target modules at import time.
 
-    apply(mutant)               # first of all: no module that it changes may have been imported
-    import quorate...           # runs the changed source
-    check_applied(mutant)       # every changed module was in fact imported
+    apply(mutant)               # must run before any target module is imported
+    import quorate...           # executes the mutated source
+    check_applied(mutant)       # verifies that every target module was imported
 
-The source is read, changed, compiled and executed; nothing is written, bytecode neither.
+The source is mutated and compiled in memory. No file is written, not even bytecode.
 """
 
 from __future__ import annotations
@@ -18,18 +18,24 @@ from types import CodeType, ModuleType
 from tests.mutation.mutant import Mutant
 
 
-class NotApplicable(Exception):
-    """The code has moved on: a snippet is not in the source exactly once.  Mend the mutant."""
+class NotApplicableError(Exception):
+    """A mutant cannot be applied: a snippet does not occur exactly once, or a module was imported too early or
+    never.
+    """
 
 
 def mutate(mutant: Mutant, module: str, source: str) -> str:
-    """The changed source of one module.  Raises NotApplicable."""
+    """Return `source` with the mutant's changes to `module` applied.
+
+    Raises:
+        NotApplicableError: A snippet does not occur exactly once. The mutant needs updating.
+    """
     for change in mutant.changes:
         if change.module != module:
             continue
         count = source.count(change.before)
         if count != 1:
-            raise NotApplicable(
+            raise NotApplicableError(
                 f"mutant {mutant.name}: expected once in {module}, found {count} times:\n{change.before}"
             )
         source = source.replace(change.before, change.after)
@@ -37,17 +43,21 @@ def mutate(mutant: Mutant, module: str, source: str) -> str:
 
 
 class _MutatedLoader(SourceFileLoader):
+    """Loads a module from its mutated source."""
+
     def __init__(self, name: str, path: str, mutant: Mutant) -> None:
         super().__init__(name, path)
         self._mutant = mutant
 
     def get_code(self, fullname: str) -> CodeType:
-        # Not `super().get_code`, which would take the unchanged module's bytecode from the cache, and fill the cache.
+        # `super().get_code` would read the unmutated bytecode from the cache, or write to the cache.
         path = self.get_filename(fullname)
         return self.source_to_code(mutate(self._mutant, fullname, self.get_data(path).decode()).encode(), path)
 
 
 class _MutatingFinder(MetaPathFinder):
+    """Import hook that selects `_MutatedLoader` for the modules that a mutant changes."""
+
     def __init__(self, mutant: Mutant) -> None:
         self._mutant = mutant
         self._modules = mutant.modules()
@@ -64,19 +74,19 @@ class _MutatingFinder(MetaPathFinder):
 
 
 def apply(mutant: Mutant) -> None:
-    """Whoever imports the mutant's modules from now on in this process gets the changed ones."""
-    early = [module for module in mutant.modules() if module in sys.modules]
-    if early:
-        raise NotApplicable(f"mutant {mutant.name}: imported before it was applied: {', '.join(early)}")
+    """Install an import hook so that later imports in this process load the mutated modules."""
+    already_imported = [module for module in mutant.modules() if module in sys.modules]
+    if already_imported:
+        raise NotApplicableError(f"mutant {mutant.name}: imported before it was applied: {', '.join(already_imported)}")
     sys.meta_path.insert(0, _MutatingFinder(mutant))
 
 
 def check_applied(mutant: Mutant) -> None:
-    """Raises NotApplicable where what was imported does not hold the bug."""
+    """Raise `NotApplicableError` unless every target module has been imported in its mutated form."""
     missing = [
         module
         for module in mutant.modules()
         if module not in sys.modules or not isinstance(sys.modules[module].__loader__, _MutatedLoader)
     ]
     if missing:
-        raise NotApplicable(f"mutant {mutant.name}: not in use although applied: {', '.join(missing)}")
+        raise NotApplicableError(f"mutant {mutant.name}: applied but not loaded: {', '.join(missing)}")

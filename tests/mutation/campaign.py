@@ -1,7 +1,7 @@
-"""The one place that knows how the default campaigns are run.
+"""Runs the default simulation campaigns for the mutation tests.
 
-There is one for each protocol and service, named "zab/zookeeper" and so on, and one for two-phase commit.
-Nothing of them is imported before it is needed: a mutant must be in place by then.
+There is one campaign for each combination of protocol and service, such as "zab/zookeeper", and one for two-phase
+commit. Their modules are imported lazily, because the mutant must be applied first.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from quorate.simulation.runtime.violation import Violation
 
-SHOP: Final = "two_phase_commit/shop"
-"""Its runs are those of `tests.support.two_phase_commit.shop`."""
-MAX_TEXT = 4000
-"""Characters of what is told about a finding: it travels as one line."""
+SHOP_CAMPAIGN: Final = "two_phase_commit/shop"
+"""The campaign that runs `tests.support.two_phase_commit.shop`."""
+MAX_TEXT_CHARS = 4000
+"""Maximum length of a finding's text, which the worker sends to the runner in a single line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What went wrong in the run of a seed."""
+    """A failure detected while running one seed."""
 
     seed: int
     check: str
@@ -28,35 +28,35 @@ class Finding:
 
 
 def load(campaign: str) -> None:
-    """Import everything that a run needs: an error here is no finding."""
-    if campaign == SHOP:
+    """Import the modules that `campaign` needs, so that an import error is not mistaken for a finding."""
+    if campaign == SHOP_CAMPAIGN:
         import tests.support.two_phase_commit.shop  # noqa: F401
     else:
         import quorate.simulation.runner.run  # noqa: F401
 
 
 def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
-    """One run of a default campaign; None where all is well.
+    """Run one seed of a default campaign and return its finding, or `None` if it passes.
 
-    An exception that is no violation is a finding too.
+    An exception other than `Violation` also counts as a finding.
     """
     from quorate.simulation.runtime.violation import Violation
 
     try:
-        violation = _run_shop(seed) if campaign == SHOP else _simulate(campaign, seed, duration_s)
+        violation = _run_shop(seed) if campaign == SHOP_CAMPAIGN else _simulate(campaign, seed, duration_s)
     except Violation as raised:
         violation = raised
     except Exception as error:
-        # Most are assertions of the code under test.
-        return Finding(seed, f"error {type(error).__name__}", str(error)[:MAX_TEXT])
-    return None if violation is None else Finding(seed, violation.check, violation.text[:MAX_TEXT])
+        # Most of these are failed assertions in the code under test.
+        return Finding(seed, f"error {type(error).__name__}", str(error)[:MAX_TEXT_CHARS])
+    return None if violation is None else Finding(seed, violation.check, violation.text[:MAX_TEXT_CHARS])
 
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:
-    from quorate.simulation.runner.run import Options, run_seed
+    from quorate.simulation.runner.run import PlanOptions, run_seed
 
     protocol, service = campaign.split("/")
-    options = Options(protocol=protocol, service=service)
+    options = PlanOptions(protocol=protocol, service=service)
     if duration_s is not None:
         options = replace(options, duration_s=duration_s)
     return run_seed(seed, options).violation

@@ -1,4 +1,4 @@
-"""All mutants, by name."""
+"""The catalog of all mutants, indexed by name."""
 
 from __future__ import annotations
 

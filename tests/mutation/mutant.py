@@ -1,4 +1,4 @@
-"""What a mutant is."""
+"""Data types that describe a mutant."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """In the source of `module`, `before` gives way to `after`.  `before` stands there exactly once."""
+    """Replaces `before` with `after` in the source of `module`, where `before` must occur exactly once."""
 
     module: str
     before: str
@@ -16,19 +16,22 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One bug.  `name` says what is done wrong; `breaks` which promise falls with it, and when."""
+    """One deliberate bug.
+
+    `name` identifies the mistake, and `description` has the form "Violated guarantee: what the bug does".
+    """
 
     name: str
-    breaks: str
+    description: str
     changes: tuple[Change, ...]
     service: str = "zookeeper"
     protocol: str = "raft"
 
     @property
     def campaign(self) -> str:
-        """Whose default campaign is to find it."""
+        """The name of the default campaign that must find this mutant."""
         return f"{self.protocol}/{self.service}"
 
     def modules(self) -> dict[str, None]:
-        """What is changed, in order, each once."""
+        """Return the names of the changed modules, in order and without duplicates."""
         return dict.fromkeys(change.module for change in self.changes)

@@ -1,7 +1,7 @@
-"""Looks for mutants with many processes: each has one mutant in it and runs a few seeds.
+"""Searches for mutants in parallel worker processes, each of which applies one mutant and runs a few seeds.
 
-All mutants get their first seeds before any gets its next ones, so that most are found soon and all processes are
-busy to the end.  The seed that counts is the lowest that finds the mutant, whichever process was the fastest.
+Chunks of seeds are scheduled round-robin across the mutants, so most mutants are found early and all workers stay busy
+until the end. The reported seed is the lowest one that finds the mutant, regardless of which worker finished first.
 """
 
 from __future__ import annotations
@@ -19,52 +19,55 @@ from tests.mutation.campaign import Finding
 
 HANG = "hang"
 STDERR_TAIL_BYTES = 2000
-TOLD_CHARACTERS = 120
+MAX_REPORTED_CHARS = 120
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Seeds that one process runs, one after the other."""
+    """A range of consecutive seeds that one worker process runs."""
 
     first: int
     count: int
 
 
 @dataclass(slots=True)
-class Quarry:
-    """A mutant that is being looked for."""
+class Target:
+    """The state of the search for one mutant."""
 
     name: str
     chunks: Sequence[Chunk]
     finding: Finding | None = None
-    """With the lowest seed so far."""
-    broken: str | None = None
-    """Why it could not be looked for."""
+    """The finding with the lowest seed so far."""
+    worker_error: str | None = None
+    """The error message if a worker exited before it finished its chunk."""
     runs: int = 0
 
     def is_settled_before(self, seed: int) -> bool:
-        """Whether nothing that this seed or a later one comes to could change the outcome."""
-        return self.broken is not None or (self.finding is not None and self.finding.seed < seed)
+        """Return whether the outcome can no longer be changed by `seed` or any later seed."""
+        return self.worker_error is not None or (self.finding is not None and self.finding.seed < seed)
 
-    def found(self, finding: Finding) -> None:
+    def record_finding(self, finding: Finding) -> None:
         if self.finding is None or finding.seed < self.finding.seed:
             self.finding = finding
 
 
 @dataclass(slots=True)
-class Hunt:
-    """`command` gives a worker's command line; `limit_s` is the real time that one seed may take; see the module."""
+class MutantSearch:
+    """Runs worker processes until every target has been found or has run out of seeds.
 
-    quarries: Sequence[Quarry]
+    `command` builds a worker's command line, and `seed_timeout_s` is the wall-clock limit for one seed.
+    """
+
+    targets: Sequence[Target]
     command: Callable[[str, Chunk], Sequence[str]]
-    limit_s: float
+    seed_timeout_s: float
     report: Callable[[str], None]
-    _tasks: deque[tuple[Quarry, Chunk]] = field(default_factory=deque)
-    _running: list[tuple[Quarry, Chunk, Process]] = field(default_factory=list)
+    _tasks: deque[tuple[Target, Chunk]] = field(default_factory=deque)
+    _running: list[tuple[Target, Chunk, Process]] = field(default_factory=list)
 
     async def run(self, jobs: int) -> None:
-        rounds: Iterable[tuple[tuple[Quarry, Chunk] | None, ...]] = zip_longest(
-            *([(quarry, chunk) for chunk in quarry.chunks] for quarry in self.quarries)
+        rounds: Iterable[tuple[tuple[Target, Chunk] | None, ...]] = zip_longest(
+            *([(target, chunk) for chunk in target.chunks] for target in self.targets)
         )
         self._tasks.extend(task for task in chain.from_iterable(rounds) if task is not None)
         async with asyncio.TaskGroup() as group:
@@ -73,56 +76,62 @@ class Hunt:
 
     async def _work(self) -> None:
         while self._tasks:
-            quarry, chunk = self._tasks.popleft()
-            if not quarry.is_settled_before(chunk.first):
-                await self._run(quarry, chunk)
+            target, chunk = self._tasks.popleft()
+            if not target.is_settled_before(chunk.first):
+                await self._run_chunk(target, chunk)
 
-    async def _run(self, quarry: Quarry, chunk: Chunk) -> None:
-        with tempfile.TemporaryFile() as errors:
+    async def _run_chunk(self, target: Target, chunk: Chunk) -> None:
+        with tempfile.TemporaryFile() as stderr_file:
             process = await asyncio.create_subprocess_exec(
-                *self.command(quarry.name, chunk), stdin=DEVNULL, stdout=PIPE, stderr=errors
+                *self.command(target.name, chunk), stdin=DEVNULL, stdout=PIPE, stderr=stderr_file
             )
-            entry = (quarry, chunk, process)
+            entry = (target, chunk, process)
             self._running.append(entry)
             try:
-                complete = await self._listen(quarry, chunk, process)
-                code = await process.wait()
+                complete = await self._read_results(target, chunk, process)
+                exit_code = await process.wait()
             finally:
                 self._running.remove(entry)
                 if process.returncode is None:
                     process.kill()
                     await process.wait()
-            if not complete and not quarry.is_settled_before(chunk.first):
-                errors.seek(0)
-                quarry.broken = f"its process ended with {code}: {errors.read()[-STDERR_TAIL_BYTES:].decode().strip()}"
-                self.report(f"{quarry.name}: {quarry.broken}")
-        if complete and quarry.finding is None:
-            self.report(f"{quarry.name}: {quarry.runs} seeds without a finding")
+            if not complete and not target.is_settled_before(chunk.first):
+                stderr_file.seek(0)
+                target.worker_error = (
+                    f"worker exited with status {exit_code}: {stderr_file.read()[-STDERR_TAIL_BYTES:].decode().strip()}"
+                )
+                self.report(f"{target.name}: {target.worker_error}")
+        if complete and target.finding is None:
+            self.report(f"{target.name}: {target.runs} seeds without a finding")
 
-    async def _listen(self, quarry: Quarry, chunk: Chunk, process: Process) -> bool:
-        """Take down what the worker says.  False where it ended too early."""
+    async def _read_results(self, target: Target, chunk: Chunk, process: Process) -> bool:
+        """Record the worker's result for each seed. Return `False` if the worker exited prematurely."""
         assert process.stdout is not None
         for seed in range(chunk.first, chunk.first + chunk.count):
             try:
-                async with asyncio.timeout(self.limit_s):
+                async with asyncio.timeout(self.seed_timeout_s):
                     line = await process.stdout.readline()
             except TimeoutError:
                 process.kill()
-                self._found(quarry, Finding(seed, HANG, f"no end after {self.limit_s:.0f} s of real time"))
+                self._on_finding(
+                    target, Finding(seed, HANG, f"did not finish within {self.seed_timeout_s:.0f} s of real time")
+                )
                 return True
             if not line:
                 return False
-            said = json.loads(line)
-            assert said["seed"] == seed, (quarry.name, seed, said)
-            quarry.runs += 1
-            if "check" in said:
-                self._found(quarry, Finding(seed, said["check"], said["text"]))
+            result = json.loads(line)
+            assert result["seed"] == seed, (target.name, seed, result)
+            target.runs += 1
+            if "check" in result:
+                self._on_finding(target, Finding(seed, result["check"], result["text"]))
                 return True
         return True
 
-    def _found(self, quarry: Quarry, finding: Finding) -> None:
-        quarry.found(finding)
-        self.report(f"{quarry.name}: found by seed {finding.seed}, {finding.check}: {finding.text[:TOLD_CHARACTERS]}")
+    def _on_finding(self, target: Target, finding: Finding) -> None:
+        target.record_finding(finding)
+        self.report(
+            f"{target.name}: found by seed {finding.seed}, {finding.check}: {finding.text[:MAX_REPORTED_CHARS]}"
+        )
         for other, chunk, process in self._running:
-            if other is quarry and chunk.first > finding.seed and process.returncode is None:
+            if other is target and chunk.first > finding.seed and process.returncode is None:
                 process.kill()

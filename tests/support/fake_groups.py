@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorate.runtime.format_version import NEWEST
-from quorate.services.api import Freshness, Reading
+from quorate.services.api import ReadInfo, ReadOptions
 
 
 class NoFreshReads:
@@ -14,17 +14,17 @@ class NoFreshReads:
     are_behind = False
     """The other nodes, with large commands."""
 
-    def is_followed(self) -> bool:
+    def followers_caught_up(self) -> bool:
         return not self.are_behind
 
     def format(self) -> int:
         return NEWEST
 
-    def hand_over(self, why: str) -> None:
+    def transfer_leadership(self, reason: str) -> None:
         raise AssertionError("not asked for")
 
-    def read(self, freshness: Freshness, done: Callable[[Reading | None], None]) -> None:
+    def read(self, options: ReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
         raise AssertionError("not asked for")
 
-    def token(self) -> int:
+    def session_token(self) -> int:
         raise AssertionError("not asked for")

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
-from quorate.services.membership.commands import AnyCommand, Bind, Form, Member, Reached, encode
-from quorate.services.membership.store import ClusterStore, Outcome
+from quorate.services.membership.commands import (
+    AnyCommand,
+    BindIncarnation,
+    FormCluster,
+    Member,
+    VersionReached,
+    encode,
+)
+from quorate.services.membership.store import ClusterStore, MembershipResult
 
 GROUPS = [0, 1]
 
@@ -28,14 +35,14 @@ class Story:
         """Formed of the nodes 1 to `voters`; 0 for one that is not formed."""
         self.store = ClusterStore()
         if voters:
-            self.do(Form("c" * 32, [voter(node) for node in range(1, voters + 1)], GROUPS))
+            self.do(FormCluster("c" * 32, [voter(node) for node in range(1, voters + 1)], GROUPS))
 
-    def tell(self, command: AnyCommand) -> Outcome:
+    def tell(self, command: AnyCommand) -> MembershipResult:
         """Through bytes, as in a log.  A command that is refused changes nothing."""
-        before = self.store.content()
+        before = self.store.serialize()
         (outcome,) = self.store.apply([encode(command)], 0)
         assert outcome.version == self.store.version
-        assert outcome.changed is (self.store.content() != before)
+        assert outcome.changed is (self.store.serialize() != before)
         assert not (outcome.problem and outcome.changed)
         return outcome
 
@@ -52,16 +59,16 @@ class Story:
         return problem
 
     def come(self, node: int, number: int = 1) -> int:
-        return self.do(Bind(node, folder(node, number), address(node), f"10.0.0.{node}:4181"))
+        return self.do(BindIncarnation(node, folder(node, number), address(node), f"10.0.0.{node}:4181"))
 
     def settle(self) -> None:
         """Every group reaches the version."""
         for group in self.store.groups:
-            self.do(Reached(group, self.store.version))
+            self.do(VersionReached(group, self.store.version))
 
     def step(self) -> AnyCommand:
         """What the leader submits by itself is done, and settles."""
-        command = self.store.next_step()
+        command = self.store.next_automatic_command()
         assert command is not None
         self.do(command)
         self.settle()

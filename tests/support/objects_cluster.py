@@ -9,16 +9,21 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import quorate
-from quorate.objects.model.loader import Code
-from quorate.objects.protocol.messages import ObjectName, Send
-from quorate.services.api import DoorConfig
+from quorate.objects.model.loader import UserCode
+from quorate.objects.protocol.messages import ObjectName, OutboundRequest
+from quorate.services.api import FrontendConfig
 from quorate.services.objects.execution.quota import OpaqueKeyLimits
-from quorate.services.objects.execution.result import Outcome
-from quorate.services.objects.frontend import ObjectsDoor
+from quorate.services.objects.execution.result import RequestResult
+from quorate.services.objects.frontend import ObjectsFrontend
 from quorate.services.objects.service import make_service
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
 from quorate.simulation.runtime.scheduler import Simulation
-from quorate.simulation.workloads.objects.worker_process import LIMIT_S, Pace, current_process, simulated_worker
+from quorate.simulation.workloads.objects.worker_process import (
+    METHOD_TIMEOUT_S,
+    ProcessBehavior,
+    current_process,
+    simulated_worker,
+)
 
 T = TypeVar("T")
 APPLES, PEARS = ObjectName("cell", "apples"), ObjectName("cell", "pears")
@@ -50,7 +55,7 @@ class Cell(quorate.Object):
         self.n = self.count() + n
         for task in later:
             after_s = max(task.at_ms - current_process().wall_ms(), 0) / 1000
-            self.later(after_s)._ask(task.url, json.dumps(task.body).encode())
+            self.later(after_s)._schedule(task.url, json.dumps(task.body).encode())
         return self.n
 
     def count(self) -> int:
@@ -61,7 +66,7 @@ class Cell(quorate.Object):
         return len(self.data)
 
     def hang(self) -> None:
-        current_process().spend(2 * LIMIT_S)
+        current_process().spend(2 * METHOD_TIMEOUT_S)
 
 
 @quorate.transaction
@@ -79,7 +84,7 @@ async def roll(t: quorate.Transaction) -> int:
 
 
 class NoFront:
-    def __init__(self, door: ObjectsDoor, config: DoorConfig) -> None:
+    def __init__(self, door: ObjectsFrontend, config: FrontendConfig) -> None:
         pass
 
     async def start(self) -> None: ...
@@ -99,33 +104,33 @@ class Cluster:
         key_limits: OpaqueKeyLimits | None = None,
         served: Iterable[object] = (Cell, move, roll),
     ) -> None:
-        self.requests: list[Send] = []
+        self.requests: list[OutboundRequest] = []
         self.statuses: list[int | None] = [503, 200]
         """The responses to the next outbound requests; None means that the server never responds."""
-        self.pace = Pace()
-        code = Code(served)
+        self.pace = ProcessBehavior()
+        code = UserCode(served)
         service = make_service(lambda: simulated_worker(code, self.pace, self._post), NoFront, key_limits)
-        create_door = service.create_door
+        create_door = service.create_frontend
 
-        def with_quota(store: Any, group: Any, config: DoorConfig) -> Any:
+        def with_quota(store: Any, group: Any, config: FrontendConfig) -> Any:
             return create_door(store, group, replace(config, quota_bytes=quota_bytes))
 
-        service = replace(service, create_door=with_quota)
+        service = replace(service, create_frontend=with_quota)
         self.simulation = Simulation(seed)
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(3, service))
         for node in range(3):
             self.nodes.start(node)
         self.simulation.step_while(lambda: self.nodes.leader() is None)
 
-    async def _post(self, request: Send) -> int:
+    async def _post(self, request: OutboundRequest) -> int:
         self.requests.append(request)
         status = self.statuses.pop(0)
         return await asyncio.Future[int]() if status is None else status
 
-    def door(self, node: int) -> ObjectsDoor:
+    def door(self, node: int) -> ObjectsFrontend:
         group = self.nodes.group(node)
-        assert group is not None and isinstance(group.door, ObjectsDoor)
-        return group.door
+        assert group is not None and isinstance(group.frontend, ObjectsFrontend)
+        return group.frontend
 
     @property
     def leader(self) -> int:
@@ -147,9 +152,9 @@ class Cluster:
     def run(self, node: int, work: Coroutine[Any, Any, T]) -> T:
         return self.simulation.run(self.nodes.machine(node), work)
 
-    def add(self, node: int, target: ObjectName, n: int, request: str = "") -> Outcome:
-        return self.run(node, self.door(node).call(target, "add", json.dumps({"n": n}).encode(), request=request))
+    def add(self, node: int, target: ObjectName, n: int, request: str = "") -> RequestResult:
+        return self.run(node, self.door(node).call(target, "add", json.dumps({"n": n}).encode(), request_id=request))
 
-    def move(self, node: int, source: str, target: str, n: int, **more: Any) -> Outcome:
+    def move(self, node: int, source: str, target: str, n: int, **more: Any) -> RequestResult:
         arguments = json.dumps({"source": source, "to": target, "n": n}).encode()
         return self.run(node, self.door(node).run("move", arguments, **more))

@@ -1,1 +1,6 @@
-"""Checks of recorded histories: linearizability, and ZooKeeper's promises (docs/simulation.md)."""
+"""Consistency checkers for recorded client histories: linearizability, serializability, etcd and ZooKeeper.
+
+Read `linearizability` first. It checks a history (`history`, `jepsen`) against a sequential specification (`models`).
+The `etcd` and `zookeeper` packages check the guarantees of those APIs, and `serializability` checks transactions. See
+docs/checking.md and docs/simulation.md.
+"""

@@ -1,9 +1,10 @@
-"""A reader of EDN, as far as Jepsen's histories use it (https://github.com/edn-format/edn).
+"""Parser for the subset of EDN (Clojure's data notation) that Jepsen histories use.
 
-Maps, vectors, lists, sets, keywords, symbols, strings, characters, numbers, nil, booleans, tagged values, comments,
-`#_`, and what Clojure prints besides: metadata, `##Inf`, `##NaN`, `#:namespace{...}`.
+It supports maps, vectors, lists, sets, keywords, symbols, strings, characters, numbers, nil, booleans, tagged values,
+comments and `#_` (https://github.com/edn-format/edn). It also accepts what Clojure's printer adds: metadata, `##Inf`,
+`##NaN` and `#:namespace{...}`.
 
-There is a package for EDN (edn_format), but it has had no release since 2020 and needs three others.
+We do not use the edn_format package because it has had no release since 2020 and has three dependencies.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from types import MappingProxyType
 
-from quorate.checking.history import MOST_NESTED, HistoryError, JsonValue
+from quorate.checking.history import MAX_NESTING_DEPTH, HistoryError, JsonValue
 
-TOKEN = re.compile(
+TOKEN_PATTERN = re.compile(
     r"""(?P<space>[\s,]+|;[^\n]*)"""
     r"""|(?P<open>\#\{|[\[({])|(?P<close>[\])}])"""
     r"""|(?P<discard>\#_)|(?P<metadata>\#?\^)|(?P<symbolic>\#\#[-A-Za-z]+)"""
@@ -28,21 +29,21 @@ TOKEN = re.compile(
     r"""|(?P<atom>[^\s,\[\](){}";\\#][^\s,\[\](){}";\\]*)""",
     re.DOTALL,
 )
-CLOSING = MappingProxyType({"[": "]", "(": ")", "{": "}", "#{": "}"})
-NUMBER = re.compile(r"[+-]?\d+(?P<fraction>\.\d*)?(?P<exponent>[eE][+-]?\d+)?[NM]?", re.ASCII)
-MOST_DIGITS = 1000
-ESCAPE = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)", re.DOTALL)
+CLOSING_DELIMITERS = MappingProxyType({"[": "]", "(": ")", "{": "}", "#{": "}"})
+NUMBER_PATTERN = re.compile(r"[+-]?\d+(?P<fraction>\.\d*)?(?P<exponent>[eE][+-]?\d+)?[NM]?", re.ASCII)
+MAX_DIGITS = 1000
+ESCAPE_PATTERN = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)", re.DOTALL)
 ESCAPES = MappingProxyType({"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", '"': '"', "\\": "\\", "/": "/"})
-CHARACTERS = MappingProxyType(
+NAMED_CHARACTERS = MappingProxyType(
     {"newline": "\n", "space": " ", "tab": "\t", "return": "\r", "formfeed": "\f", "backspace": "\b"}
 )
-CODE_POINT = re.compile(r"u[0-9A-Fa-f]{4}")
-SYMBOLIC = ("##Inf", "##-Inf", "##NaN")
+CODE_POINT_PATTERN = re.compile(r"u[0-9A-Fa-f]{4}")
+SYMBOLIC_VALUES = ("##Inf", "##-Inf", "##NaN")
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """One value, and the line on which it begins."""
+    """A parsed EDN value and the line on which it starts."""
 
     line: int
     value: JsonValue
@@ -50,51 +51,58 @@ class Form:
 
 @dataclass(slots=True)
 class _Token:
+    """A lexical token. `kind` is the name of the group in `TOKEN_PATTERN` that matched."""
+
     kind: str
     text: str
     line: int
 
 
 def read_forms(text: str) -> Iterator[Form]:
-    """The values of the text one after the other; a vector or list at the top gives its items instead.
+    """Yield the top-level values in `text`, converted to JSON values.
 
-    EDN becomes JSON: a keyword is a string that begins with a colon, a symbol is a string, a list or set an array, a
-    tagged value what the tag is put to.  Keys of maps that are no strings become their text behind a `#`, so that `1`
-    and `"1"` stay two.  A decimal (`1.1M`) that no float holds becomes its text, and so do `##Inf` and `##NaN`, which
-    JSON has not.  Metadata is dropped.  Raises HistoryError.
+    A top-level vector or list is flattened into its items. Keywords become strings that start with a colon, symbols
+    become strings, and lists and sets become arrays. Tags and metadata are dropped. A map key that is not a string
+    becomes its JSON text prefixed with `#`, so that `1` and `"1"` remain distinct. `##Inf`, `##NaN` and decimals that a
+    float cannot represent exactly (`1.1M`) become strings.
+
+    Raises:
+        HistoryError: The text is not valid EDN.
     """
-    tokens = _Tokens(text)
+    tokens = _Tokenizer(text)
     while (token := tokens.next()) is not None:
         if token.kind == "open" and token.text in ("[", "("):
-            while (inner := tokens.next()) is not None and inner.kind != "close":
-                yield from _form(tokens, inner)
-            _closes(token, inner)
+            while (item_token := tokens.next()) is not None and item_token.kind != "close":
+                yield from _parse_form(tokens, item_token)
+            _check_closing_delimiter(token, item_token)
         else:
-            yield from _form(tokens, token)
+            yield from _parse_form(tokens, token)
 
 
-def _form(tokens: _Tokens, token: _Token) -> Iterator[Form]:
+def _parse_form(tokens: _Tokenizer, token: _Token) -> Iterator[Form]:
     if token.kind == "discard":
-        _value(tokens, _following(tokens, token, 0), 0)
+        _parse_value(tokens, _next_value_token(tokens, token, 0), 0)
     else:
-        yield Form(token.line, _value(tokens, token, 0))
+        yield Form(token.line, _parse_value(tokens, token, 0))
 
 
-class _Tokens:
+class _Tokenizer:
+    """Splits EDN text into tokens, skipping whitespace and comments and counting lines."""
+
     def __init__(self, text: str) -> None:
         self._text = text
-        self._at = 0
+        self._offset = 0
         self._line = 1
 
     def next(self) -> _Token | None:
-        while self._at < len(self._text):
-            match = TOKEN.match(self._text, self._at)
+        while self._offset < len(self._text):
+            match = TOKEN_PATTERN.match(self._text, self._offset)
             if match is None:
-                raise HistoryError(self._line, f"not EDN: {self._text[self._at : self._at + 20]!r}")
+                raise HistoryError(self._line, f"invalid EDN: {self._text[self._offset : self._offset + 20]!r}")
             line = self._line
-            whole = match.group()
-            self._at = match.end()
-            self._line += whole.count("\n")
+            lexeme = match.group()
+            self._offset = match.end()
+            self._line += lexeme.count("\n")
             kind = match.lastgroup
             assert kind is not None
             if kind != "space":
@@ -102,138 +110,138 @@ class _Tokens:
         return None
 
 
-def _following(tokens: _Tokens, token: _Token, depth: int) -> _Token:
-    """The token with which the next value begins that is not discarded."""
-    following = tokens.next()
-    discarded = 0
-    while following is not None and (discarded or following.kind == "discard"):
-        if following.kind == "discard":
-            discarded += 1
+def _next_value_token(tokens: _Tokenizer, token: _Token, depth: int) -> _Token:
+    """Return the first token of the next value, skipping values that are discarded with `#_`."""
+    next_token = tokens.next()
+    pending_discards = 0
+    while next_token is not None and (pending_discards or next_token.kind == "discard"):
+        if next_token.kind == "discard":
+            pending_discards += 1
         else:
-            _value(tokens, following, depth + 1)
-            discarded -= 1
-        following = tokens.next()
-    if following is None:
-        raise HistoryError(token.line, f"the text ends after {token.text}")
-    return following
+            _parse_value(tokens, next_token, depth + 1)
+            pending_discards -= 1
+        next_token = tokens.next()
+    if next_token is None:
+        raise HistoryError(token.line, f"unexpected end of input after {token.text}")
+    return next_token
 
 
-def _closes(opening: _Token, closing: _Token | None) -> None:
+def _check_closing_delimiter(opening: _Token, closing: _Token | None) -> None:
     if closing is None:
         raise HistoryError(opening.line, f"{opening.text} is never closed")
-    if closing.text != CLOSING[opening.text]:
-        raise HistoryError(closing.line, f"{closing.text} closes the {opening.text} of line {opening.line}")
+    if closing.text != CLOSING_DELIMITERS[opening.text]:
+        raise HistoryError(closing.line, f"{closing.text} does not match the {opening.text} on line {opening.line}")
 
 
-def _value(tokens: _Tokens, token: _Token, depth: int) -> JsonValue:
-    if depth > MOST_NESTED:
-        raise HistoryError(token.line, f"nested more than {MOST_NESTED} deep")
+def _parse_value(tokens: _Tokenizer, token: _Token, depth: int) -> JsonValue:
+    if depth > MAX_NESTING_DEPTH:
+        raise HistoryError(token.line, f"nested more than {MAX_NESTING_DEPTH} levels deep")
     match token.kind:
         case "open":
-            return _collection(tokens, token, depth)
+            return _parse_collection(tokens, token, depth)
         case "tag":
-            return _value(tokens, _following(tokens, token, depth), depth + 1)
+            return _parse_value(tokens, _next_value_token(tokens, token, depth), depth + 1)
         case "metadata":
-            _value(tokens, _following(tokens, token, depth), depth + 1)
-            return _value(tokens, _following(tokens, token, depth), depth + 1)
+            _parse_value(tokens, _next_value_token(tokens, token, depth), depth + 1)
+            return _parse_value(tokens, _next_value_token(tokens, token, depth), depth + 1)
         case "namespace":
-            return _namespaced(tokens, token, depth)
+            return _parse_namespaced_map(tokens, token, depth)
         case "string":
             return _unescape(token.text, token.line)
         case "character":
-            return _character(token)
-        case "symbolic" if token.text in SYMBOLIC:
+            return _parse_character(token)
+        case "symbolic" if token.text in SYMBOLIC_VALUES:
             return token.text
         case "atom":
-            return _atom(token)
-    raise HistoryError(token.line, f"{token.text} is out of place")
+            return _parse_atom(token)
+    raise HistoryError(token.line, f"unexpected {token.text}")
 
 
-def _collection(tokens: _Tokens, opening: _Token, depth: int) -> JsonValue:
+def _parse_collection(tokens: _Tokenizer, opening: _Token, depth: int) -> JsonValue:
     items: list[JsonValue] = []
     while (token := tokens.next()) is not None and token.kind != "close":
         if token.kind == "discard":
-            _value(tokens, _following(tokens, token, depth), depth + 1)
+            _parse_value(tokens, _next_value_token(tokens, token, depth), depth + 1)
         else:
-            items.append(_value(tokens, token, depth + 1))
-    _closes(opening, token)
+            items.append(_parse_value(tokens, token, depth + 1))
+    _check_closing_delimiter(opening, token)
     if opening.text == "#{":
-        return sorted(items, key=_canonical)
+        return sorted(items, key=_canonical_json)
     if opening.text != "{":
         return items
     if len(items) % 2:
-        raise HistoryError(opening.line, "a map without a value to its last key")
-    found: dict[str, JsonValue] = {}
+        raise HistoryError(opening.line, "the last key of a map has no value")
+    mapping: dict[str, JsonValue] = {}
     for key, value in zip(*[iter(items)] * 2, strict=True):
-        name = key if isinstance(key, str) else f"#{_canonical(key)}"
-        if name in found:
-            raise HistoryError(opening.line, f"a map has the key {name} twice")
-        found[name] = value
-    return found
+        name = key if isinstance(key, str) else f"#{_canonical_json(key)}"
+        if name in mapping:
+            raise HistoryError(opening.line, f"duplicate map key {name}")
+        mapping[name] = value
+    return mapping
 
 
-def _canonical(value: JsonValue) -> str:
-    """Equal texts for equal values, in whatever order a map was written."""
+def _canonical_json(value: JsonValue) -> str:
+    """Serialize `value` so that the result does not depend on the order of map keys."""
     return json.dumps(value, sort_keys=True)
 
 
-def _namespaced(tokens: _Tokens, token: _Token, depth: int) -> JsonValue:
-    """`#:a{:b 1, :_/c 2, :d/e 3}` is `{:a/b 1, :c 2, :d/e 3}`."""
-    value = _value(tokens, _following(tokens, token, depth), depth + 1)
+def _parse_namespaced_map(tokens: _Tokenizer, token: _Token, depth: int) -> JsonValue:
+    """Parse a namespaced map. For example, `#:a{:b 1, :_/c 2, :d/e 3}` means `{:a/b 1, :c 2, :d/e 3}`."""
+    value = _parse_value(tokens, _next_value_token(tokens, token, depth), depth + 1)
     if not isinstance(value, Mapping):
         raise HistoryError(token.line, f"{token.text} is not followed by a map")
 
-    def qualified(key: str) -> str:
+    def qualify(key: str) -> str:
         if key.startswith(":_/"):
             return f":{key[3:]}"
         return f"{token.text[1:]}/{key[1:]}" if key.startswith(":") and "/" not in key else key
 
-    return {qualified(key): inner for key, inner in value.items()}
+    return {qualify(key): item for key, item in value.items()}
 
 
-def _atom(token: _Token) -> JsonValue:
+def _parse_atom(token: _Token) -> JsonValue:
     text = token.text
     match text:
         case "nil":
             return None
         case "true" | "false":
             return text == "true"
-    number = NUMBER.fullmatch(text)
+    number = NUMBER_PATTERN.fullmatch(text)
     if number is None:
         return text
     digits = text.rstrip("NM")
-    if len(digits) > MOST_DIGITS:
-        raise HistoryError(token.line, f"a number of more than {MOST_DIGITS} digits")
+    if len(digits) > MAX_DIGITS:
+        raise HistoryError(token.line, f"number has more than {MAX_DIGITS} digits")
     if not number["fraction"] and not number["exponent"]:
         return int(digits)
     if text.endswith("M"):
-        return _decimal(digits, token.line)
+        return _parse_decimal(digits, token.line)
     if not math.isfinite(float(digits)):
         raise HistoryError(token.line, f"{digits} is out of range")
     return float(digits)
 
 
-def _decimal(digits: str, line: int) -> JsonValue:
-    """A number where one holds exactly this value, else a text that is equal for equal values."""
+def _parse_decimal(digits: str, line: int) -> JsonValue:
+    """Return an int or float if one represents the decimal exactly, and otherwise a normalized string."""
     try:
         value = Decimal(digits)
     except InvalidOperation as error:
         raise HistoryError(line, f"{digits} is out of range") from error
-    sign, figures, exponent = value.as_tuple()
+    sign, coefficient, exponent = value.as_tuple()
     assert isinstance(exponent, int)
-    while len(figures) > 1 and figures[-1] == 0:
-        figures, exponent = figures[:-1], exponent + 1
-    if value == 0 or 0 <= exponent <= MOST_DIGITS:
+    while len(coefficient) > 1 and coefficient[-1] == 0:
+        coefficient, exponent = coefficient[:-1], exponent + 1
+    if value == 0 or 0 <= exponent <= MAX_DIGITS:
         return int(value)
     nearest = float(value)
-    return nearest if Decimal(nearest) == value else f"{Decimal((sign, figures, exponent))}M"
+    return nearest if Decimal(nearest) == value else f"{Decimal((sign, coefficient, exponent))}M"
 
 
-def _character(token: _Token) -> str:
+def _parse_character(token: _Token) -> str:
     name = token.text[1:]
-    if CODE_POINT.fullmatch(name):
+    if CODE_POINT_PATTERN.fullmatch(name):
         return _unescape(token.text, token.line)
-    return CHARACTERS.get(name, name)
+    return NAMED_CHARACTERS.get(name, name)
 
 
 def _unescape(escaped: str, line: int) -> str:
@@ -242,12 +250,12 @@ def _unescape(escaped: str, line: int) -> str:
         if len(escape) == 5:
             return chr(int(escape[1:], 16))
         if escape not in ESCAPES:
-            raise HistoryError(line, f"a string has the unknown escape {match[0]!r}")
+            raise HistoryError(line, f"unknown escape sequence {match[0]!r} in string")
         return ESCAPES[escape]
 
-    text = ESCAPE.sub(replacement, escaped)
+    text = ESCAPE_PATTERN.sub(replacement, escaped)
     try:
-        # Java writes characters beyond the first 65,536 as two escapes.
+        # Java writes characters outside the Basic Multilingual Plane as a surrogate pair of two escapes.
         return text.encode("utf-16", "surrogatepass").decode("utf-16")
     except UnicodeDecodeError as error:
-        raise HistoryError(line, "a string has half of a surrogate pair") from error
+        raise HistoryError(line, "unpaired surrogate in string") from error

@@ -1,8 +1,9 @@
-"""Histories: what clients did and saw, as events in a file and as operations in memory.
+"""Client histories for consistency checking: the `Operation` type and the JSON Lines file format.
 
-A history is written as events: a client *invokes* an operation, and later its outcome is known to be `ok`, `fail`
-(it certainly did not happen) or `info` (nobody knows).  `Pairing` turns events into operations, and every reader of
-a format uses it, so that the same mistakes get the same words.  docs/checking.md describes the JSON lines format.
+A history is recorded as events. A client invokes an operation, which later completes as `ok`, `fail` (it definitely had
+no effect) or `info` (the outcome is unknown). `HistoryBuilder` pairs these events into operations. The readers of all
+file formats use it, so they report the same mistake with the same message. docs/checking.md describes the JSON Lines
+format.
 """
 
 from __future__ import annotations
@@ -16,14 +17,19 @@ import msgspec
 JsonValue: TypeAlias = "bool | int | float | str | Sequence[JsonValue] | Mapping[str, JsonValue] | None"
 
 EVENT_TYPES = ("invoke", "ok", "fail", "info")
-MOST_NESTED = 100
-"""Levels of values within an event.  What compares and shows values is recursive."""
-OBSERVERS = frozenset({"read", "get", "dequeue"})
-"""Operations whose `ok` says what they found.  Without a value it would silently mean null."""
+MAX_NESTING_DEPTH = 100
+"""Maximum nesting depth within an event. Values are compared and formatted recursively."""
+READ_OPERATIONS = frozenset({"read", "get", "dequeue"})
+"""Operations whose `ok` event must have a value. A missing value would otherwise be taken as a read of null."""
 
 
 class HistoryError(Exception):
-    """A history is malformed: the line (of the file, or the number of the operation) and what is wrong there."""
+    """A history is malformed.
+
+    Attributes:
+        line: Line in the file, or the operation's number if the history did not come from a file.
+        reason: Description of the problem.
+    """
 
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(f"line {line}: {reason}")
@@ -33,31 +39,41 @@ class HistoryError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation of one client.  Those that certainly did not happen are in no list of operations.
+    """One client operation in a history, with its argument, result and invocation and return times.
 
-    Times are in any unit that never goes back.  One operation is before another where it returned *earlier* than the
-    other was invoked, or where one process did both; equal times of two processes say nothing about the order.
+    Operations that definitely had no effect are omitted from histories. Times may use any monotonic unit. An operation
+    precedes another if it returned strictly before the other was invoked, or if the same process performed it first.
+    Equal times in different processes imply no order.
+
+    Example:
+        ```python
+        Operation(0, "put", "x", argument=1, result=None, invoked_at=0.0, returned_at=0.2, line=1)
+        ```
     """
 
     process: int | str
-    """One sequential client.  After an unknown outcome it does nothing more: the old operation may still run."""
+    """Identifies a sequential client. A process must stop after an unknown outcome, since that operation may still be
+    in flight.
+    """
     f: str
-    """What it does; each model (models.py) knows its own."""
+    """Name of the operation, such as "read". Each model in `models` defines its own names."""
     key: str | None
-    """What it does it to.  Operations on different keys are checked apart."""
+    """The object that is operated on. Each key is checked independently."""
     argument: JsonValue
     result: JsonValue
-    """What came back; meaningless where `returned_at` is None."""
+    """The returned value. It is meaningless if `returned_at` is `None`."""
     invoked_at: int | float
     returned_at: int | float | None
-    """None: the outcome is unknown.  It may take effect at any later time, or never."""
+    """`None` if the outcome is unknown. The operation may then take effect at any time after its invocation, or
+    never.
+    """
     line: int
-    """Line, or number, of its invocation; for reports."""
+    """Line or sequence number of the invocation, used in reports."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One event as a reader found it.  `time` is already filled in where the file has none."""
+    """An invocation or completion parsed from a history file. If the file has no times, the reader supplies `time`."""
 
     line: int
     type: str
@@ -69,201 +85,239 @@ class Event:
     time: int | float
 
 
-Inspect: TypeAlias = Callable[[Operation], object]
-"""Raises HistoryError, such as `Model.action`."""
+OperationValidator: TypeAlias = Callable[[Operation], object]
+"""A callback that raises `HistoryError` for a malformed operation, such as `Model.action`."""
 
 
-class Pairing:
-    """Puts events together to operations, in the order in which they come.
+class HistoryBuilder:
+    """Pairs a stream of invocation and completion events into operations.
 
-    `inspect` is called with each operation that certainly did not happen, as one whose outcome is unknown.  It raises
-    HistoryError where no such operation exists: a recorder that is wrong must not hide behind `fail`.
+    Failed operations are dropped, but each is first passed to `inspect` as if its outcome were unknown. The callback
+    raises `HistoryError` if the operation is malformed, so that a bug in the recorder cannot hide behind `fail` events.
     """
 
-    def __init__(self, inspect: Inspect | None = None) -> None:
+    def __init__(self, inspect: OperationValidator | None = None) -> None:
         self._inspect = inspect
-        self._invoked: dict[int | str, Event] = {}
-        self._lost: dict[int | str, int] = {}
-        """Processes whose outcome was unknown -> the line that said so."""
-        self._time: int | float | None = None
+        self._pending: dict[int | str, Event] = {}
+        self._indeterminate: dict[int | str, int] = {}
+        """Maps each process that had an unknown outcome to the line of its `info` event."""
+        self._last_time: int | float | None = None
         self._operations: list[Operation] = []
-        self._events = 0
+        self._event_count = 0
 
     def add(self, event: Event) -> None:
-        """Raises HistoryError where the event does not fit those before it."""
-        self._events += 1
-        if self._time is not None and event.time < self._time:
-            raise HistoryError(event.line, f"the time goes back, from {self._time} to {event.time}")
-        self._time = event.time
+        """Add the next event. Raise `HistoryError` if it is inconsistent with the earlier ones."""
+        self._event_count += 1
+        if self._last_time is not None and event.time < self._last_time:
+            raise HistoryError(event.line, f"time goes backwards from {self._last_time} to {event.time}")
+        self._last_time = event.time
         if event.type == "invoke":
             self._invoke(event)
         else:
             self._complete(event)
 
     def _invoke(self, event: Event) -> None:
-        if event.process in self._lost:
+        if event.process in self._indeterminate:
             raise HistoryError(
                 event.line,
-                f"process {event.process!r} goes on although the outcome of its operation is unknown since line "
-                f"{self._lost[event.process]}; that operation may still run, so the client needs a new process",
+                f"process {event.process!r} continues after an unknown outcome on line "
+                f"{self._indeterminate[event.process]}; that operation may still be in flight, so the client must use "
+                "a new process",
             )
-        running = self._invoked.get(event.process)
-        if running is not None:
+        pending = self._pending.get(event.process)
+        if pending is not None:
             raise HistoryError(
                 event.line,
-                f"process {event.process!r} invokes {event.f} while its {running.f} of line {running.line} "
-                "is still running",
+                f"process {event.process!r} invokes {event.f} while its {pending.f} on line {pending.line} is still "
+                "running",
             )
-        self._invoked[event.process] = event
+        self._pending[event.process] = event
 
     def _complete(self, event: Event) -> None:
-        invoked = self._invoked.pop(event.process, None)
-        if invoked is None:
-            raise HistoryError(event.line, f"{event.type} of process {event.process!r}, which invoked nothing")
-        if event.f is not None and event.f != invoked.f:
-            raise HistoryError(event.line, f"{event.type} of {event.f}, but line {invoked.line} invoked {invoked.f}")
-        if event.key is not None and event.key != invoked.key:
+        invocation = self._pending.pop(event.process, None)
+        if invocation is None:
             raise HistoryError(
-                event.line, f"{event.type} for key {event.key!r}, but line {invoked.line} has key {invoked.key!r}"
+                event.line, f"{event.type} event for process {event.process!r}, which has no pending invocation"
+            )
+        if event.f is not None and event.f != invocation.f:
+            raise HistoryError(
+                event.line, f"{event.type} event for {event.f}, but line {invocation.line} invoked {invocation.f}"
+            )
+        if event.key is not None and event.key != invocation.key:
+            raise HistoryError(
+                event.line, f"{event.type} for key {event.key!r}, but line {invocation.line} has key {invocation.key!r}"
             )
         if event.type == "info":
-            self._lost[event.process] = event.line
-            self._operations.append(_operation(invoked, None))
+            self._indeterminate[event.process] = event.line
+            self._operations.append(_make_operation(invocation, None))
         elif event.type == "ok":
-            if invoked.f in OBSERVERS and not event.has_value:
-                raise HistoryError(event.line, f'"value" is missing: what {invoked.f} found')
-            self._operations.append(_operation(invoked, event))
+            if invocation.f in READ_OPERATIONS and not event.has_value:
+                raise HistoryError(
+                    event.line, f'"value" is missing: a successful {invocation.f} must include its result'
+                )
+            self._operations.append(_make_operation(invocation, event))
         elif self._inspect is not None:
-            self._inspect(_operation(invoked, None))
+            self._inspect(_make_operation(invocation, None))
 
     def finish(self) -> list[Operation]:
-        """The operations by time of invocation; what still runs has an unknown outcome.
+        """Return the operations in invocation order. Those that are still pending have an unknown outcome.
 
-        Raises HistoryError where there is none: a check of nothing must not pass.
+        Raises:
+            HistoryError: There are no operations. An empty history must not pass a check.
         """
-        if not self._events:
+        if not self._event_count:
             raise HistoryError(1, "no events")
-        self._operations += [_operation(invoked, None) for invoked in self._invoked.values()]
-        self._invoked.clear()
+        self._operations += [_make_operation(invocation, None) for invocation in self._pending.values()]
+        self._pending.clear()
         if not self._operations:
             raise HistoryError(1, "every operation failed, so there is nothing to check")
         return sorted(self._operations, key=lambda operation: operation.line)
 
 
-def _operation(invoked: Event, completed: Event | None) -> Operation:
-    assert invoked.f is not None
+def _make_operation(invocation: Event, completion: Event | None) -> Operation:
+    assert invocation.f is not None
     return Operation(
-        process=invoked.process,
-        f=invoked.f,
-        key=invoked.key,
-        argument=invoked.value,
-        result=None if completed is None else completed.value,
-        invoked_at=invoked.time,
-        returned_at=None if completed is None else completed.time,
-        line=invoked.line,
+        process=invocation.process,
+        f=invocation.f,
+        key=invocation.key,
+        argument=invocation.value,
+        result=None if completion is None else completion.value,
+        invoked_at=invocation.time,
+        returned_at=None if completion is None else completion.time,
+        line=invocation.line,
     )
 
 
-def read_json_lines(lines: Iterable[bytes], inspect: Inspect | None = None) -> list[Operation]:
-    """The operations of a history in JSON lines; `inspect` as in `Pairing`.  Raises HistoryError."""
-    pairing = Pairing(inspect)
-    timed: bool | None = None
-    for number, text in enumerate(lines, 1):
+def read_json_lines(lines: Iterable[bytes], inspect: OperationValidator | None = None) -> list[Operation]:
+    """Parse a history in JSON Lines format.
+
+    Args:
+        lines: One JSON event per line, such as a file opened in binary mode. Blank lines are skipped.
+        inspect: Validates each failed operation before it is dropped. See `HistoryBuilder`.
+
+    Returns:
+        The operations in invocation order, without those that failed.
+
+    Raises:
+        HistoryError: The history is malformed or has no operations.
+
+    Example:
+        ```python
+        with open("history.jsonl", "rb") as file:
+            operations = read_json_lines(file)
+        ```
+    """
+    builder = HistoryBuilder(inspect)
+    has_timestamps: bool | None = None
+    for line_number, text in enumerate(lines, 1):
         if not text.strip():
             continue
-        hint = "; write one object a line, with no array around them" if text.lstrip()[:1] == b"[" else ""
+        hint = "; write one object per line, without an enclosing array" if text.lstrip()[:1] == b"[" else ""
         try:
             fields: object = msgspec.json.decode(text)
         except RecursionError as error:
-            raise HistoryError(number, f"nested more than {MOST_NESTED} deep") from error
+            raise HistoryError(line_number, f"nested more than {MAX_NESTING_DEPTH} levels deep") from error
         except ValueError as error:
-            raise HistoryError(number, f"not JSON: {error}{hint}") from error
-        if _is_nested_deep(fields):
-            raise HistoryError(number, f"nested more than {MOST_NESTED} deep")
+            raise HistoryError(line_number, f"invalid JSON: {error}{hint}") from error
+        if _is_too_deeply_nested(fields):
+            raise HistoryError(line_number, f"nested more than {MAX_NESTING_DEPTH} levels deep")
         if not isinstance(fields, dict):
-            raise HistoryError(number, f"an event is a JSON object, not {describe(fields)}{hint}")
-        if timed is None:
-            timed = "time" in fields
-        elif timed != ("time" in fields):
-            raise HistoryError(number, '"time" must be in all events or in none')
-        pairing.add(_event(number, fields))
-    return pairing.finish()
+            raise HistoryError(line_number, f"an event must be a JSON object, not {format_value(fields)}{hint}")
+        if has_timestamps is None:
+            has_timestamps = "time" in fields
+        elif has_timestamps != ("time" in fields):
+            raise HistoryError(line_number, '"time" must be in all events or in none')
+        builder.add(_parse_event(line_number, fields))
+    return builder.finish()
 
 
-def _is_nested_deep(value: object) -> bool:
+def _is_too_deeply_nested(value: object) -> bool:
     level = [value]
-    for _ in range(MOST_NESTED + 1):
-        level = [inner for outer in level for inner in _inside(outer)]
+    for _ in range(MAX_NESTING_DEPTH + 1):
+        level = [child for parent in level for child in _children(parent)]
         if not level:
             return False
     return True
 
 
-def _inside(value: object) -> Iterable[object]:
+def _children(value: object) -> Iterable[object]:
     if isinstance(value, dict):
         return value.values()
     return value if isinstance(value, list) else ()
 
 
-def _event(line: int, fields: dict[str, JsonValue]) -> Event:
+def _parse_event(line: int, fields: dict[str, JsonValue]) -> Event:
     for name in ("type", "process"):
         if name not in fields:
             raise HistoryError(line, f'"{name}" is missing')
-    kind, process, f = fields["type"], fields["process"], fields.get("f")
-    if not isinstance(kind, str) or kind not in EVENT_TYPES:
-        raise HistoryError(line, f'"type" is {describe(kind)}, not one of {", ".join(EVENT_TYPES)}')
+    event_type, process, f = fields["type"], fields["process"], fields.get("f")
+    if not isinstance(event_type, str) or event_type not in EVENT_TYPES:
+        raise HistoryError(line, f'"type" is {format_value(event_type)}, not one of {", ".join(EVENT_TYPES)}')
     if isinstance(process, bool) or not isinstance(process, int | str):
-        raise HistoryError(line, f'"process" is {describe(process)}, not a whole number or a string')
-    if kind == "invoke" and "f" not in fields:
+        raise HistoryError(line, f'"process" is {format_value(process)}, not an integer or a string')
+    if event_type == "invoke" and "f" not in fields:
         raise HistoryError(line, '"f" is missing')
     if "f" in fields and not isinstance(f, str):
-        raise HistoryError(line, f'"f" is {describe(f)}, not a string')
+        raise HistoryError(line, f'"f" is {format_value(f)}, not a string')
     assert f is None or isinstance(f, str)
     time = fields.get("time", line)
     if isinstance(time, bool) or not isinstance(time, int | float):
-        raise HistoryError(line, f'"time" is {describe(time)}, not a number')
+        raise HistoryError(line, f'"time" is {format_value(time)}, not a number')
     return Event(
-        line, kind, process, f, key_text(line, fields.get("key")), fields.get("value"), "value" in fields, time
+        line,
+        event_type,
+        process,
+        f,
+        normalize_key(line, fields.get("key")),
+        fields.get("value"),
+        "value" in fields,
+        time,
     )
 
 
-def key_text(line: int, key: JsonValue) -> str | None:
-    """A key as operations have it: whole numbers become their digits.  Raises HistoryError."""
+def normalize_key(line: int, key: JsonValue) -> str | None:
+    """Return `key` with integers converted to strings. Raise `HistoryError` unless it is a string, an integer or
+    null.
+    """
     if key is None or isinstance(key, str):
         return key
     if isinstance(key, int) and not isinstance(key, bool):
         return str(key)
-    raise HistoryError(line, f"a key is a string or a whole number, not {describe(key)}")
+    raise HistoryError(line, f"a key must be a string or an integer, not {format_value(key)}")
 
 
 def write_json_lines(operations: Iterable[Operation], file: IO[bytes]) -> None:
-    """Write a history that `read_json_lines` reads back; unknown outcomes are written as such by having no outcome.
+    """Write a history in the format that `read_json_lines` reads.
 
-    A process's operations must come in the order in which it did them.
+    An operation with an unknown outcome is written as an invocation without a completion.
+
+    Args:
+        operations: The history. Each process's operations must be in the order in which it performed them.
+        file: A file opened for writing in binary mode.
     """
     events: list[tuple[int | float, int, int, Operation]] = []
-    for number, operation in enumerate(operations):
-        events.append((operation.invoked_at, number, 0, operation))
+    for index, operation in enumerate(operations):
+        events.append((operation.invoked_at, index, 0, operation))
         if operation.returned_at is not None:
-            events.append((operation.returned_at, number, 1, operation))
+            events.append((operation.returned_at, index, 1, operation))
     events.sort(key=lambda event: event[:3])
-    for time, _, completed, operation in events:
+    for time, _, is_completion, operation in events:
         fields: dict[str, JsonValue] = {
-            "type": "ok" if completed else "invoke",
+            "type": "ok" if is_completion else "invoke",
             "process": operation.process,
             "f": operation.f,
         }
         if operation.key is not None:
             fields["key"] = operation.key
-        fields["value"] = operation.result if completed else operation.argument
+        fields["value"] = operation.result if is_completion else operation.argument
         fields["time"] = time
         file.write(msgspec.json.encode(fields) + b"\n")
 
 
-def describe(value: object, limit: int = 40) -> str:
-    """A value for people, as JSON, cut where it is long."""
+def format_value(value: object, max_length: int = 40) -> str:
+    """Format `value` as JSON for a message, truncated to `max_length` characters."""
     try:
         text = msgspec.json.encode(value).decode()
     except (TypeError, ValueError, OverflowError, RecursionError, UnicodeEncodeError):
         text = ascii(value)
-    return text if len(text) <= limit else text[: limit - 3] + "..."
+    return text if len(text) <= max_length else text[: max_length - 3] + "..."

@@ -1,7 +1,8 @@
-"""Jepsen's histories: `history.edn`, a map for each event, one after the other or in one vector.
+"""Reader for Jepsen's `history.edn` files (https://github.com/jepsen-io/history).
 
-See https://github.com/jepsen-io/history.  The order of events is theirs in the file: `:time` is taken before an event
-gets its place in the history, so it may go back a little.  What is no client (`:process :nemesis`) is skipped.
+The file has one map per event, either at the top level or inside one vector. Events are ordered as they appear in the
+file. `:time` is ignored because Jepsen takes it before appending the event, so it can go backwards slightly. Events
+that do not come from a client (`:process :nemesis`) are skipped.
 """
 
 from __future__ import annotations
@@ -12,36 +13,50 @@ from quorate.checking.edn import read_forms
 from quorate.checking.history import (
     EVENT_TYPES,
     Event,
+    HistoryBuilder,
     HistoryError,
-    Inspect,
     JsonValue,
     Operation,
-    Pairing,
-    describe,
-    key_text,
+    OperationValidator,
+    format_value,
+    normalize_key,
 )
 
 
-def read_jepsen(text: str, independent: bool = False, inspect: Inspect | None = None) -> list[Operation]:
-    """The operations of a history.  Raises HistoryError.
+def read_jepsen(text: str, independent: bool = False, inspect: OperationValidator | None = None) -> list[Operation]:
+    """Parse a Jepsen history.
 
-    `independent`: each value is a pair, [key value], as jepsen.independent makes them.  `inspect`: as in `Pairing`.
+    Args:
+        text: The contents of `history.edn`.
+        independent: Whether each value is a `[key value]` pair, as produced by `jepsen.independent`.
+        inspect: Validates each failed operation before it is dropped. See `HistoryBuilder`.
+
+    Returns:
+        The operations in invocation order, without those that failed.
+
+    Raises:
+        HistoryError: The history is malformed or has no operations.
+
+    Example:
+        ```python
+        operations = read_jepsen(Path("history.edn").read_text())
+        ```
     """
-    pairing = Pairing(inspect)
-    clients = False
-    for order, form in enumerate(read_forms(text)):
+    builder = HistoryBuilder(inspect)
+    has_client_events = False
+    for event_index, form in enumerate(read_forms(text)):
         if not isinstance(form.value, Mapping):
-            raise HistoryError(form.line, f"an event is a map, not {describe(form.value)}")
-        event = _event(form.line, order, form.value, independent)
+            raise HistoryError(form.line, f"an event must be a map, not {format_value(form.value)}")
+        event = _parse_event(form.line, event_index, form.value, independent)
         if event is not None:
-            clients = True
-            pairing.add(event)
-    if not clients:
-        raise HistoryError(1, "no events of clients")
-    return pairing.finish()
+            has_client_events = True
+            builder.add(event)
+    if not has_client_events:
+        raise HistoryError(1, "no client events")
+    return builder.finish()
 
 
-def _event(line: int, order: int, fields: Mapping[str, JsonValue], independent: bool) -> Event | None:
+def _parse_event(line: int, event_index: int, fields: Mapping[str, JsonValue], independent: bool) -> Event | None:
     process = fields.get(":process")
     if isinstance(process, str) and process.startswith(":"):
         return None
@@ -49,21 +64,21 @@ def _event(line: int, order: int, fields: Mapping[str, JsonValue], independent: 
         if fields.get(name) is None:
             raise HistoryError(line, f"{name} is missing")
     if isinstance(process, bool) or not isinstance(process, int | str):
-        raise HistoryError(line, f":process is {describe(process)}, not a whole number, a string or a keyword")
-    kind, f = _name(fields[":type"]), _name(fields[":f"])
-    if kind not in EVENT_TYPES:
-        raise HistoryError(line, f":type is {describe(fields[':type'])}, not one of :{', :'.join(EVENT_TYPES)}")
+        raise HistoryError(line, f":process is {format_value(process)}, not an integer, a string or a keyword")
+    event_type, f = _keyword_name(fields[":type"]), _keyword_name(fields[":f"])
+    if event_type not in EVENT_TYPES:
+        raise HistoryError(line, f":type is {format_value(fields[':type'])}, not one of :{', :'.join(EVENT_TYPES)}")
     if f is None:
-        raise HistoryError(line, f":f is {describe(fields[':f'])}, not a keyword")
+        raise HistoryError(line, f":f is {format_value(fields[':f'])}, not a keyword")
     key, value, has_value = fields.get(":key"), fields.get(":value"), ":value" in fields
-    # A completion without a value says nothing of the key, either.
-    if independent and not (value is None and kind != "invoke"):
+    # A completion without a value has no key either.
+    if independent and not (value is None and event_type != "invoke"):
         if isinstance(value, str) or not isinstance(value, Sequence) or len(value) != 2:
-            raise HistoryError(line, f":value is {describe(value)}, not a pair of key and value")
+            raise HistoryError(line, f":value is {format_value(value)}, not a [key value] pair")
         key, value = value
-    return Event(line, kind, process, f, key_text(line, key), value, has_value, order)
+    return Event(line, event_type, process, f, normalize_key(line, key), value, has_value, event_index)
 
 
-def _name(value: JsonValue) -> str | None:
-    """Jepsen's own events have keywords; some programs write strings."""
+def _keyword_name(value: JsonValue) -> str | None:
+    """Return a keyword's name without the colon. Plain strings are accepted too, since some tools write them."""
     return value.removeprefix(":") if isinstance(value, str) else None

@@ -1,20 +1,21 @@
-"""Is a history linearizable: could its operations have happened one at a time, each while it ran?
+"""Linearizability checker: decides whether a history is equivalent to some sequential execution.
 
-M. Herlihy, J. Wing, *Linearizability: A Correctness Condition for Concurrent Objects* (1990).  Linearizability is
-local: a history is linearizable if what was done to each object is, so each key is checked apart.  The search for an
-order is in search.py; here is what is known before it begins, and what is told after it.
+A history is linearizable if each operation appears to take effect at one instant between its invocation and its return
+(M. Herlihy, J. Wing, *Linearizability: A Correctness Condition for Concurrent Objects*, 1990). The property is local,
+so each key is checked independently. The search itself is in `search`. This module prepares its input and builds the
+counterexample.
 
-**Before the search** what was observed narrows down when things happened.  Where only one operation can have produced
-a value that a known operation observed, it happened, and before that operation returned; and that operation took
-effect after it was invoked.  So a write whose outcome is unknown but whose value was read becomes a known one, and no
-longer multiplies the possibilities.  This holds only while values do not grow out of others (append), and it is not
-applied to null, which is there from the start.  In a queue, moreover, what was dequeued earlier was enqueued earlier.
+**Before the search**, observed values narrow the time windows of operations. If only one operation can have produced a
+value that a completed operation observed, the producer took effect before the observer returned, and the observer took
+effect after the producer was invoked. A write with an unknown outcome whose value was read thus becomes required and no
+longer multiplies the possibilities. This does not apply to histories with appends, or to the initial value null. In a
+queue, the order of the dequeues also constrains the order of the enqueues.
 
-**After the search** a counterexample is made small.  Leaving out operations would be unsound: without the write, a
-read of its value is wrong for a reason that the history does not have.  So an operation is not left out but made
-optional, free to happen while it ran or not to happen at all, and what remains is still impossible *whatever the
-others did*.  What is shown besides is what produced the values that the rest observed, so that a person sees where
-they come from.
+**After the search**, the counterexample is shrunk. Removing operations would be unsound: without its write, a read
+would be invalid for a reason that the original history does not have. Instead, the shrinker makes an operation
+optional, so that it may take effect within its time window or not at all. The remaining operations are then impossible
+*regardless of what the others did*. The report also includes the producers of the observed values, so that the reader
+can see where each value came from.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from dataclasses import dataclass
 
 from quorate.checking.history import HistoryError, Operation
 from quorate.checking.models import LOCK, NO_VALUE, Action, Model, State
-from quorate.checking.search import Budget, Candidate, Finding, search
+from quorate.checking.search import Candidate, SearchResult, StepBudget, search
 
 DEFAULT_MAX_STEPS = 20_000_000
-"""5 to 26 seconds, and up to a GB of memory."""
-SHRINK_STEPS = 1_000_000
-"""What making a counterexample smaller may cost at most: it only makes the report shorter."""
+"""This many steps take 5 to 26 seconds and up to 1 GB of memory."""
+MAX_SHRINK_STEPS = 1_000_000
+"""Step limit for shrinking a counterexample. Reaching it only makes the report longer."""
 
 
 class Verdict(enum.Enum):
-    """UNDECIDED means that the steps ran out.  It is no kind of VALID."""
+    """Whether a history is linearizable. `UNDECIDED` means that the step limit was reached and is not a pass."""
 
     VALID = "valid"
     INVALID = "invalid"
@@ -44,25 +45,25 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """What a check found out."""
+    """The verdict of a linearizability check, with a counterexample if the history is invalid."""
 
     verdict: Verdict
     operations: int
-    """How many there were."""
+    """Number of operations in the history."""
     keys: int
-    """On how many keys."""
+    """Number of distinct keys in the history."""
     steps: int
-    """How many tries of one operation on one state it took."""
+    """Number of search steps taken. A step is one attempt to apply one operation to one state."""
     key: str | None = None
-    """The key that is invalid, or the first that is undecided."""
+    """The invalid key, or the first undecided key."""
     counterexample: tuple[Operation, ...] = ()
-    """A small part that cannot be ordered, by time of invocation."""
+    """A small subset of the operations that cannot be linearized, in invocation order."""
     order: tuple[Operation, ...] = ()
-    """A longest order of operations of the counterexample."""
+    """A longest valid order of operations from the counterexample."""
     state: str = ""
-    """What there is after that order, in words."""
+    """Description of the state after `order`."""
     stuck: tuple[Operation, ...] = ()
-    """What runs then and cannot follow."""
+    """The operations that are pending after `order` and cannot extend it."""
 
 
 def check(
@@ -71,343 +72,376 @@ def check(
     max_steps: int = DEFAULT_MAX_STEPS,
     progress: Callable[[int, int], None] | None = None,
 ) -> CheckResult:
-    """Whether the operations could have happened one at a time.
+    """Check whether a history is linearizable with respect to `model`.
 
-    `max_steps` bounds the work, and with it memory (about 100 bytes a step at worst); the same operations take the
-    same steps anywhere.  Every key has its share.  `progress` is called now and then with the number of operations
-    on keys that are done and the steps taken.  Raises HistoryError where the model cannot make sense of an operation.
+    Args:
+        operations: The history.
+        model: The sequential specification, such as `models.KV`.
+        max_steps: Limits the work, and so the memory (at most about 100 bytes per step). The steps are divided among
+            the keys. A given history takes the same number of steps on every machine.
+        progress: Called periodically with the number of operations on finished keys and the number of steps taken.
+
+    Returns:
+        The verdict and, if the history is invalid, a counterexample.
+
+    Raises:
+        HistoryError: An operation is malformed for this model, or a process has overlapping operations.
+
+    Example:
+        ```python
+        with open("history.jsonl", "rb") as file:
+            result = check(read_json_lines(file), KV)
+        assert result.verdict is Verdict.VALID
+        ```
     """
-    everything = list(operations)
-    _verify_processes(everything)
-    parts: defaultdict[str | None, list[Operation]] = defaultdict(list)
-    for operation in everything:
-        parts[operation.key].append(operation)
-    prepared = [(key, _Part(part, model)) for key, part in parts.items()]
-    steps = done = 0
+    all_operations = list(operations)
+    _validate_processes(all_operations)
+    by_key: defaultdict[str | None, list[Operation]] = defaultdict(list)
+    for operation in all_operations:
+        by_key[operation.key].append(operation)
+    key_histories = [(key, _KeyHistory(key_history, model)) for key, key_history in by_key.items()]
+    steps = checked = 0
     undecided: list[str | None] = []
-    for number, (key, part) in enumerate(prepared):
-        share = (max_steps - steps) // (len(prepared) - number)
+    for key_index, (key, key_history) in enumerate(key_histories):
+        allowance = (max_steps - steps) // (len(key_histories) - key_index)
 
-        def report(left: int, share: int = share, steps: int = steps, done: int = done) -> None:
+        def report(remaining: int, allowance: int = allowance, steps: int = steps, checked: int = checked) -> None:
             if progress is not None:
-                progress(done, steps + share - left)
+                progress(checked, steps + allowance - remaining)
 
-        budget = Budget(share, report)
-        _, finding = part.search(part.known, part.distinct_unknown(), budget)
-        steps += share - budget.steps
-        done += len(part.operations)
-        if finding.exhausted:
+        budget = StepBudget(allowance, report)
+        _, result = key_history.search(key_history.known, key_history.simplified_unknown(), budget)
+        steps += allowance - budget.steps
+        checked += len(key_history.operations)
+        if result.exhausted:
             undecided.append(key)
-        elif not finding.ordered:
-            return _invalid(
-                part, _Shrinking(part).run(), CheckResult(Verdict.INVALID, len(everything), len(parts), steps, key)
+        elif not result.found_order:
+            return _with_counterexample(
+                key_history,
+                _Shrinker(key_history).run(),
+                CheckResult(Verdict.INVALID, len(all_operations), len(by_key), steps, key),
             )
     verdict = Verdict.UNDECIDED if undecided else Verdict.VALID
-    return CheckResult(verdict, len(everything), len(parts), steps, undecided[0] if undecided else None)
+    return CheckResult(verdict, len(all_operations), len(by_key), steps, undecided[0] if undecided else None)
 
 
-def _verify_processes(operations: Sequence[Operation]) -> None:
-    """A process does one thing after the other; else its operations' times are not what they are taken for."""
-    last: dict[int | str, Operation] = {}
-    for operation in sorted(operations, key=lambda each: each.invoked_at):
+def _validate_processes(operations: Sequence[Operation]) -> None:
+    """Raise `HistoryError` unless every process is sequential. An overlap means that the recorded times are
+    unreliable.
+    """
+    last_by_process: dict[int | str, Operation] = {}
+    for operation in sorted(operations, key=lambda op: op.invoked_at):
         if operation.returned_at is not None and operation.returned_at < operation.invoked_at:
             raise HistoryError(operation.line, f"{operation.f} returned before it was invoked")
-        before = last.get(operation.process)
-        if before is not None and (before.returned_at is None or before.returned_at > operation.invoked_at):
+        previous = last_by_process.get(operation.process)
+        if previous is not None and (previous.returned_at is None or previous.returned_at > operation.invoked_at):
             raise HistoryError(
                 operation.line,
-                f"process {operation.process!r} invokes {operation.f} while its {before.f} of line {before.line} "
-                "may still run",
+                f"process {operation.process!r} invokes {operation.f} while its {previous.f} on line {previous.line} "
+                "may still be running",
             )
-        last[operation.process] = operation
+        last_by_process[operation.process] = operation
 
 
-class _Part:
-    """What was done to one object."""
+class _KeyHistory:
+    """The operations on one key, with their actions and event indexes, prepared for the search."""
 
     def __init__(self, operations: list[Operation], model: Model) -> None:
         self.model = model
         self.operations = operations
         self.actions = [model.action(operation) for operation in operations]
-        self.known = [number for number, each in enumerate(operations) if each.returned_at is not None]
-        # What changes nothing need not happen.
+        self.known = [op_id for op_id, op in enumerate(operations) if op.returned_at is not None]
+        # A read-only operation with an unknown outcome constrains nothing, so it is omitted.
         self.unknown = {
-            number: self.actions[number]
-            for number, each in enumerate(operations)
-            if each.returned_at is None and self.actions[number].changes
+            op_id: self.actions[op_id]
+            for op_id, op in enumerate(operations)
+            if op.returned_at is None and self.actions[op_id].mutates
         }
         self.composes = any(action.composes for action in self.actions)
-        self.never = 2 * len(operations)
-        """A position after all events."""
+        self.end_index = 2 * len(operations)
+        """An event index after all events."""
         self.invoked = [0] * len(operations)
-        self.returned = [self.never] * len(operations)
-        self._after: dict[int, int] = {}
-        """Operation -> the one that the same process did before it, at the same time."""
-        # At equal times invocations come first: nothing is said to be before something else without need.
-        events = [(each.invoked_at, 0, number) for number, each in enumerate(operations)]
-        events += [
-            (each.returned_at, 1, number) for number, each in enumerate(operations) if each.returned_at is not None
-        ]
-        for position, (_, returns, number) in enumerate(sorted(events)):
-            (self.returned if returns else self.invoked)[number] = position
-        last: dict[int | str, int] = {}
-        for number in sorted(range(len(operations)), key=lambda number: operations[number].invoked_at):
-            before = last.get(operations[number].process)
-            if before is not None and operations[before].returned_at == operations[number].invoked_at:
-                self._after[number] = before
-            last[operations[number].process] = number
+        self.returned = [self.end_index] * len(operations)
+        self._predecessor: dict[int, int] = {}
+        """Maps an operation to the previous one of its process, if that returned at the very time of the invocation."""
+        # At equal times, invocations sort before returns, so that a tie imposes no order.
+        events = [(op.invoked_at, 0, op_id) for op_id, op in enumerate(operations)]
+        events += [(op.returned_at, 1, op_id) for op_id, op in enumerate(operations) if op.returned_at is not None]
+        for event_index, (_, is_return, op_id) in enumerate(sorted(events)):
+            (self.returned if is_return else self.invoked)[op_id] = event_index
+        last_by_process: dict[int | str, int] = {}
+        for op_id in sorted(range(len(operations)), key=lambda op_id: operations[op_id].invoked_at):
+            previous = last_by_process.get(operations[op_id].process)
+            if previous is not None and operations[previous].returned_at == operations[op_id].invoked_at:
+                self._predecessor[op_id] = previous
+            last_by_process[operations[op_id].process] = op_id
 
-    def distinct_unknown(self) -> dict[int, Action]:
-        """The operations whose outcome is unknown, as few and as alike as changes nothing.
+    def simplified_unknown(self) -> dict[int, Action]:
+        """Return the actions with unknown outcomes, dropping or merging those that cannot affect the verdict.
 
-        A write of a value that no operation is able to tell from others only takes away what was there.  Where nothing
-        tells what a value was not, either, whatever is possible with it is possible without: what comes between it
-        and the next write then did not look.  Else all such writes are the same.
+        A write whose value no operation compares with only overwrites the previous value. If no action requires the
+        state to differ from some value either, the write can be dropped, because nothing between it and the next write
+        can have inspected the state. Otherwise, all such unconditional writes are equivalent.
         """
         if self.composes or self.model.fifo or self.model is LOCK:
             return self.unknown
         compared = {action.compares for action in self.actions}
         excludes = any(action.excludes for action in self.actions)
         unknown = {}
-        for number, action in self.unknown.items():
+        for op_id, action in self.unknown.items():
             if action.produces is None or action.produces in compared:
-                unknown[number] = action
+                unknown[op_id] = action
             elif excludes:
-                unknown[number] = _producing(_OTHER) if action.compares is NO_VALUE else action
+                unknown[op_id] = _write_action(_OTHER_VALUE) if action.compares is NO_VALUE else action
         return unknown
 
     def search(
-        self, required: Iterable[int], optional: Mapping[int, Action], budget: Budget, *, foresight: bool = True
-    ) -> tuple[list[Candidate], Finding]:
-        """Look for an order of what is `required` (known outcomes only), and may be of what is `optional`.
+        self, required: Iterable[int], optional: Mapping[int, Action], budget: StepBudget, *, lookahead: bool = True
+    ) -> tuple[list[Candidate], SearchResult]:
+        """Search for an order of all `required` operations and any of the `optional` ones.
 
-        Without `foresight`, an order ends only where a person sees why, and not where something later forbids it.
+        The required operations must have known outcomes. Disabling `lookahead` turns off pruning based on later
+        observations, so that the longest order ends at a point where a reader can see the conflict.
         """
-        chosen = {number: self._candidate(number, self.actions[number], True) for number in required}
-        chosen |= {number: self._candidate(number, action, False) for number, action in optional.items()}
-        for number, before in self._after.items():
-            if number in chosen and before in chosen and chosen[before].required:
-                chosen[number].after = (before,)
-        candidates = list(chosen.values())
-        held: dict[State, int] = {}
-        growing = foresight and all(each.action.composes for each in candidates if each.action.changes)
-        if foresight and not self.composes:
-            producers = _narrow(candidates)
+        by_id = {op_id: self._make_candidate(op_id, self.actions[op_id], True) for op_id in required}
+        by_id |= {op_id: self._make_candidate(op_id, action, False) for op_id, action in optional.items()}
+        for op_id, previous in self._predecessor.items():
+            if op_id in by_id and previous in by_id and by_id[previous].required:
+                by_id[op_id].predecessors = (previous,)
+        candidates = list(by_id.values())
+        held_until: dict[State, int] = {}
+        append_only = lookahead and all(
+            candidate.action.composes for candidate in candidates if candidate.action.mutates
+        )
+        if lookahead and not self.composes:
+            producers = _narrow_time_windows(candidates)
             if self.model.fifo:
-                _first_in_first_out(candidates, producers, self.never)
+                _add_fifo_constraints(candidates, producers, self.end_index)
             else:
-                for each in candidates:
-                    value = each.action.observes
-                    if each.required and value in producers:
-                        held[value] = max(each.invoked, held.get(value, 0))
-        return candidates, search(candidates, self.model.initial, budget, held, growing)
+                for candidate in candidates:
+                    value = candidate.action.observes
+                    if candidate.required and value in producers:
+                        held_until[value] = max(candidate.invoked, held_until.get(value, 0))
+        return candidates, search(candidates, self.model.initial, budget, held_until, append_only)
 
-    def _candidate(self, number: int, action: Action, required: bool) -> Candidate:
-        returned = self.returned[number]
-        return Candidate(number, action, self.invoked[number], returned, required, returned)
-
-
-_OTHER = ("some other value",)
-"""A state that equals no frozen value."""
+    def _make_candidate(self, op_id: int, action: Action, required: bool) -> Candidate:
+        returned = self.returned[op_id]
+        return Candidate(op_id, action, self.invoked[op_id], returned, required, returned)
 
 
-def _producing(value: State) -> Action:
+_OTHER_VALUE = ("some other value",)
+"""A state that differs from every frozen value."""
+
+
+def _write_action(value: State) -> Action:
     return Action(lambda _: value, ("producing", value), value)
 
 
-def _narrow(candidates: Collection[Candidate]) -> dict[State, Candidate]:
-    """Narrow down when candidates can have happened, by what was observed; value -> its single producer."""
-    count = Counter(each.action.produces for each in candidates)
-    single = {
-        each.action.produces: each
-        for each in candidates
-        if each.action.produces not in (NO_VALUE, None) and count[each.action.produces] == 1
+def _narrow_time_windows(candidates: Collection[Candidate]) -> dict[State, Candidate]:
+    """Narrow the candidates' time windows using observed values. Return the values that have a unique producer, mapped
+    to it.
+    """
+    producer_counts = Counter(candidate.action.produces for candidate in candidates)
+    unique_producers = {
+        candidate.action.produces: candidate
+        for candidate in candidates
+        if candidate.action.produces not in (NO_VALUE, None) and producer_counts[candidate.action.produces] == 1
     }
     for observer in candidates:
-        producer = single.get(observer.action.observes) if observer.required else None
-        # A value that was observed before it was produced: the search will find that out.
+        producer = unique_producers.get(observer.action.observes) if observer.required else None
+        # If the value was observed before its producer was invoked, leave the violation for the search to find.
         if producer is not None and producer is not observer and producer.invoked <= observer.returned:
             producer.required = True
             producer.returned = min(producer.returned, observer.returned)
             observer.invoked = max(observer.invoked, producer.invoked)
-    return single
+    return unique_producers
 
 
-def _first_in_first_out(candidates: Collection[Candidate], producers: dict[State, Candidate], never: int) -> None:
-    """Order enqueues by the dequeues of their values, where these do not run at the same time.
+def _add_fifo_constraints(candidates: Collection[Candidate], producers: dict[State, Candidate], end_index: int) -> None:
+    """Order concurrent enqueues by the dequeues of their values, if those dequeues do not overlap.
 
-    Without this, the order of two enqueues is guessed, and found to be wrong only when the values are dequeued, long
-    after, with all that was guessed in between.
+    Otherwise the search would guess the order of two enqueues and discover a wrong guess only at the dequeues, after
+    backtracking through all the choices in between.
     """
     dequeues: dict[State, list[Candidate]] = {}
-    for each in candidates:
-        if each.action.observes not in (NO_VALUE, None):
-            dequeues.setdefault(each.action.observes, []).append(each)
-    # A dequeue with an unknown outcome may have taken anything.
-    anything = any(each.action.produces is each.action.observes is NO_VALUE for each in candidates)
+    for candidate in candidates:
+        if candidate.action.observes not in (NO_VALUE, None):
+            dequeues.setdefault(candidate.action.observes, []).append(candidate)
+    # A dequeue with an unknown outcome may have removed any value.
+    has_unknown_dequeue = any(
+        candidate.action.produces is candidate.action.observes is NO_VALUE for candidate in candidates
+    )
     active: list[tuple[Candidate, Candidate | None]] = []
     for value, enqueue in sorted(producers.items(), key=lambda item: item[1].invoked):
-        taken = dequeues.get(value, [])
-        if len(taken) > 1 or (taken and not taken[0].required) or (anything and not taken):
+        matching = dequeues.get(value, [])
+        if len(matching) > 1 or (matching and not matching[0].required) or (has_unknown_dequeue and not matching):
             continue
-        dequeue = taken[0] if taken else None
-        enqueue.rank = dequeue.returned if dequeue else never
+        dequeue = matching[0] if matching else None
+        enqueue.rank = dequeue.returned if dequeue else end_index
         active = [pair for pair in active if pair[0].returned > enqueue.invoked]
         for other, other_dequeue in active:
-            if other_dequeue and other_dequeue.returned < (dequeue.invoked if dequeue else never):
-                enqueue.after += (other.number,)
-            elif dequeue and dequeue.returned < (other_dequeue.invoked if other_dequeue else never):
-                other.after += (enqueue.number,)
+            if other_dequeue and other_dequeue.returned < (dequeue.invoked if dequeue else end_index):
+                enqueue.predecessors += (other.op_id,)
+            elif dequeue and dequeue.returned < (other_dequeue.invoked if other_dequeue else end_index):
+                other.predecessors += (enqueue.op_id,)
         active.append((enqueue, dequeue))
 
 
-class _Shrinking:
-    """Makes as many operations of an impossible part optional as leave it impossible."""
+class _Shrinker:
+    """Shrinks a counterexample by making operations optional for as long as the history stays non-linearizable."""
 
-    def __init__(self, part: _Part) -> None:
-        self._part = part
-        self._budget = Budget(SHRINK_STEPS)
-        self._before: list[int] = []
-        """What may take effect up to the return that no order gets past."""
+    def __init__(self, key_history: _KeyHistory) -> None:
+        self._key_history = key_history
+        self._budget = StepBudget(MAX_SHRINK_STEPS)
+        self._in_scope: list[int] = []
+        """The operations invoked before the return point that no order gets past."""
 
     def run(self) -> list[int]:
-        """The numbers of the operations that are enough."""
-        part = self._part
-        by_return = sorted(part.known, key=lambda number: part.returned[number])
-        # The shortest beginning, by time of return, that is impossible.
+        """Return the IDs of a small set of operations that suffices to show the violation."""
+        key_history = self._key_history
+        by_return = sorted(key_history.known, key=lambda op_id: key_history.returned[op_id])
+        # Binary search for the shortest impossible prefix, in order of return time.
         low, high = 0, len(by_return)
         while low < high:
             middle = (low + high) // 2
-            self._until(by_return[middle])
-            if self._impossible(by_return[: middle + 1]):
+            self._limit_scope(by_return[middle])
+            if self._is_impossible(by_return[: middle + 1]):
                 high = middle
             else:
                 low = middle + 1
         if high == len(by_return):
-            return part.known
-        self._until(by_return[high])
-        enough = sorted(by_return[: high + 1])
-        last = {by_return[high]}
-        for dispensable in (
-            {number for number in enough if part.actions[number].excludes},
-            {number for number in enough if not part.actions[number].changes},
+            return key_history.known
+        self._limit_scope(by_return[high])
+        required = sorted(by_return[: high + 1])
+        blocking = {by_return[high]}
+        for removable in (
+            {op_id for op_id in required if key_history.actions[op_id].excludes},
+            {op_id for op_id in required if not key_history.actions[op_id].mutates},
         ):
-            enough = self._without(enough, dispensable - last)
-        if part.model.fifo:
-            # Without the whole of an item the rest is still a history of a queue.
+            required = self._try_remove(required, removable - blocking)
+        if key_history.model.fifo:
+            # Removing both the enqueue and the dequeue of an item leaves a well-formed queue history.
             items: dict[State, set[int]] = {}
-            for number in enough:
-                action = part.actions[number]
+            for op_id in required:
+                action = key_history.actions[op_id]
                 value = action.observes if action.produces is NO_VALUE else action.produces
-                items.setdefault(value, set()).add(number)
-            enough = self._reduce(enough, list(items.values()))
-        # What composed an observed value is shown in any case.
+                items.setdefault(value, set()).add(op_id)
+            required = self._reduce(required, list(items.values()))
+        # Appends that contributed to an observed value are reported anyway, so do not try to remove them.
         return self._reduce(
-            enough, [{number} for number in enough if not (part.composes and part.actions[number].changes)]
+            required,
+            [{op_id} for op_id in required if not (key_history.composes and key_history.actions[op_id].mutates)],
         )
 
-    def _reduce(self, enough: list[int], units: list[set[int]]) -> list[int]:
-        """Do without as many of the units as can be, many at a time at first."""
-        size = (len(units) + 1) // 2
-        while size:
+    def _reduce(self, required: list[int], groups: list[set[int]]) -> list[int]:
+        """Remove as many of the groups from `required` as possible, trying large chunks first."""
+        chunk_size = (len(groups) + 1) // 2
+        while chunk_size:
             start = 0
-            while start < len(units):
-                fewer = self._without(enough, set().union(*units[start : start + size]))
-                if len(fewer) == len(enough):
-                    start += size
+            while start < len(groups):
+                reduced = self._try_remove(required, set().union(*groups[start : start + chunk_size]))
+                if len(reduced) == len(required):
+                    start += chunk_size
                 else:
-                    del units[start : start + size]
-                enough = fewer
-            size = min(size, len(units)) // 2
-        return enough
+                    del groups[start : start + chunk_size]
+                required = reduced
+            chunk_size = min(chunk_size, len(groups)) // 2
+        return required
 
-    def _until(self, last: int) -> None:
-        invoked, returned = self._part.invoked, self._part.returned
-        self._before = [number for number, position in enumerate(invoked) if position < returned[last]]
+    def _limit_scope(self, last_op_id: int) -> None:
+        invoked, returned = self._key_history.invoked, self._key_history.returned
+        self._in_scope = [op_id for op_id, event_index in enumerate(invoked) if event_index < returned[last_op_id]]
 
-    def _without(self, enough: list[int], dispensable: set[int]) -> list[int]:
-        fewer = [number for number in enough if number not in dispensable]
-        return fewer if len(fewer) < len(enough) and self._impossible(fewer) else enough
+    def _try_remove(self, required: list[int], removable: set[int]) -> list[int]:
+        reduced = [op_id for op_id in required if op_id not in removable]
+        return reduced if len(reduced) < len(required) and self._is_impossible(reduced) else required
 
-    def _impossible(self, required: list[int]) -> bool:
-        """False where the steps ran out, too."""
-        # No single try may use up what all have.
-        budget = Budget(min(self._budget.steps, SHRINK_STEPS // 50))
+    def _is_impossible(self, required: list[int]) -> bool:
+        """Return whether the search proves that `required` cannot be ordered. Running out of steps counts as false."""
+        # Do not let one attempt consume the whole budget.
+        budget = StepBudget(min(self._budget.steps, MAX_SHRINK_STEPS // 50))
         allowed = budget.steps
-        candidates, finding = self._part.search(required, self._optional(required), budget)
+        candidates, result = self._key_history.search(required, self._optional_actions(required), budget)
         self._budget.steps -= allowed - budget.steps + len(candidates)
-        return not finding.ordered and not finding.exhausted
+        return not result.found_order and not result.exhausted
 
-    def _optional(self, required: list[int]) -> dict[int, Action]:
-        """What else may happen, each as free as makes the search short.
+    def _optional_actions(self, required: list[int]) -> dict[int, Action]:
+        """Return the other actions that may take effect, relaxed to keep the search short.
 
-        A value that `required` does not know matters at most by being none of those that it knows; so where values
-        are not composed of others, all such values are made one, or left out where nobody tells what a value was
-        not.  And an operation that needs a value to produce another (cas) is allowed to do so without.
-        All this allows more orders than there are, never fewer, so what is impossible remains so.
+        A value that `required` does not mention matters only by differing from the values that it does mention. Unless
+        the history has appends, all such values are therefore merged into one, or dropped if no action requires the
+        state to differ from some value. A compare-and-set is relaxed to an unconditional write.
+
+        These relaxations only admit more orders, so a history that is impossible with them is also impossible without
+        them.
         """
-        part = self._part
-        kept = set(required)
+        key_history = self._key_history
+        required_ids = set(required)
         others = {
-            number: part.actions[number]
-            for number in self._before
-            if number not in kept and part.actions[number].changes
+            op_id: key_history.actions[op_id]
+            for op_id in self._in_scope
+            if op_id not in required_ids and key_history.actions[op_id].mutates
         }
-        actions = [part.actions[number] for number in required]
+        actions = [key_history.actions[op_id] for op_id in required]
         values = {value for action in actions for value in (action.produces, action.observes)} - {NO_VALUE}
-        if part.composes or part.model is LOCK:
+        if key_history.composes or key_history.model is LOCK:
             return others
-        if part.model.fifo:
-            # An item that nobody in `required` put in or took out may as well not have been in the queue.
+        if key_history.model.fifo:
+            # An item that no required operation enqueued or dequeued can be treated as if it had never been in the
+            # queue.
             return {
-                number: action
-                for number, action in others.items()
-                if action.produces in values or action.observes in values or number in part.unknown
+                op_id: action
+                for op_id, action in others.items()
+                if action.produces in values or action.observes in values or op_id in key_history.unknown
             }
         excludes = any(action.excludes for action in actions)
         return {
-            number: _producing(action.produces if action.produces in values else _OTHER)
-            for number, action in others.items()
+            op_id: _write_action(action.produces if action.produces in values else _OTHER_VALUE)
+            for op_id, action in others.items()
             if excludes or action.produces in values
         }
 
 
-def _invalid(part: _Part, enough: list[int], answer: CheckResult) -> CheckResult:
-    """Fill in the counterexample, and how far an order of it gets."""
-    shown = sorted({*enough, *_origins(part, enough)}, key=lambda number: part.invoked[number])
-    unknown = {number: part.actions[number] for number in shown if number in part.unknown}
-    known = [number for number in shown if number not in unknown]
-    candidates, finding = part.search(known, unknown, Budget(SHRINK_STEPS), foresight=False)
+def _with_counterexample(key_history: _KeyHistory, required: list[int], summary: CheckResult) -> CheckResult:
+    """Return `summary` extended with the counterexample and its longest valid order."""
+    reported = sorted(
+        {*required, *_find_producers(key_history, required)}, key=lambda op_id: key_history.invoked[op_id]
+    )
+    unknown = {op_id: key_history.actions[op_id] for op_id in reported if op_id in key_history.unknown}
+    known = [op_id for op_id in reported if op_id not in unknown]
+    candidates, result = key_history.search(known, unknown, StepBudget(MAX_SHRINK_STEPS), lookahead=False)
     return CheckResult(
-        verdict=answer.verdict,
-        operations=answer.operations,
-        keys=answer.keys,
-        steps=answer.steps,
-        key=answer.key,
-        counterexample=tuple(part.operations[number] for number in shown),
-        order=tuple(part.operations[number] for number in finding.order),
-        state=part.model.show(finding.state),
-        stuck=tuple(part.operations[number] for number in _stuck(candidates, finding)),
+        verdict=summary.verdict,
+        operations=summary.operations,
+        keys=summary.keys,
+        steps=summary.steps,
+        key=summary.key,
+        counterexample=tuple(key_history.operations[op_id] for op_id in reported),
+        order=tuple(key_history.operations[op_id] for op_id in result.order),
+        state=key_history.model.show(result.state),
+        stuck=tuple(key_history.operations[op_id] for op_id in _stuck_operations(candidates, result)),
     )
 
 
-def _origins(part: _Part, enough: list[int]) -> list[int]:
-    """For each value that `enough` observes, the last operation that can have produced it; of appends, all."""
-    origins = []
-    for observer in enough:
-        observed = part.actions[observer].observes
+def _find_producers(key_history: _KeyHistory, required: list[int]) -> list[int]:
+    """Return the last possible producer of each value that `required` observes, or all of them if there are appends."""
+    producers = []
+    for observer in required:
+        observed = key_history.actions[observer].observes
         if observed in (NO_VALUE, None):
             continue
         possible = [
-            number
-            for number, action in enumerate(part.actions)
-            if number != observer and _may_produce(action, observed) and part.invoked[number] < part.returned[observer]
+            op_id
+            for op_id, action in enumerate(key_history.actions)
+            if op_id != observer
+            and _may_produce(action, observed)
+            and key_history.invoked[op_id] < key_history.returned[observer]
         ]
-        if part.composes:
-            origins += possible
-        elif possible and not set(possible) & set(enough):
-            origins.append(max(possible, key=lambda number: part.invoked[number]))
-    return origins
+        if key_history.composes:
+            producers += possible
+        elif possible and not set(possible) & set(required):
+            producers.append(max(possible, key=lambda op_id: key_history.invoked[op_id]))
+    return producers
 
 
 def _may_produce(action: Action, observed: State) -> bool:
@@ -416,8 +450,14 @@ def _may_produce(action: Action, observed: State) -> bool:
     return action.produces == observed
 
 
-def _stuck(candidates: Sequence[Candidate], finding: Finding) -> list[int]:
-    """What runs where the order ends, and has not happened in it."""
-    stop = next((each.returned for each in candidates if each.number == finding.stop), -1)
-    ordered = set(finding.order)
-    return [each.number for each in candidates if each.required and each.invoked < stop and each.number not in ordered]
+def _stuck_operations(candidates: Sequence[Candidate], result: SearchResult) -> list[int]:
+    """Return the required operations that are pending where the longest order ends and are not part of it."""
+    blocking_return = next(
+        (candidate.returned for candidate in candidates if candidate.op_id == result.blocking_op_id), -1
+    )
+    ordered = set(result.order)
+    return [
+        candidate.op_id
+        for candidate in candidates
+        if candidate.required and candidate.invoked < blocking_return and candidate.op_id not in ordered
+    ]

@@ -1,15 +1,16 @@
-"""What an object promises when its operations come one at a time: register, key-value store, queue, lock.
+"""Sequential specifications for the linearizability checker: register, key-value store, queue and lock.
 
-A model turns each operation into an *action*: a partial function over states.  `apply(state)` is the state after the
-operation, or IMPOSSIBLE where the operation could not have happened as it was recorded: a read of 3 is possible
-only in the state 3, and leaves it.  So arguments, results and unknown outcomes are dealt with once, in `action`, and
-the search (linearizability.py) knows nothing of them.  The idea of a model as plain functions is porcupine's.
+A model converts each operation into an *action*, a partial function over states. `apply(state)` returns the next state,
+or `IMPOSSIBLE` if the operation cannot have produced its recorded result in that state. For example, a read of 3 is
+possible only in state 3 and leaves it unchanged. Arguments, results and unknown outcomes are thus handled once, in
+`Model.action`, and the search does not deal with them. Porcupine is the source of the idea of models as plain
+functions.
 
-States are small and hashable.  JSON values become hashable by `freeze`, which also keeps `true` apart from 1, where
-Python's `==` does not.
+States are small and hashable. `freeze` makes JSON values hashable and, unlike Python's `==`, distinguishes `true` from
+1.
 
-An operation whose outcome is unknown and that may have had no effect needs no state in which it has none: the search
-may leave it out.  Its action is therefore IMPOSSIBLE wherever it would change nothing.
+An action does not have to model the case that an operation with an unknown outcome had no effect, because the search
+may omit such an operation. The action therefore returns `IMPOSSIBLE` in that case.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TypeAlias
 
-from quorate.checking.history import HistoryError, JsonValue, Operation, describe
+from quorate.checking.history import HistoryError, JsonValue, Operation, format_value
 
 State: TypeAlias = Hashable
 
 
-class Impossible:
-    """The type of IMPOSSIBLE: no state at all."""
+class _ImpossibleState:
+    """The type of the `IMPOSSIBLE` sentinel, which an action returns for a state in which it cannot be applied."""
 
     __slots__ = ()
 
@@ -33,123 +34,145 @@ class Impossible:
         return "IMPOSSIBLE"
 
 
-IMPOSSIBLE = Impossible()
+IMPOSSIBLE = _ImpossibleState()
 NO_VALUE = IMPOSSIBLE
-"""Of an action that produces or observes no value.  (None is a value: the null of an absent key.)"""
+"""Indicates that an action produces or observes no value. `None` cannot be used, because an absent key reads as
+null.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One operation as a partial function over states, and what the search may know of it beforehand."""
+    """An operation as a state transition function, with hints that let the linearizability search prune."""
 
     apply: Callable[[State], State]
     identity: Hashable
-    """Actions of equal identity are the same function, so that one may stand for the other."""
+    """Actions with equal identities compute the same function and are interchangeable."""
     produces: State = NO_VALUE
-    """The value that others can observe because of it."""
+    """The value that this action makes visible to other operations."""
     observes: State = NO_VALUE
-    """The value that must be there for it to happen."""
+    """The value that must be present for this action to apply."""
     compares: State = NO_VALUE
-    """The value that it tells from all others, whether it found it or not."""
-    changes: bool = True
-    """False for what never changes the state, such as a read."""
+    """The value that this action compares the state with, whether or not they match."""
+    mutates: bool = True
+    """False if the action never changes the state, as with a read."""
     excludes: bool = False
-    """It tells what the value was not."""
+    """Whether the action requires the state to differ from some value, as a failed compare-and-set does."""
     composes: bool = False
-    """It makes values out of values (append), so that an observed value may have no single producer."""
+    """Whether the action builds on the previous value (append), so that an observed value may have several
+    producers.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """One kind of object.  Every key is an object of its own, in the same initial state."""
+    """The sequential specification of an object type, such as a register or a queue.
+
+    Each key is a separate object that starts in the state `initial`.
+
+    Example:
+        ```python
+        result = check(operations, MODELS["queue"])
+        ```
+    """
 
     name: str
     initial: State
     actions: Mapping[str, Callable[[Operation], Action]]
-    """Operation -> what makes an action of it; raises HistoryError where argument or result have the wrong shape."""
+    """Maps each operation name to a function that builds its action, or raises `HistoryError` for a malformed argument
+    or result.
+    """
     show: Callable[[State], str]
-    """A state in words for a report."""
+    """Describes a state for a report."""
     needs_key: bool = False
     fifo: bool = False
-    """What was produced first is observed first, and each value once."""
+    """Whether values are observed in the order in which they were produced, each at most once."""
 
     def action(self, operation: Operation) -> Action:
-        """Raises HistoryError."""
-        make = self.actions.get(operation.f)
-        if make is None:
+        """Return the action for `operation`.
+
+        Raises:
+            HistoryError: The model has no such operation, or its key, argument or result is malformed.
+        """
+        make_action = self.actions.get(operation.f)
+        if make_action is None:
             raise HistoryError(
-                operation.line, f"{describe(operation.f)} is no operation of a {self.name}: {', '.join(self.actions)}"
+                operation.line,
+                f"{format_value(operation.f)} is not an operation of the {self.name} model; expected one of: "
+                f"{', '.join(self.actions)}",
             )
         if self.needs_key and operation.key is None:
             raise HistoryError(operation.line, f"{operation.f} needs a key")
-        made = make(operation)
+        action = make_action(operation)
         outcome = "unknown" if operation.returned_at is None else ("known", freeze(operation.result))
-        return replace(made, identity=(operation.f, freeze(operation.argument), outcome, made.identity))
+        return replace(action, identity=(operation.f, freeze(operation.argument), outcome, action.identity))
 
 
 def freeze(value: JsonValue) -> State:
-    """A JSON value as a hashable one, equal where the JSON values are."""
+    """Convert a JSON value to a hashable value with JSON's notion of equality."""
     if isinstance(value, bool):
         return ("boolean", value)
     if value is None or isinstance(value, int | float | str):
         return value
     if isinstance(value, Mapping):
-        return ("object", tuple(sorted((name, freeze(inner)) for name, inner in value.items())))
+        return ("object", tuple(sorted((name, freeze(item)) for name, item in value.items())))
     return ("array", tuple(map(freeze, value)))
 
 
 def thaw(state: State) -> object:
-    """The JSON value of a frozen one."""
+    """Convert the result of `freeze` back to a JSON value."""
     if not isinstance(state, tuple):
         return state
     kind, content = state
     if kind == "object":
-        return {name: thaw(inner) for name, inner in content}
-    return [thaw(inner) for inner in content] if kind == "array" else content
+        return {name: thaw(item) for name, item in content}
+    return [thaw(item) for item in content] if kind == "array" else content
 
 
-# --- register and key-value store: one value, null at first ----------------------------------
+# --- Register and key-value store: the state is one value, initially null -------------------------------
 
 
 def _read(operation: Operation) -> Action:
-    _takes_nothing(operation)
-    found = freeze(operation.result)
-    return Action(lambda state: state if state == found else IMPOSSIBLE, None, NO_VALUE, found, found, changes=False)
+    _require_no_argument(operation)
+    observed = freeze(operation.result)
+    return Action(
+        lambda state: state if state == observed else IMPOSSIBLE, None, NO_VALUE, observed, observed, mutates=False
+    )
 
 
 def _write(operation: Operation) -> Action:
-    _returns_nothing(operation)
+    _require_no_result(operation)
     written = freeze(operation.argument)
     return Action(lambda _: written, None, produces=written)
 
 
 def _put(operation: Operation) -> Action:
     if operation.argument is None:
-        raise _wrong_argument(operation, "needs a value: null is what an absent key reads, which is delete's to make")
+        raise _argument_error(operation, "must not be null, which denotes an absent key (use delete instead)")
     return _write(operation)
 
 
 def _compare_and_set(operation: Operation) -> Action:
     pair = operation.argument
     if isinstance(pair, str) or not isinstance(pair, Sequence) or len(pair) != 2:
-        raise _wrong_argument(operation, "needs a pair, [old, new]")
+        raise _argument_error(operation, "must be an [old, new] pair")
     old, new = map(freeze, pair)
     if operation.returned_at is None:
-        # The same value again changes nothing, so it is left out.
+        # Writing the same value again has no effect, so the search can omit the operation instead.
         return Action(lambda state: new if state == old != new else IMPOSSIBLE, None, new, compares=old)
     if operation.result is False:
         return Action(
-            lambda state: IMPOSSIBLE if state == old else state, None, compares=old, changes=False, excludes=True
+            lambda state: IMPOSSIBLE if state == old else state, None, compares=old, mutates=False, excludes=True
         )
-    _returns_nothing(operation)
-    return Action(lambda state: new if state == old else IMPOSSIBLE, None, new, old, old, changes=old != new)
+    _require_no_result(operation)
+    return Action(lambda state: new if state == old else IMPOSSIBLE, None, new, old, old, mutates=old != new)
 
 
 def _append(operation: Operation) -> Action:
-    _returns_nothing(operation)
+    _require_no_result(operation)
     suffix = operation.argument
     if not isinstance(suffix, str):
-        raise _wrong_argument(operation, "needs a string")
+        raise _argument_error(operation, "must be a string")
 
     def apply(state: State) -> State:
         if state is None:
@@ -160,27 +183,27 @@ def _append(operation: Operation) -> Action:
 
 
 def _delete(operation: Operation) -> Action:
-    _takes_nothing(operation)
+    _require_no_argument(operation)
     if operation.returned_at is None or operation.result is True:
         return Action(lambda state: IMPOSSIBLE if state is None else None, None, produces=None, excludes=True)
     if operation.result is False:
-        return Action(lambda state: None if state is None else IMPOSSIBLE, None, observes=None, changes=False)
-    _returns_nothing(operation)
+        return Action(lambda state: None if state is None else IMPOSSIBLE, None, observes=None, mutates=False)
+    _require_no_result(operation)
     return Action(lambda _: None, None, produces=None)
 
 
-def _show_value(state: State) -> str:
-    return f"the value is {describe(thaw(state))}"
+def _format_value(state: State) -> str:
+    return f"the value is {format_value(thaw(state))}"
 
 
-# --- queue: a tuple of frozen values, the head first -----------------------------------------
+# --- Queue: the state is a tuple of frozen values, head first ------------------------------------------
 
 
 def _enqueue(operation: Operation) -> Action:
-    _returns_nothing(operation)
+    _require_no_result(operation)
     value = freeze(operation.argument)
     if value is None:
-        raise _wrong_argument(operation, "needs a value: null is what an empty queue gives")
+        raise _argument_error(operation, "must not be null, which denotes an empty queue")
 
     def apply(state: State) -> State:
         assert isinstance(state, tuple)
@@ -190,18 +213,18 @@ def _enqueue(operation: Operation) -> Action:
 
 
 def _dequeue(operation: Operation) -> Action:
-    _takes_nothing(operation)
+    _require_no_argument(operation)
     if operation.returned_at is None:
         return Action(_drop_head, None)
-    found = freeze(operation.result)
-    if found is None:
-        return Action(lambda state: IMPOSSIBLE if state else state, None, observes=None, changes=False)
+    observed = freeze(operation.result)
+    if observed is None:
+        return Action(lambda state: IMPOSSIBLE if state else state, None, observes=None, mutates=False)
 
     def apply(state: State) -> State:
         assert isinstance(state, tuple)
-        return state[1:] if state and state[0] == found else IMPOSSIBLE
+        return state[1:] if state and state[0] == observed else IMPOSSIBLE
 
-    return Action(apply, None, observes=found)
+    return Action(apply, None, observes=observed)
 
 
 def _drop_head(state: State) -> State:
@@ -209,63 +232,63 @@ def _drop_head(state: State) -> State:
     return state[1:] if state else IMPOSSIBLE
 
 
-def _show_queue(state: State) -> str:
+def _format_queue(state: State) -> str:
     assert isinstance(state, tuple)
-    return f"the queue holds {describe([thaw(value) for value in state])}" if state else "the queue is empty"
+    return f"the queue holds {format_value([thaw(value) for value in state])}" if state else "the queue is empty"
 
 
-# --- lock: who holds it, None for nobody -----------------------------------------------------
+# --- Lock: the state is the holder, or None if the lock is free ----------------------------------------
 
 
 def _acquire(operation: Operation) -> Action:
-    _takes_nothing(operation)
+    _require_no_argument(operation)
     if operation.returned_at is not None and operation.result is False:
-        return Action(lambda state: IMPOSSIBLE if state is None else state, None, changes=False)
-    owner = (operation.process,)  # any other result is a success: it may be a fencing token
+        return Action(lambda state: IMPOSSIBLE if state is None else state, None, mutates=False)
+    owner = (operation.process,)  # Any other result, such as a fencing token, means success.
     return Action(lambda state: owner if state is None else IMPOSSIBLE, owner)
 
 
 def _release(operation: Operation) -> Action:
-    _takes_nothing(operation)
+    _require_no_argument(operation)
     owner = (operation.process,)
     if operation.returned_at is not None and operation.result is False:
-        return Action(lambda state: IMPOSSIBLE if state == owner else state, owner, changes=False)
+        return Action(lambda state: IMPOSSIBLE if state == owner else state, owner, mutates=False)
     if operation.returned_at is not None:
-        _returns_nothing(operation)
+        _require_no_result(operation)
     return Action(lambda state: None if state == owner else IMPOSSIBLE, owner)
 
 
-def _show_lock(state: State) -> str:
+def _format_lock(state: State) -> str:
     if state is None:
-        return "nobody holds the lock"
+        return "the lock is free"
     assert isinstance(state, tuple)
     return f"process {state[0]} holds the lock"
 
 
-# --- shapes ----------------------------------------------------------------------------------
+# --- Validation of arguments and results ---------------------------------------------------------------
 
 
-def _wrong_argument(operation: Operation, expected: str) -> HistoryError:
+def _argument_error(operation: Operation, expected: str) -> HistoryError:
     return HistoryError(
-        operation.line, f"the argument of {operation.f} is {describe(operation.argument)}; it {expected}"
+        operation.line, f"the argument of {operation.f} is {format_value(operation.argument)}; it {expected}"
     )
 
 
-def _takes_nothing(operation: Operation) -> None:
+def _require_no_argument(operation: Operation) -> None:
     if operation.argument is not None:
-        raise _wrong_argument(operation, "takes none (a history of [key value] pairs is read with --independent)")
+        raise _argument_error(operation, "must be null (use --independent for a history of [key value] pairs)")
 
 
-def _returns_nothing(operation: Operation) -> None:
-    """A success without a result says null or true, or repeats the argument."""
+def _require_no_result(operation: Operation) -> None:
+    """Raise `HistoryError` unless the result is unknown, null, true, or a copy of the argument."""
     result = operation.result
     if operation.returned_at is None or result is None or result is True:
         return
     if freeze(result) != freeze(operation.argument):
         raise HistoryError(
             operation.line,
-            f"the result of {operation.f} {describe(operation.argument)} is {describe(result)}; "
-            "a success says null or true, or repeats the argument",
+            f"the result of {operation.f} {format_value(operation.argument)} is {format_value(result)}; a successful "
+            "operation must return null, true or its argument",
         )
 
 
@@ -273,17 +296,17 @@ REGISTER = Model(
     "register",
     None,
     MappingProxyType({"read": _read, "write": _write, "cas": _compare_and_set}),
-    _show_value,
+    _format_value,
 )
 KV = Model(
     "kv",
     None,
     MappingProxyType({"get": _read, "put": _put, "append": _append, "delete": _delete, "cas": _compare_and_set}),
-    _show_value,
+    _format_value,
     needs_key=True,
 )
-QUEUE = Model("queue", (), MappingProxyType({"enqueue": _enqueue, "dequeue": _dequeue}), _show_queue, fifo=True)
-LOCK = Model("lock", None, MappingProxyType({"acquire": _acquire, "release": _release}), _show_lock)
+QUEUE = Model("queue", (), MappingProxyType({"enqueue": _enqueue, "dequeue": _dequeue}), _format_queue, fifo=True)
+LOCK = Model("lock", None, MappingProxyType({"acquire": _acquire, "release": _release}), _format_lock)
 
 MODELS = MappingProxyType({model.name: model for model in (REGISTER, KV, QUEUE, LOCK)})
-"""What `quorate check --model` knows."""
+"""The models that `quorate check --model` accepts, by name."""

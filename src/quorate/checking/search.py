@@ -1,44 +1,46 @@
-"""The search for an order: Wing and Gong's, with Lowe's improvements, over one object's operations.
+"""Backtracking search for a linearization of one object's operations (Wing and Gong, with Lowe's improvements).
 
-J. M. Wing, C. Gong, *Testing and Verifying Concurrent Objects* (1993); G. Lowe, *Testing for Linearizability* (2017).
+See J. M. Wing, C. Gong, *Testing and Verifying Concurrent Objects* (1993), and G. Lowe, *Testing for Linearizability*
+(2017).
 
-An order of operations explains a history if each takes effect at one moment between its invocation and its return,
-and the states that follow from one another fit what each returned.  The search goes along the returns of the
-operations.  At each such *stop* the operation that returns there must have taken effect:
-either it has, and the search goes on to the next stop, or some operation that runs at this moment takes effect now,
-and there may be several to choose from.  (Lowe's just-in-time linearization: nothing need take effect before a
-return asks for it.)  A *configuration* is the stop, what has taken effect of all that runs there, and the state; one
-that has been seen is not looked at again.  A bit per running operation holds what has taken effect, and bits are
-used again after a return, so that a configuration stays a few machine words in a history of any length.
+An order of operations explains a history if each operation takes effect at one instant between its invocation and its
+return, and the resulting states match the recorded results. The search walks through the *return points* of the
+operations in time order. At each point, the returning operation must have taken effect. If it has, the search advances.
+Otherwise, it chooses one of the pending operations to take effect now. This is Lowe's just-in-time linearization:
+nothing has to take effect until a return requires it.
 
-**Optional operations** may be left out: those whose outcome is unknown (they run for ever), and, when a
-counterexample is made smaller, those that it should not depend on.  These return, so their returns are stops, too,
-and passing one without the operation is a choice as well.  Optional operations are what makes a search explode, and
-four observations hold it together.  Let a *completion* of a configuration be a sequence of operations that leads from
-it to the end.
+A *configuration* consists of the return point, the set of pending operations that have taken effect, and the state.
+Each configuration is visited only once. The set is a bit mask whose bits are reused after a return, so a configuration
+takes a few machine words regardless of the length of the history.
 
-1. *No effect, no choice.*  What never changes the state, such as a read, takes effect as soon as it is possible,
-   without alternatives: in any completion it can be moved to the front, since it makes no difference to what lies
-   between.  (Not so a write that happens to write what is there: later it may be needed.)  An optional operation
-   that would leave the state as it is is not tried: without it one fewer is used.
-2. *Equals stand for each other.*  Of running operations that are the same function, only the one that must return
-   first is tried: in a completion that has the other one now, the two can change places.
-3. *Fewer used is better.*  Of two configurations that differ only in the optional operations used, where one used a
-   subset of the other's, every completion of the larger is one of the smaller.  The larger is not looked at.
-4. *An optional operation must matter at once.*  If after it the next operation leads to the state that it would
-   have led to without, the same can be had with one used fewer, by a configuration that is looked at as well.
+**Optional operations** may be omitted from the order. They are the operations with an unknown outcome, which stay
+pending forever, and, during shrinking, those on which the counterexample should not depend. The latter have return
+points too, where skipping the operation is one more choice. Optional operations make the search space explode, and four
+rules prune it. Below, a *completion* of a configuration is a sequence of operations that leads from it to the end of
+the history.
 
-Together they are sound: assume that the search ends without success, and that some configuration that was looked at
-has a completion; take one with the fewest operations left.  Its first step was taken, or replaced by an equal one
-(1, 2), or led to a configuration that was seen, or is worse than one seen (3), or can be had from the configuration
-before the optional operation (4), which was looked at, too, and whose completion then is no longer, begins with the
-same step, and cannot be refused for the same reason for ever.  In each case a configuration was looked at that has
-a completion with fewer operations left, which contradicts the choice; and with none left it is a success.
+1. *Apply reads eagerly.* An operation that never changes the state takes effect as soon as it can, without branching.
+   It can be moved to the front of any completion, because it does not affect the operations in between. (This is not
+   true of a write that happens to write the current value, which may be needed later.) An optional operation that would
+   leave the state unchanged is not tried, since omitting it uses one operation fewer.
+2. *Equivalent operations are interchangeable.* Among pending operations with the same action, only the one that returns
+   first is tried. In a completion that starts with another one, the two can be swapped.
+3. *Prefer fewer optional operations.* If two configurations differ only in the optional operations used, and one used a
+   subset of the other's, it has every completion that the other has. The other is not visited.
+4. *An optional operation must affect the next one.* If the next operation would reach the same state without it, a
+   configuration that is also visited reaches that state with one optional operation fewer.
 
-Two things moreover show that a configuration leads nowhere.  Where only one operation can have produced a value,
-that operation has happened, and something will observe the value that is not even invoked, the value must stay until
-then.  And where all that changes the state is append, states only grow, and one that is no beginning of what is
-observed later leads nowhere.
+The rules are sound in combination. Suppose that the search fails although some visited configuration has a completion,
+and choose the completion with the fewest operations. Its first step was either taken, or replaced by an equivalent step
+(1, 2), or led to a configuration that was already visited or is dominated by a visited one (3), or is available from
+the configuration before the optional operation (4). In the last case, that earlier configuration was visited too. Its
+completion is no longer, starts with the same step, and cannot be pruned by rule 4 indefinitely. In every case, some
+visited configuration has a shorter completion, which contradicts the choice. An empty completion means that the search
+succeeded.
+
+Two more rules detect dead ends. First, if the only possible producer of a value has taken effect and an observer of
+that value has not been invoked yet, the value must not change until then. Second, if appends are the only changes, a
+state that is not a prefix of the next observed value cannot be completed.
 """
 
 from __future__ import annotations
@@ -49,288 +51,347 @@ from typing import NamedTuple
 
 from quorate.checking.models import IMPOSSIBLE, NO_VALUE, Action, State
 
-PROGRESS_STEPS = 1 << 16
-"""So many steps lie between two calls of `progress`."""
+PROGRESS_INTERVAL_STEPS = 1 << 16
+"""Number of steps between two calls of the `progress` callback."""
 
 
 @dataclass(slots=True)
 class Candidate:
-    """An operation as the search sees it: when it may take effect, in positions of the sequence of all events."""
+    """An operation to be ordered, with its time window given as indexes into the sorted sequence of all events."""
 
-    number: int
-    """Its name to the caller."""
+    op_id: int
+    """The caller's identifier for the operation."""
     action: Action
     invoked: int
     returned: int
     required: bool
     rank: int
-    """Those of lower rank are tried first: a guess that costs nothing but time when it is wrong."""
-    after: tuple[int, ...] = ()
-    """Numbers of required candidates that take effect before it although they may run at the same time."""
+    """Candidates with a lower rank are tried first. This is a heuristic that affects only the running time."""
+    predecessors: tuple[int, ...] = ()
+    """IDs of required candidates that must take effect before this one, even if they are concurrent with it."""
 
 
 @dataclass(slots=True)
-class Budget:
-    """Steps that may still be taken.  A step is one try of one operation on one state."""
+class StepBudget:
+    """The number of search steps that remain. A step is one attempt to apply one operation to one state."""
 
     steps: int
     progress: Callable[[int], None] | None = None
-    """Called now and then with the steps that are left."""
+    """Called periodically with the number of remaining steps."""
 
 
-class Path(NamedTuple):
-    """What took effect so far, the last one first, shared by the configurations that come after."""
+class PathNode(NamedTuple):
+    """A linked list of the operations applied so far, newest first. Configurations share their common prefix."""
 
-    before: Path | None
-    number: int
+    parent: PathNode | None
+    op_id: int
     length: int
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """What a search found out."""
+class SearchResult:
+    """The outcome of a linearization search, including the furthest point that it reached."""
 
-    ordered: bool
-    """There is an order.  False: there is none, unless `exhausted`."""
+    found_order: bool
+    """Whether a valid order was found. If not, none exists, unless `exhausted` is set."""
     exhausted: bool
-    """The budget was used up first: nothing is known."""
-    stop: int | None
-    """The number of the operation whose return no order has passed, among all orders tried; None where ordered."""
-    path: Path | None
-    """The longest order that leads to that return, or to the end."""
+    """Whether the budget ran out before the search reached a conclusion."""
+    blocking_op_id: int | None
+    """The operation whose return point no attempted order got past, or `None` if an order was found."""
+    path: PathNode | None
+    """The longest order that reaches that return point, or the complete order."""
     state: State
-    """The state after it."""
+    """The state after `path`."""
 
     @property
     def order(self) -> list[int]:
-        numbers, path = [], self.path
+        op_ids, path = [], self.path
         while path is not None:
-            numbers.append(path.number)
-            path = path.before
-        return numbers[::-1]
+            op_ids.append(path.op_id)
+            path = path.parent
+        return op_ids[::-1]
 
 
-class _Running(NamedTuple):
-    """An operation that may take effect at a stop."""
+class _PendingOp(NamedTuple):
+    """An operation that may take effect at a return point."""
 
     bit: int
     apply: Callable[[State], State]
-    number: int
+    op_id: int
     required: bool
-    reads: bool
-    """It never changes the state."""
-    need: int
-    """Bits that must be done before it is tried: of what it comes after, and of equals that return earlier."""
+    read_only: bool
+    """Whether the operation never changes the state."""
+    prerequisites: int
+    """Mask of the operations that must take effect first: its predecessors, and equivalent operations that return
+    earlier.
+    """
 
 
-class _Stop(NamedTuple):
-    """The return of an operation, and what may take effect at that moment."""
+class _ReturnPoint(NamedTuple):
+    """The instant at which an operation returns, and the operations that may take effect then."""
 
-    number: int
-    position: int
+    op_id: int
+    event_index: int
     bit: int
     required: bool
-    running: list[_Running]
-    """In the order in which they are tried, the required ones first."""
-    optional: int
-    """The bits of those that are optional."""
-    stay: int
-    """The bits of those that ran at the stop before as well."""
-    later: State
-    """A value that something observes which is invoked after the stop, where states only grow; else NO_VALUE."""
+    pending: list[_PendingOp]
+    """In the order in which they are tried, with required operations first."""
+    optional_mask: int
+    """Mask of the pending operations that are optional."""
+    carryover_mask: int
+    """Mask of the operations that were also pending at the previous return point."""
+    next_observed: State
+    """In an append-only history, the next value observed by an operation invoked after this point. Otherwise
+    `NO_VALUE`.
+    """
 
 
 @dataclass(slots=True)
 class _Frame:
-    """A configuration whose choices are being tried."""
+    """A frame of the search stack: a configuration and the choices to try from it."""
 
-    stop: int
-    done: int
+    point_index: int
+    done_mask: int
     state: State
-    path: Path | None
-    choices: list[tuple[_Running | None, State]]
-    """What takes effect, or None where the stop's own operation is left out, and the state after it."""
-    tried: int = 0
+    path: PathNode | None
+    choices: list[tuple[_PendingOp | None, State]]
+    """Pairs of an operation and the resulting state. `None` means skipping the optional operation that returns here."""
+    next_choice: int = 0
 
 
 def search(
-    candidates: Sequence[Candidate], initial: State, budget: Budget, held: Mapping[State, int], growing: bool
-) -> Finding:
-    """Look for an order of all required candidates, with any of the optional ones in between.
+    candidates: Sequence[Candidate],
+    initial: State,
+    budget: StepBudget,
+    held_until: Mapping[State, int],
+    append_only: bool,
+) -> SearchResult:
+    """Search for an order that contains all required candidates and any subset of the optional ones.
 
-    `held`: states that can never come back once they are left, and the position up to which each must last.
-    `growing`: all that changes the state is append.
+    Args:
+        candidates: The operations on one object.
+        initial: The object's initial state.
+        budget: The step limit. The steps taken are subtracted from it.
+        held_until: Maps each state that can never recur to the event index until which it must persist.
+        append_only: Whether appends are the only operations that change the state.
     """
-    return _Search(_Timetable(candidates, growing).stops(), initial, budget, held).run()
+    return _Search(_TimelineBuilder(candidates, append_only).build(), initial, budget, held_until).run()
 
 
-class _Timetable:
-    """What runs at each stop, as bits that are given out again after a return."""
+class _TimelineBuilder:
+    """Computes the pending operations at each return point and assigns each a bit, reusing bits after a return."""
 
-    def __init__(self, candidates: Sequence[Candidate], growing: bool) -> None:
+    def __init__(self, candidates: Sequence[Candidate], append_only: bool) -> None:
         self._candidates = candidates
-        self._by_number = {each.number: each for each in candidates}
-        # Where the order of two is given, equals of theirs cannot change places with them.
-        self._single = {number for each in candidates if each.after for number in (each.number, *each.after)}
-        names: dict[Hashable, int] = {}
-        self._kinds = {
-            each.number: names.setdefault((each.action.identity, each.required), len(names)) for each in candidates
+        self._by_id = {candidate.op_id: candidate for candidate in candidates}
+        # An operation with an ordering constraint is not interchangeable with equivalent operations.
+        self._constrained = {
+            op_id
+            for candidate in candidates
+            if candidate.predecessors
+            for op_id in (candidate.op_id, *candidate.predecessors)
+        }
+        class_ids: dict[Hashable, int] = {}
+        self._equivalence_classes = {
+            candidate.op_id: class_ids.setdefault((candidate.action.identity, candidate.required), len(class_ids))
+            for candidate in candidates
         }
         self._bits: dict[int, int] = {}
-        """Number of a running operation -> its bit."""
+        """Maps the ID of each pending operation to its bit."""
         self._observers: list[Candidate] = []
-        """What is required and observes a value, where states only grow; the last to be invoked comes first."""
-        if growing:
-            observers = (each for each in candidates if each.required and each.action.observes is not NO_VALUE)
-            self._observers = sorted(observers, key=lambda each: each.invoked, reverse=True)
+        """In an append-only history, the required operations that observe a value, latest invocation first."""
+        if append_only:
+            observers = (
+                candidate
+                for candidate in candidates
+                if candidate.required and candidate.action.observes is not NO_VALUE
+            )
+            self._observers = sorted(observers, key=lambda candidate: candidate.invoked, reverse=True)
 
-    def stops(self) -> list[_Stop]:
-        stops = []
+    def build(self) -> list[_ReturnPoint]:
+        points = []
         bits = self._bits
-        waiting = sorted(self._candidates, key=lambda each: each.invoked, reverse=True)
-        free: list[int] = []
-        width = 0
-        last = max((each.returned for each in self._candidates if each.required), default=-1)
-        # What is optional and runs longer than all that is required needs no stop.
-        stopping_ones = (each for each in self._candidates if each.returned <= last)
-        for stopping in sorted(stopping_ones, key=lambda each: (each.returned, each.number)):
-            position = stopping.returned
-            over = [number for number in bits if self._by_number[number].returned < position]
-            free += [bits.pop(number) for number in over]
-            stay = sum(bits.values())
-            while waiting and waiting[-1].invoked < position:
-                arriving = waiting.pop()
-                if not free:
-                    free.append(1 << width)
-                    width += 1
-                bits[arriving.number] = free.pop()
-            stops.append(self._stop(stopping, stay))
-        return stops
+        not_invoked = sorted(self._candidates, key=lambda candidate: candidate.invoked, reverse=True)
+        free_bits: list[int] = []
+        bit_count = 0
+        last_required_return = max(
+            (candidate.returned for candidate in self._candidates if candidate.required), default=-1
+        )
+        # Optional operations that return after all required ones need no return point.
+        returning_candidates = (
+            candidate for candidate in self._candidates if candidate.returned <= last_required_return
+        )
+        for returning in sorted(returning_candidates, key=lambda candidate: (candidate.returned, candidate.op_id)):
+            event_index = returning.returned
+            finished = [op_id for op_id in bits if self._by_id[op_id].returned < event_index]
+            free_bits += [bits.pop(op_id) for op_id in finished]
+            carryover_mask = sum(bits.values())
+            while not_invoked and not_invoked[-1].invoked < event_index:
+                invoked = not_invoked.pop()
+                if not free_bits:
+                    free_bits.append(1 << bit_count)
+                    bit_count += 1
+                bits[invoked.op_id] = free_bits.pop()
+            points.append(self._make_point(returning, carryover_mask))
+        return points
 
-    def _stop(self, stopping: Candidate, stay: int) -> _Stop:
-        bits, by_number = self._bits, self._by_number
-        running: list[tuple[Candidate, _Running]] = []
-        optional = 0
-        equals: dict[int, int] = {}
-        """Kind -> bits of those that return earlier."""
-        for each in sorted(map(by_number.__getitem__, bits), key=lambda each: (each.returned, each.number)):
-            bit = bits[each.number]
-            if not each.required:
-                optional |= bit
-            need = 0
-            if each.number not in self._single:
-                kind = self._kinds[each.number]
-                need = equals.get(kind, 0)
-                equals[kind] = need | bit
-            first = [by_number[number] for number in each.after]
-            if all(other.number in bits or other.returned < stopping.returned for other in first):
-                need |= sum(bits.get(other.number, 0) for other in first)
-                reads = not each.action.changes
-                running.append((each, _Running(bit, each.action.apply, each.number, each.required, reads, need)))
-        running.sort(key=lambda pair: (not pair[0].required, pair[0].rank))
-        runs = [run for _, run in running]
-        while self._observers and self._observers[-1].invoked < stopping.returned:
+    def _make_point(self, returning: Candidate, carryover_mask: int) -> _ReturnPoint:
+        bits, by_id = self._bits, self._by_id
+        pending: list[tuple[Candidate, _PendingOp]] = []
+        optional_mask = 0
+        class_masks: dict[int, int] = {}
+        """Maps each equivalence class to the mask of its members that return earlier."""
+        for candidate in sorted(
+            map(by_id.__getitem__, bits), key=lambda candidate: (candidate.returned, candidate.op_id)
+        ):
+            bit = bits[candidate.op_id]
+            if not candidate.required:
+                optional_mask |= bit
+            prerequisites = 0
+            if candidate.op_id not in self._constrained:
+                class_id = self._equivalence_classes[candidate.op_id]
+                prerequisites = class_masks.get(class_id, 0)
+                class_masks[class_id] = prerequisites | bit
+            predecessors = [by_id[op_id] for op_id in candidate.predecessors]
+            if all(other.op_id in bits or other.returned < returning.returned for other in predecessors):
+                prerequisites |= sum(bits.get(other.op_id, 0) for other in predecessors)
+                read_only = not candidate.action.mutates
+                pending.append(
+                    (
+                        candidate,
+                        _PendingOp(
+                            bit, candidate.action.apply, candidate.op_id, candidate.required, read_only, prerequisites
+                        ),
+                    )
+                )
+        pending.sort(key=lambda pair: (not pair[0].required, pair[0].rank))
+        pending_ops = [pending_op for _, pending_op in pending]
+        while self._observers and self._observers[-1].invoked < returning.returned:
             self._observers.pop()
-        later = self._observers[-1].action.observes if self._observers else NO_VALUE
-        bit = bits[stopping.number]
-        return _Stop(stopping.number, stopping.returned, bit, stopping.required, runs, optional, stay, later)
+        next_observed = self._observers[-1].action.observes if self._observers else NO_VALUE
+        bit = bits[returning.op_id]
+        return _ReturnPoint(
+            returning.op_id,
+            returning.returned,
+            bit,
+            returning.required,
+            pending_ops,
+            optional_mask,
+            carryover_mask,
+            next_observed,
+        )
 
 
 class _Search:
-    """One search; `run` once."""
+    """The state of one depth-first search over configurations. Call `run` only once."""
 
-    def __init__(self, stops: list[_Stop], initial: State, budget: Budget, held: Mapping[State, int]) -> None:
-        self._stops = stops
-        self._held = held
+    def __init__(
+        self, points: list[_ReturnPoint], initial: State, budget: StepBudget, held_until: Mapping[State, int]
+    ) -> None:
+        self._points = points
+        self._held_until = held_until
         self._budget = budget
         self._seen: dict[tuple[int, int, State], tuple[int, ...]] = {}
-        """Stop, required ones done, state -> the smallest sets of optional ones used with these."""
+        """Maps (return point, mask of applied required operations, state) to the minimal masks of optional operations
+        used.
+        """
         self._frames: list[_Frame] = []
         self._furthest = _Frame(-1, 0, initial, None, [])
 
-    def run(self) -> Finding:
+    def run(self) -> SearchResult:
         budget = self._budget
-        report = budget.steps - PROGRESS_STEPS
+        next_report = budget.steps - PROGRESS_INTERVAL_STEPS
         start = self._furthest
-        ordered = self._enter(0, 0, start.state, None, IMPOSSIBLE)
-        while self._frames and not ordered and budget.steps > 0:
-            if budget.steps <= report and budget.progress is not None:
+        found_order = self._enter(0, 0, start.state, None, IMPOSSIBLE)
+        while self._frames and not found_order and budget.steps > 0:
+            if budget.steps <= next_report and budget.progress is not None:
                 budget.progress(budget.steps)
-                report = budget.steps - PROGRESS_STEPS
+                next_report = budget.steps - PROGRESS_INTERVAL_STEPS
             frame = self._frames[-1]
-            if frame.tried == len(frame.choices):
+            if frame.next_choice == len(frame.choices):
                 self._frames.pop()
                 continue
-            operation, state = frame.choices[frame.tried]
-            frame.tried += 1
+            operation, state = frame.choices[frame.next_choice]
+            frame.next_choice += 1
             if operation is None:
-                ordered = self._pass(frame)
+                found_order = self._skip_optional(frame)
                 continue
-            path = Path(frame.path, operation.number, frame.path.length + 1 if frame.path else 1)
-            without = IMPOSSIBLE if operation.required else frame.state
-            ordered = self._enter(frame.stop, frame.done | operation.bit, state, path, without)
+            path = PathNode(frame.path, operation.op_id, frame.path.length + 1 if frame.path else 1)
+            state_without_optional = IMPOSSIBLE if operation.required else frame.state
+            found_order = self._enter(
+                frame.point_index, frame.done_mask | operation.bit, state, path, state_without_optional
+            )
         furthest = self._furthest
-        exhausted = not ordered and bool(self._frames)
-        stop = None if ordered or furthest.stop < 0 else self._stops[furthest.stop].number
-        return Finding(ordered, exhausted, stop, furthest.path, furthest.state)
+        exhausted = not found_order and bool(self._frames)
+        blocking_op_id = None if found_order or furthest.point_index < 0 else self._points[furthest.point_index].op_id
+        return SearchResult(found_order, exhausted, blocking_op_id, furthest.path, furthest.state)
 
-    def _enter(self, stop: int, done: int, state: State, path: Path | None, without: State) -> bool:
-        """Go to a configuration, and on to the stop that holds it up; True at the end of all stops.
+    def _enter(
+        self, point_index: int, done_mask: int, state: State, path: PathNode | None, state_without_optional: State
+    ) -> bool:
+        """Enter a configuration and advance to the first return point that blocks. Return whether the end was reached.
 
-        `without` is the state without the optional operation that led here, or IMPOSSIBLE where there was none.
+        `state_without_optional` is the state before the optional operation that led here (for rule 4), or `IMPOSSIBLE`
+        if there was no such operation.
         """
-        stops = self._stops
+        points = self._points
         while True:
-            while stop < len(stops) and done & stops[stop].bit:
-                stop += 1
-                if stop < len(stops):
-                    done &= stops[stop].stay
-            if stop == len(stops):
-                self._furthest = _Frame(stop, done, state, path, [])
+            while point_index < len(points) and done_mask & points[point_index].bit:
+                point_index += 1
+                if point_index < len(points):
+                    done_mask &= points[point_index].carryover_mask
+            if point_index == len(points):
+                self._furthest = _Frame(point_index, done_mask, state, path, [])
                 return True
-            choices: list[tuple[_Running | None, State]] = []
-            absorbed = False
-            running = stops[stop].running
-            later = stops[stop].later
-            holds = self._held.get(state, 0) > stops[stop].position
-            self._budget.steps -= len(running)
-            for operation in running:
-                bit, apply, number, required, reads, need = operation
-                if done & bit or done & need != need:
+            choices: list[tuple[_PendingOp | None, State]] = []
+            applied_read = False
+            pending = points[point_index].pending
+            next_observed = points[point_index].next_observed
+            must_keep_state = self._held_until.get(state, 0) > points[point_index].event_index
+            self._budget.steps -= len(pending)
+            for operation in pending:
+                bit, apply, op_id, required, read_only, prerequisites = operation
+                if done_mask & bit or done_mask & prerequisites != prerequisites:
                     continue
-                after = apply(state)
-                if after is IMPOSSIBLE:
+                next_state = apply(state)
+                if next_state is IMPOSSIBLE:
                     continue
-                if reads:
-                    done |= bit
-                    path = Path(path, number, path.length + 1 if path else 1)
-                    absorbed = True
+                if read_only:
+                    done_mask |= bit
+                    path = PathNode(path, op_id, path.length + 1 if path else 1)
+                    applied_read = True
                 elif (
-                    not holds
-                    and (required or after != state)
-                    and (later is NO_VALUE or _may_grow_to(after, later))
-                    and (without is IMPOSSIBLE or apply(without) != after)
+                    not must_keep_state
+                    and (required or next_state != state)
+                    and (next_observed is NO_VALUE or _is_prefix(next_state, next_observed))
+                    and (state_without_optional is IMPOSSIBLE or apply(state_without_optional) != next_state)
                 ):
-                    choices.append((operation, after))
-            if not absorbed:
+                    choices.append((operation, next_state))
+            if not applied_read:
                 break
-            # What was absorbed may have been what others had to wait for, or what the stop waits for, or what the
-            # optional operation was good for.
-            without = IMPOSSIBLE
-        if not stops[stop].required:
+            # The read may have unblocked other operations or this return point, so loop again. It may also be the
+            # reason that the optional operation was needed, so rule 4 no longer applies.
+            state_without_optional = IMPOSSIBLE
+        if not points[point_index].required:
             choices.append((None, state))
-        self._remember(_Frame(stop, done, state, path, choices))
+        self._push_if_new(_Frame(point_index, done_mask, state, path, choices))
         return False
 
-    def _pass(self, frame: _Frame) -> bool:
-        """Go on to the next stop without the operation of this one, as if it were done."""
-        return self._enter(frame.stop, frame.done | self._stops[frame.stop].bit, frame.state, frame.path, IMPOSSIBLE)
+    def _skip_optional(self, frame: _Frame) -> bool:
+        """Advance past this return point by marking its optional operation as done without applying it."""
+        return self._enter(
+            frame.point_index,
+            frame.done_mask | self._points[frame.point_index].bit,
+            frame.state,
+            frame.path,
+            IMPOSSIBLE,
+        )
 
-    def _remember(self, frame: _Frame) -> None:
-        """Try the configuration's choices next, unless it was seen before."""
-        optional = self._stops[frame.stop].optional
-        key = (frame.stop, frame.done & ~optional, frame.state)
-        used = frame.done & optional
+    def _push_if_new(self, frame: _Frame) -> None:
+        """Push `frame` onto the search stack, unless it was already visited or is dominated (rule 3)."""
+        optional_mask = self._points[frame.point_index].optional_mask
+        key = (frame.point_index, frame.done_mask & ~optional_mask, frame.state)
+        used = frame.done_mask & optional_mask
         seen = self._seen.get(key, ())
         if any(other & used == other for other in seen):
             return
@@ -338,11 +399,13 @@ class _Search:
         self._frames.append(frame)
         furthest = self._furthest
         length = frame.path.length if frame.path else 0
-        if frame.stop > furthest.stop or (
-            frame.stop == furthest.stop and length > (furthest.path.length if furthest.path else 0)
+        if frame.point_index > furthest.point_index or (
+            frame.point_index == furthest.point_index and length > (furthest.path.length if furthest.path else 0)
         ):
             self._furthest = frame
 
 
-def _may_grow_to(state: State, later: State) -> bool:
-    return state is None or (isinstance(state, str) and isinstance(later, str) and later.startswith(state))
+def _is_prefix(state: State, next_observed: State) -> bool:
+    return state is None or (
+        isinstance(state, str) and isinstance(next_observed, str) and next_observed.startswith(state)
+    )

@@ -1,17 +1,16 @@
-"""Strict serializability of transactions that say which versions they saw and made.
+"""Strict serializability checker for transactions that record which object versions they read and wrote.
 
-Transactions are strictly serializable if they can be put in one order in which each sees what those before it left, and
-which agrees with time: what was answered before another one began stands before it.
+Transactions are strictly serializable if there is a total order in which each one sees the effects of those before it,
+and which respects real time: a transaction that returned before another was invoked comes first.
 
-Where every version of an object is known with its maker, that order need not be searched.  What must stand before what
-is a graph:
+Because the writer of every version is known, no search is needed. The constraints form a dependency graph:
 
-    the maker of a version          before   who saw it, and who made the next one
-    who saw a version               before   who made the next one
-    what was answered               before   what began afterwards
+    the writer of a version         precedes   its readers and the writer of the next version
+    a reader of a version           precedes   the writer of the next version
+    a transaction that returned     precedes   those invoked afterwards
 
-There is such an order exactly if the graph has no cycle (Adya, "Weak Consistency", 1999, section 4; with time as in
-"Elle", Kingsbury and Alvaro, 2020).  The work grows with the number of transactions, not with its square.
+A valid order exists if and only if this graph is acyclic (Adya, "Weak Consistency", 1999, section 4; real-time edges as
+in Kingsbury and Alvaro, "Elle", 2020). The number of edges is linear, not quadratic, in the number of transactions.
 """
 
 from __future__ import annotations
@@ -23,91 +22,118 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class RecordedTransaction:
-    """One that took effect."""
+    """A committed transaction, with its timing and the object versions that it read and wrote."""
 
     name: str
-    """For people."""
+    """Identifies the transaction in reports."""
     invoked_at: float
     returned_at: float | None = None
-    """None: nobody heard that it was done."""
-    saw: Mapping[str, int] = field(default_factory=dict)
-    """Object -> version; 0 is what was there before all others."""
-    made: Mapping[str, int] = field(default_factory=dict)
+    """`None` if the client never learned that the transaction committed."""
+    reads: Mapping[str, int] = field(default_factory=dict)
+    """Maps each object to the version read. Version 0 is the initial state."""
+    writes: Mapping[str, int] = field(default_factory=dict)
 
 
-class TwoMakers(ValueError):
-    """Two transactions made the same version: one of them is lost."""
+class DuplicateVersionError(ValueError):
+    """Two transactions wrote the same version of an object, so one of the updates was lost."""
 
 
 def find_cycle(transactions: Sequence[RecordedTransaction]) -> list[str]:
-    """A contradiction, as sentences; none where the transactions are strictly serializable.  Raises TwoMakers."""
-    before: list[list[tuple[int, str]]] = [[] for _ in transactions]
-    """Of each: what must stand before it, and why."""
-    _order_by_time(transactions, before)
-    for earlier, later, why in _order_by_versions(transactions):
-        before[later].append((earlier, why))
-    return _cycle(transactions, before)
+    """Find a dependency cycle that violates strict serializability.
+
+    Args:
+        transactions: All committed transactions, in any order.
+
+    Returns:
+        One sentence per edge of the cycle, or an empty list if the transactions are strictly serializable.
+
+    Raises:
+        DuplicateVersionError: Two transactions wrote the same version of an object.
+    """
+    predecessors: list[list[tuple[int, str]]] = [[] for _ in transactions]
+    """For each node, the nodes that must precede it and the reason for each edge."""
+    _add_real_time_edges(transactions, predecessors)
+    for earlier, later, reason in _dependency_edges(transactions):
+        predecessors[later].append((earlier, reason))
+    return _describe_cycle(transactions, predecessors)
 
 
-def _order_by_versions(transactions: Sequence[RecordedTransaction]) -> Iterator[tuple[int, int, str]]:
-    makers: dict[tuple[str, int], int] = {}
-    for number, transaction in enumerate(transactions):
-        for made in transaction.made.items():
-            other = makers.setdefault(made, number)
-            if other != number:
-                key, version = made
-                raise TwoMakers(
-                    f"{transactions[other].name} and {transaction.name} both made version {version} of {key}"
+def _dependency_edges(transactions: Sequence[RecordedTransaction]) -> Iterator[tuple[int, int, str]]:
+    """Yield `(earlier, later, reason)` for each write-write, write-read and read-write dependency."""
+    writers: dict[tuple[str, int], int] = {}
+    for node, transaction in enumerate(transactions):
+        for written in transaction.writes.items():
+            other = writers.setdefault(written, node)
+            if other != node:
+                key, version = written
+                raise DuplicateVersionError(
+                    f"{transactions[other].name} and {transaction.name} both wrote version {version} of {key}"
                 )
-    for (key, version), maker in makers.items():
-        if (earlier := makers.get((key, version - 1))) is not None:
-            yield earlier, maker, f"made version {version - 1} of {key}, and the other one version {version}"
-    for number, transaction in enumerate(transactions):
-        for key, version in transaction.saw.items():
-            if (maker := makers.get((key, version), number)) != number:
-                yield maker, number, f"made version {version} of {key}, which the other one saw"
-            if (maker := makers.get((key, version + 1), number)) != number:
-                yield number, maker, f"saw version {version} of {key}, and the other one made version {version + 1}"
+    for (key, version), writer in writers.items():
+        if (earlier := writers.get((key, version - 1))) is not None:
+            yield (
+                earlier,
+                writer,
+                f"wrote version {version - 1} of {key}, and the next transaction wrote version {version}",
+            )
+    for node, transaction in enumerate(transactions):
+        for key, version in transaction.reads.items():
+            if (writer := writers.get((key, version), node)) != node:
+                yield writer, node, f"wrote version {version} of {key}, which the next transaction read"
+            if (writer := writers.get((key, version + 1), node)) != node:
+                yield (
+                    node,
+                    writer,
+                    f"read version {version} of {key}, and the next transaction wrote version {version + 1}",
+                )
 
 
-def _order_by_time(transactions: Sequence[RecordedTransaction], before: list[list[tuple[int, str]]]) -> None:
-    """Moments stand between transactions, as nodes of their own: so there is one edge for each, not for each pair."""
+def _add_real_time_edges(
+    transactions: Sequence[RecordedTransaction], predecessors: list[list[tuple[int, str]]]
+) -> None:
+    """Add real-time edges through a chain of auxiliary nodes, one per return time, to avoid an edge for every pair."""
     returned = sorted(
-        (each.returned_at, number) for number, each in enumerate(transactions) if each.returned_at is not None
+        (transaction.returned_at, node)
+        for node, transaction in enumerate(transactions)
+        if transaction.returned_at is not None
     )
     times = [time for time, _ in returned]
-    first = len(before)
-    for place, (_, number) in enumerate(returned):
-        before.append([(number, "was answered before the other one began")])
-        if place:
-            before[-1].append((first + place - 1, ""))
-    for number, transaction in enumerate(transactions):
-        place = bisect_left(times, transaction.invoked_at)
-        if place:
-            before[number].append((first + place - 1, ""))
+    first_time_node = len(predecessors)
+    for index, (_, node) in enumerate(returned):
+        predecessors.append([(node, "returned before the next transaction began")])
+        if index:
+            predecessors[-1].append((first_time_node + index - 1, ""))
+    for node, transaction in enumerate(transactions):
+        index = bisect_left(times, transaction.invoked_at)
+        if index:
+            predecessors[node].append((first_time_node + index - 1, ""))
 
 
-def _cycle(transactions: Sequence[RecordedTransaction], before: list[list[tuple[int, str]]]) -> list[str]:
-    after: list[list[int]] = [[] for _ in before]
-    waits_for = [len(edges) for edges in before]
-    for number, edges in enumerate(before):
+def _describe_cycle(
+    transactions: Sequence[RecordedTransaction], predecessors: list[list[tuple[int, str]]]
+) -> list[str]:
+    """Return the reasons along one cycle in the graph, or an empty list if it is acyclic."""
+    successors: list[list[int]] = [[] for _ in predecessors]
+    in_degree = [len(edges) for edges in predecessors]
+    for node, edges in enumerate(predecessors):
         for earlier, _ in edges:
-            after[earlier].append(number)
-    ready = [number for number, count in enumerate(waits_for) if not count]
+            successors[earlier].append(node)
+    ready = [node for node, count in enumerate(in_degree) if not count]
     while ready:
-        for number in after[ready.pop()]:
-            waits_for[number] -= 1
-            if not waits_for[number]:
-                ready.append(number)
-    stuck = next((number for number, count in enumerate(waits_for) if count), None)
-    if stuck is None:
+        for node in successors[ready.pop()]:
+            in_degree[node] -= 1
+            if not in_degree[node]:
+                ready.append(node)
+    current = next((node for node, count in enumerate(in_degree) if count), None)
+    if current is None:
         return []
-    # Whoever is stuck waits for another that is: so this comes round to where it has been.
-    places: dict[int, int] = {}
-    way: list[tuple[int, str]] = []
-    while stuck not in places:
-        places[stuck] = len(way)
-        earlier, why = next((earlier, why) for earlier, why in before[stuck] if waits_for[earlier])
-        way.append((earlier, why))
-        stuck = earlier
-    return [f"{transactions[number].name} {why}" for number, why in reversed(way[places[stuck] :]) if why]
+    # Every node left after the topological sort has a predecessor that is also left, so walking backwards finds a
+    # cycle.
+    path_indexes: dict[int, int] = {}
+    path: list[tuple[int, str]] = []
+    while current not in path_indexes:
+        path_indexes[current] = len(path)
+        earlier, reason = next((earlier, reason) for earlier, reason in predecessors[current] if in_degree[earlier])
+        path.append((earlier, reason))
+        current = earlier
+    return [f"{transactions[node].name} {reason}" for node, reason in reversed(path[path_indexes[current] :]) if reason]

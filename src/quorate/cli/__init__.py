@@ -1,1 +1,6 @@
-"""The `quorate` command line."""
+"""The `quorate` command-line tool.
+
+Start with `main`, which loads each command on demand. The commands are grouped into `kv` (keys, locks and elections),
+`run` (starting nodes), `ops` (cluster administration) and `lab` (simulation and analysis). Shared helpers are in
+`common`.
+"""

@@ -1,7 +1,7 @@
-"""The `quorate` command: finds the module of the command asked for and runs it.
+"""Entry point of the `quorate` command, which imports and runs the requested subcommand.
 
-Each command is a module of this package, imported only when it is called, so that
-`quorate status` does not wait for what `quorate node` needs.
+Each subcommand has its own module, which is imported only when needed. This keeps startup fast: `quorate status` does
+not import the server code that `quorate node` needs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import click
 
 from quorate._version import __version__
 from quorate.cli.common.errors import EXIT_INTERRUPTED, CommandError
-from quorate.runtime.format_version import UnknownFormat
+from quorate.runtime.format_version import UnknownFormatError
 
 SECTIONS = MappingProxyType(
     {
@@ -35,13 +35,13 @@ SECTIONS = MappingProxyType(
             "certs",
             "compile",
         ),
-        "Laboratory": ("simulate", "check", "compare", "availability"),
+        "Simulate and analyze": ("simulate", "check", "compare", "availability"),
     }
 )
-"""Heading -> commands, in the order in which help shows them."""
+"""Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 
-_PACKAGES = MappingProxyType(
+_SUBPACKAGES = MappingProxyType(
     {
         **dict.fromkeys(("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"), "kv"),
         **dict.fromkeys(("up", "serve", "node"), "run"),
@@ -56,7 +56,7 @@ _PACKAGES = MappingProxyType(
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are imported when they are asked for."""
+    """A click group that imports a command's module only when the command is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*COMMANDS]
@@ -64,8 +64,8 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module = importlib.import_module(f"quorate.cli.{_PACKAGES[cmd_name]}.{cmd_name}")
-        # `compile` is a function of Python's.
+        module = importlib.import_module(f"quorate.cli.{_SUBPACKAGES[cmd_name]}.{cmd_name}")
+        # The function is called `compile_` to avoid shadowing the builtin.
         command = getattr(module, f"{cmd_name}_" if cmd_name == "compile" else cmd_name)
         assert isinstance(command, click.Command)
         return command
@@ -73,18 +73,25 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """With a suggestion: click knows the names of no command that is not imported."""
-        if not ctx.resilient_parsing and (close := get_close_matches(args[0], COMMANDS, 1)) and close[0] != args[0]:
-            ctx.fail(f"No such command '{args[0]}'. Did you mean '{close[0]}'?")
+        """Resolve a command name, suggesting a close match if it is misspelled.
+
+        Click cannot suggest one itself, because the commands are not registered with the group.
+        """
+        if (
+            not ctx.resilient_parsing
+            and (suggestions := get_close_matches(args[0], COMMANDS, 1))
+            and suggestions[0] != args[0]
+        ):
+            ctx.fail(f"No such command '{args[0]}'. Did you mean '{suggestions[0]}'?")
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """A file that cannot be used, or is of another release, is no bug of ours, whichever command meets it."""
+        """Run the command, reporting file errors and unknown file formats without a traceback."""
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:
             ctx.exit(EXIT_INTERRUPTED)
-        except UnknownFormat as error:
+        except UnknownFormatError as error:
             raise CommandError(str(error)) from error
         except OSError as error:
             if error.filename is None:
@@ -100,11 +107,12 @@ class LazyGroup(click.Group):
 
 
 EPILOG = """\b
-Start here:
-  quorate up                      a cluster of three nodes on this machine
-  quorate put greeting hello      in another terminal; quorate get greeting
+Getting started:
+  quorate up                      start a local three-node cluster
+  quorate put greeting hello      write a key (in another terminal)
+  quorate get greeting            read the key
   quorate lock backup -- CMD      run CMD on one machine at a time
-  quorate COMMAND --help          each command explains itself, with examples
+  quorate COMMAND --help          show help and examples for a command
 """
 
 

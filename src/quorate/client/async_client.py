@@ -1,4 +1,4 @@
-"""`quorate.AsyncClient`: keys and recipes for asynchronous programs."""
+"""`quorate.AsyncClient`, the asyncio client for keys, watches and coordination recipes."""
 
 from __future__ import annotations
 
@@ -19,86 +19,178 @@ from quorate.client.recipes.rwlock import AsyncReadWriteLock
 from quorate.client.recipes.semaphore import AsyncSemaphore
 from quorate.client.shared.values import Value
 
-TTL_S: Final = 10.0
+DEFAULT_TTL_S: Final = 10.0
 
 
 class AsyncClient(AsyncKVClient):
-    """A client of a cluster, on the running event loop.
+    """An asyncio client for a Quorate or etcd cluster, with key-value operations and coordination recipes.
 
+    The client connects on first use and fails over between servers automatically. Use it on one event loop, and close
+    it when you are done. Any request can raise `Refused` if it had no effect, or `OutcomeUnknown` if it may have had
+    one. For blocking code, use `Client`.
+
+    Args:
+        address: A `"host:port"` or a URL, or several of them in a list or a comma-separated string. Defaults to the
+            environment variable `QUORATE_URL`, and then to the local cluster that `quorate up` starts. If it is
+            omitted, `QUORATE_CA`, `QUORATE_CERT` and `QUORATE_KEY` can name the TLS files.
+        **options: TLS, authentication and timeout settings. See `ClientOptions`.
+
+    Example:
+        ```python
         async with quorate.AsyncClient("127.0.0.1:2379") as client:
+            await client.put("greeting", "hello")
             async with client.lock("printer") as lock:
                 await print_page(token=lock.token)
-
-    `address` is "host:port", several with commas between them, or a URL; without it the variable QUORATE_URL counts,
-    and at last the cluster of `quorate up` on this machine.  Then QUORATE_CA, QUORATE_CERT and QUORATE_KEY can name the
-    files for TLS.  It may be a cluster of etcd, too.
+        ```
     """
 
     # --- recipes -----------------------------------------------------------------------------
 
-    def lock(self, name: str, *, ttl: float = TTL_S, timeout: float | None = None) -> AsyncLock:
-        """A lock, not acquired yet: use it in a `with` block.
+    def lock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncLock:
+        """Return a distributed lock. Use it as a context manager, or call `acquire` and `release`.
 
-        It is lost when the servers have not heard this process for `ttl` seconds.  Waiting for it raises NotAcquired
-        after `timeout` seconds; without a limit it takes as long as it takes.
+        Waiters acquire the lock in FIFO order, and each holder gets a fencing token.
+
+        Args:
+            name: Identifies the lock across all clients of the cluster.
+            ttl: Seconds until the lock is released if this process stops responding.
+            timeout: Seconds to wait for the lock before `NotAcquired` is raised. `None` waits forever; 0 tries once.
+
+        Returns:
+            A lock that is not acquired yet.
         """
-        return AsyncLock(self._core, name, ttl, timeout)
+        return AsyncLock(self._context, name, ttl, timeout)
 
     def counter(self, name: str) -> AsyncCounter:
-        """A number that many clients add to; it begins with 0."""
-        return AsyncCounter(self._core, name)
+        """Return a distributed counter, whose initial value is 0.
 
-    def rwlock(self, name: str, *, ttl: float = TTL_S, timeout: float | None = None) -> AsyncReadWriteLock:
-        """`read()` may be held by many, `write()` by one alone.  `ttl` and `timeout` are as for `lock`."""
-        return AsyncReadWriteLock(self._core, name, ttl, timeout)
+        Args:
+            name: Identifies the counter across all clients of the cluster.
+        """
+        return AsyncCounter(self._context, name)
 
-    def semaphore(self, name: str, *, limit: int, ttl: float = TTL_S, timeout: float | None = None) -> AsyncSemaphore:
-        """At most `limit` blocks run at a time.  `ttl` and `timeout` are as for `lock`."""
-        return AsyncSemaphore(self._core, name, limit, ttl, timeout)
+    def rwlock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncReadWriteLock:
+        """Return a distributed read-write lock, which admits either many readers or one writer.
+
+        Args:
+            name: Identifies the lock across all clients of the cluster.
+            ttl: Seconds until the lock is released if this process stops responding.
+            timeout: Seconds to wait for the lock before `NotAcquired` is raised. `None` waits forever; 0 tries once.
+        """
+        return AsyncReadWriteLock(self._context, name, ttl, timeout)
+
+    def semaphore(
+        self, name: str, *, limit: int, ttl: float = DEFAULT_TTL_S, timeout: float | None = None
+    ) -> AsyncSemaphore:
+        """Return a distributed semaphore, which admits at most `limit` holders at a time.
+
+        Args:
+            name: Identifies the semaphore across all clients of the cluster.
+            limit: The number of permits.
+            ttl: Seconds until a permit is released if this process stops responding.
+            timeout: Seconds to wait for a permit before `NotAcquired` is raised. `None` waits forever; 0 tries once.
+
+        Raises:
+            ValueError: `limit` is less than 1.
+        """
+        return AsyncSemaphore(self._context, name, limit, ttl, timeout)
 
     def election(
-        self, name: str, *, value: Value = None, ttl: float = TTL_S, timeout: float | None = None
+        self, name: str, *, value: Value = None, ttl: float = DEFAULT_TTL_S, timeout: float | None = None
     ) -> AsyncElection:
-        """A leadership: this client stands for it when the `with` block begins, and resigns at its end.
+        """Return a leader election.
 
-        Observers read `value`, by default this client's name.  `ttl` and `timeout` are as for `lock`.  `leader()` says
-        who leads, and `observe()` tells each new leader, without standing.
+        The client campaigns when it enters the election's `with` block, and resigns when it leaves the block. `leader`
+        and `observe` report the leader without campaigning.
+
+        Args:
+            name: Identifies the election across all clients of the cluster.
+            value: The value that observers see while this client leads, such as its address. Defaults to the client's
+                name.
+            ttl: Seconds until the leadership ends if this process stops responding.
+            timeout: Seconds to campaign before `NotAcquired` is raised. `None` waits forever; 0 tries once.
         """
-        return AsyncElection(self._core, name, value, ttl, timeout)
+        return AsyncElection(self._context, name, value, ttl, timeout)
 
     def barrier(self, name: str) -> AsyncBarrier:
-        """`wait()` returns as soon as the barrier is open: any client may `close()` and `open()` it."""
-        return AsyncBarrier(self._core, name)
+        """Return a distributed barrier, which blocks its waiters while it is closed. Any client can open or close it.
+
+        Args:
+            name: Identifies the barrier across all clients of the cluster.
+        """
+        return AsyncBarrier(self._context, name)
 
     def double_barrier(
-        self, name: str, *, count: int, ttl: float = TTL_S, timeout: float | None = None
+        self, name: str, *, count: int, ttl: float = DEFAULT_TTL_S, timeout: float | None = None
     ) -> AsyncDoubleBarrier:
-        """`count` participants begin the `with` block together, and end it together.
+        """Return a double barrier, whose participants enter a `with` block together and leave it together.
 
-        One that dies is waited for no longer than `ttl` seconds.  Entering and leaving each raise NotAcquired after
-        `timeout` seconds.
+        Args:
+            name: Identifies the barrier across all clients of the cluster.
+            count: The number of participants in each round.
+            ttl: Seconds that the other participants wait for this one if it stops responding.
+            timeout: Seconds to wait on entering, and again on leaving, before `NotAcquired` is raised. `None` waits
+                forever.
+
+        Raises:
+            ValueError: `count` is less than 1.
         """
-        return AsyncDoubleBarrier(self._core, name, count, ttl, timeout)
+        return AsyncDoubleBarrier(self._context, name, count, ttl, timeout)
 
-    def register(self, service: str, /, *, address: str, ttl: float = TTL_S, **details: Any) -> AsyncRegistration:
-        """Be an instance of a service while the `with` block runs.  `details` are anything that JSON can hold."""
-        return AsyncRegistration(self._core, service, address, details, ttl)
+    def register(
+        self, service: str, /, *, address: str, ttl: float = DEFAULT_TTL_S, **details: Any
+    ) -> AsyncRegistration:
+        """Return a registration that lists this process as an instance of a service during its `with` block.
+
+        Args:
+            service: The name of the service.
+            address: The address at which callers can reach this instance.
+            ttl: Seconds until the instance is removed if this process stops responding.
+            **details: JSON-serializable metadata, which callers see in `Instance.details`.
+        """
+        return AsyncRegistration(self._context, service, address, details, ttl)
 
     def service(self, name: str) -> AsyncService:
-        """The instances of a service: a live view in a `with` block, else as the server knows them."""
-        return AsyncService(self._core, name)
+        """Return a view of a service's registered instances.
 
-    def queue(self, name: str, *, ttl: float = TTL_S, attempts: int = 5, retry_after: float = 0.0) -> AsyncQueue:
-        """Jobs for many workers.  The last three arguments are for those who take them.
+        Inside its `with` block, the view caches the instances and keeps them up to date. Outside the block, each call
+        reads from the cluster.
 
-        A job whose worker is not heard for `ttl` seconds goes to another one.  One that failed is tried again after
-        `retry_after` seconds, `attempts` times in all.
+        Args:
+            name: The service name that the instances passed to `register`.
         """
-        return AsyncQueue(self._core, name, ttl, attempts, retry_after)
+        return AsyncService(self._context, name)
+
+    def queue(
+        self, name: str, *, ttl: float = DEFAULT_TTL_S, attempts: int = 5, retry_after: float = 0.0
+    ) -> AsyncQueue:
+        """Return a distributed job queue with at-least-once delivery.
+
+        `ttl`, `attempts` and `retry_after` matter only to clients that take jobs.
+
+        Args:
+            name: Identifies the queue across all clients of the cluster.
+            ttl: Seconds until a job is redelivered if its worker stops responding.
+            attempts: The number of failed attempts after which a job becomes a dead letter.
+            retry_after: Seconds before a failed job is retried.
+
+        Raises:
+            ValueError: `attempts` is less than 1.
+        """
+        return AsyncQueue(self._context, name, ttl, attempts, retry_after)
 
     def limiter(self, name: str, *, limit: int, per: float) -> AsyncLimiter:
-        """At most `limit` hits in any `per` seconds: `if not await client.limiter("login:ann", ...).hit(): ...`."""
-        return AsyncLimiter(self._core, name, limit, per)
+        """Return a sliding-window rate limiter that is shared by all clients.
+
+        Args:
+            name: Identifies the limited resource, for example `"login:ann"`.
+            limit: The maximum number of hits in any window.
+            per: The length of the window in seconds.
+
+        Raises:
+            ValueError: `limit` is less than 1, or `per` is not a positive, finite number.
+        """
+        return AsyncLimiter(self._context, name, limit, per)
 
     def config(
         self,
@@ -107,9 +199,16 @@ class AsyncClient(AsyncKVClient):
         default: Mapping[str, Any] | None = None,
         validate: Callable[[Mapping[str, Any]], object] = lambda settings: None,
     ) -> AsyncConfig:
-        """Settings that change while programs run; `await` it, and read it like a dict.
+        """Return a live configuration: a read-only mapping that follows the settings stored in the cluster.
 
-        `validate` is given all settings, and raises an exception where they must not count.  If the cluster is
-        unavailable at the first use, `default` applies until it answers.  Without a `default`, Unavailable is raised.
+        With `AsyncClient`, await the result before reading it.
+
+        Args:
+            name: Identifies the configuration across all clients of the cluster.
+            default: Values for the settings that the cluster does not have. They also apply if the cluster is
+                unavailable on first use, until it responds. Without a default, the first use raises `Unavailable` in
+                that case.
+            validate: Called with all settings before a change takes effect. It rejects the change by raising an
+                exception.
         """
-        return AsyncConfig(self._core, name, default, validate)
+        return AsyncConfig(self._context, name, default, validate)

@@ -1,4 +1,8 @@
-"""`quorate.Objects` and `quorate.AsyncObjects`: objects of a cluster of `quorate serve`, typed by their own classes."""
+"""`quorate.Objects` and `quorate.AsyncObjects`, the typed HTTP clients for replicated objects.
+
+They call the objects that a `quorate serve` cluster hosts. Arguments and results are encoded according to the type
+hints of the objects' own classes.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from quorate.client.concurrency.portal import Portal
-from quorate.client.concurrency.sync_wrapper import Face, iterates, waits
-from quorate.client.shared.config import ClientOptions, seconds_of, tls_context
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator
+from quorate.client.shared.config import ClientOptions, tls_context, validate_timeout
 from quorate.errors import (
     CallFailed,
     ClientClosed,
@@ -33,11 +37,11 @@ from quorate.errors import (
     QuorateError,
     Unavailable,
 )
-from quorate.net.http1.client import NOT_SENT, HttpClient, Response
+from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
-from quorate.objects.model.deferred_calls import call_request, checked_key, path_of, run_request
+from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import hints_of_call, kind_of, read_other
+from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 
@@ -49,21 +53,23 @@ R = TypeVar("R")
 Consistency = Literal["strong", "session", "eventual"]
 
 DEFAULT_ADDRESS: Final = "http://localhost:8000"
-ENVIRONMENT: Final = "QUORATE_OBJECTS_URL"
-FIRST_PAUSE_S: Final = 0.02
-LONGEST_PAUSE_S: Final = 0.5
-LONGEST_LEARN_PAUSE_S: Final = 60.0
-SILENCE_S: Final = 1.0
-"""After which a node is asked whether it is there at all.  After as much again, it is not."""
-MARGIN_S: Final = 0.1
-"""A node looks at its clock every 50 ms, and its answer has a way to go.  Who gives up before it comes knows less."""
-MARGIN: Final = 0.03
-"""The same, of a long time limit."""
+ADDRESS_ENV_VAR: Final = "QUORATE_OBJECTS_URL"
+INITIAL_BACKOFF_S: Final = 0.02
+MAX_BACKOFF_S: Final = 0.5
+MAX_DISCOVERY_INTERVAL_S: Final = 60.0
+PROBE_INTERVAL_S: Final = 1.0
+"""After this long without a response, the client probes the node. The probe has the same timeout."""
+MIN_DEADLINE_MARGIN_S: Final = 0.1
+"""A node's timeout is this much shorter than the client's, so that its definite response arrives in time. A node checks
+its deadlines every 50 ms, and the response needs time to travel.
+"""
+DEADLINE_MARGIN_RATIO: Final = 0.03
+"""The margin as a fraction of the timeout, used if that is larger than `MIN_DEADLINE_MARGIN_S`."""
 
 REQUIRE_LEADER: Final[Mapping[str, str]] = MappingProxyType({"quorate-require-leader": "true"})
-"""Makes a node without a leader refuse a request at once, so that there is time left to try the other nodes."""
+"""Makes a node without a leader reject a request immediately, which leaves time to try the other nodes."""
 
-PROBLEMS: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
+ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
     {
         "not_found": InvalidCommand,
         "exists": ObjectExists,
@@ -74,28 +80,28 @@ PROBLEMS: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
         "unknown": OutcomeUnknown,
     }
 )
-"""Code of a problem -> what is raised.  Every other one is the caller's fault: InvalidCommand."""
+"""The exception for each problem code. Any other code is the caller's mistake and raises `InvalidCommand`."""
 
 
 class ObjectsOptions(TypedDict, total=False):
-    """Further arguments of `Objects` and `AsyncObjects`."""
+    """Keyword options of `Objects` and `AsyncObjects`."""
 
     timeout: float
-    """Seconds that a call may take, 10 by default."""
+    """Seconds that a call may take, including retries. Defaults to 10."""
     token: str
-    """Of `objects.token_file`, where the nodes want one."""
+    """The bearer token, if the nodes require one through `objects.token_file`."""
     ca: str | os.PathLike[str]
-    """PEM file of the authorities that sign the nodes' certificates; without it, those of this machine."""
+    """Path to a PEM file of the CAs that sign the nodes' certificates. Defaults to the system's trust store."""
     cert: str | os.PathLike[str]
-    """PEM file of the client's own certificate."""
+    """Path to a PEM file with the client certificate."""
     key: str | os.PathLike[str]
-    """PEM file of its key, unless that is in `cert`."""
+    """Path to a PEM file with the client's private key, unless `cert` contains it."""
     tls: ssl.SSLContext
-    """In place of the three files."""
+    """A TLS context to use instead of `ca`, `cert` and `key`."""
 
 
 class _Problem(msgspec.Struct):
-    """What a server answers instead."""
+    """The JSON body of an error response."""
 
     code: str
     detail: str
@@ -106,19 +112,17 @@ class _Problem(msgspec.Struct):
 
 
 class AsyncObjects:
-    """Objects of a cluster, on the running event loop.
+    """An asyncio client that calls methods and transactions of replicated objects.
 
+    If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
+    effect at most once. For blocking code, use `Objects`.
+
+    Example:
+        ```python
         async with quorate.AsyncObjects("http://localhost:8000") as shop:
             await shop.call(Stock.take, "apples", 3)
             await shop.run(place_order, "ann", "apples", 3)
-
-    `address` is the URL of one node, or of several; the others are found through it.  Without it the variable
-    QUORATE_OBJECTS_URL counts, and at last port 8000 of this machine.
-
-    A call whose answer is lost is asked for again, at another node, and takes effect once all the same.
-
-    Each call raises what the method raised, if that was an ObjectError; CallFailed where the code failed; Refused where
-    it was certainly not carried out within `timeout` seconds, and OutcomeUnknown where nobody can say.
+        ```
     """
 
     def __init__(
@@ -126,34 +130,46 @@ class AsyncObjects:
         address: str | Sequence[str] | None = None,
         **options: Unpack[ObjectsOptions],
     ) -> None:
-        """Raises ValueError where the address is none, and OSError where a certificate cannot be read."""
+        """Create a client without connecting yet.
+
+        Args:
+            address: The URL of one or more nodes, from which the client discovers the others. Defaults to the
+                environment variable `QUORATE_OBJECTS_URL`, and then to `http://localhost:8000`.
+            **options: TLS, authentication and timeout settings. See `ObjectsOptions`.
+
+        Raises:
+            ValueError: The address or the timeout is invalid.
+            TypeError: An option is unknown.
+            OSError: A certificate file cannot be read.
+        """
         if unknown := options.keys() - ObjectsOptions.__annotations__.keys():
             raise TypeError(f"unknown arguments: {', '.join(sorted(unknown))}")
         if address is None:
-            address = os.environ.get(ENVIRONMENT) or DEFAULT_ADDRESS
+            address = os.environ.get(ADDRESS_ENV_VAR) or DEFAULT_ADDRESS
         urls = [address] if isinstance(address, str) else [*address]
         tls, token = options.get("tls"), options.get("token")
         if tls is None and options.keys() & {"ca", "cert"}:
             files = {name: value for name, value in options.items() if name in ("ca", "cert", "key")}
             tls = tls_context(cast(ClientOptions, files))
-        self._nodes = [_client_of(url.strip(), tls) for each in urls for url in each.split(",")]
+        self._nodes = [_make_http_client(url.strip(), tls) for item in urls for url in item.split(",")]
         if not self._nodes:
             raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')
         self._tls = tls
-        self._who = {"authorization": f"Bearer {token.strip()}"} if token else {}  # read from a file, say
-        self._learning: asyncio.Task[None] | None = None
-        self._learn_s = 0.0
-        """When to ask next who the nodes are: soon again at first, because nodes may have just started."""
-        self._learn_pause_s = 1.0
-        self._at = 0
-        """Who is asked for what only one node can do best."""
-        self._reads = 0
-        self._timeout_s = seconds_of(options.get("timeout", 10.0))
-        self._margin_s = min(self._timeout_s / 2, max(MARGIN_S, MARGIN * self._timeout_s))
-        self._token = 0
+        # A token from a file may end in a newline.
+        self._auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
+        self._discovery_task: asyncio.Task[None] | None = None
+        self._next_discovery_s = 0.0
+        """Loop time of the next node discovery. The interval starts short, because nodes may still be starting."""
+        self._discovery_interval_s = 1.0
+        self._node_index = 0
+        """Selects the node for writes and strong reads. It advances when that node fails."""
+        self._read_count = 0
+        self._timeout_s = validate_timeout(options.get("timeout", 10.0))
+        self._margin_s = min(self._timeout_s / 2, max(MIN_DEADLINE_MARGIN_S, DEADLINE_MARGIN_RATIO * self._timeout_s))
+        self._session_token = 0
         self._clock_offset_ms = 0
         self._random = SystemRandom()
-        self._asking: set[asyncio.Timeout] = set()
+        self._in_flight: set[asyncio.Timeout] = set()
         self._probes: dict[HttpClient, asyncio.Task[bool]] = {}
         self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
         self._closed = False
@@ -165,10 +181,10 @@ class AsyncObjects:
         await self.close()
 
     async def close(self) -> None:
-        """No effect the second time."""
+        """Close all connections. Closing a closed client does nothing."""
         self._closed = True
-        if self._learning is not None:
-            self._learning.cancel()
+        if self._discovery_task is not None:
+            self._discovery_task.cancel()
         for probe in self._probes.values():
             probe.cancel()
         for node in self._nodes:
@@ -177,196 +193,291 @@ class AsyncObjects:
     # --- calls -------------------------------------------------------------------------------
 
     async def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """What the method of the object returns: `call(Stock.take, "apples", 3)`."""
-        path, body = call_request(method, key, args, kwargs)
-        return cast(R, self._decode(method, await self._ask("POST", path, {}, body)))
+        """Call a method of an object, for example `call(Stock.take, "apples", 3)`.
+
+        Args:
+            method: The method, accessed through its class.
+            key: The object's key.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+
+        Raises:
+            ObjectError: The method raised this error, and nothing was changed.
+            CallFailed: The method raised another exception or exceeded a resource limit.
+            Refused: The call was not executed.
+            OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
+        """
+        path, body = encode_call(method, key, args, kwargs)
+        return cast(R, self._decode(method, await self._request("POST", path, {}, body)))
 
     async def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
-        """What the transaction returns: `run(place_order, "ann", "apples", 3)`."""
-        path, body = run_request(function, args, kwargs)
-        return cast(R, self._decode(function, await self._ask("POST", path, {}, body)))
+        """Run a transaction, for example `run(place_order, "ann", "apples", 3)`.
+
+        Args:
+            function: A function that is decorated with `quorate.transaction`.
+            *args: Positional arguments for the function, after its `Transaction` parameter.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            ObjectError: The transaction raised this error, and nothing was changed.
+            CallFailed: The transaction raised another exception or exceeded a resource limit.
+            Refused: The transaction was not committed.
+            OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
+        """
+        path, body = encode_transaction(function, args, kwargs)
+        return cast(R, self._decode(function, await self._request("POST", path, {}, body)))
 
     async def get(
         self, cls: type[O], key: str, *, consistency: Consistency = "strong", max_age: float | None = None
     ) -> O:
-        """The object as it is, to look at.  Raises ObjectNotFound.
+        """Read an object.
 
-        With `max_age` it may be so many seconds old.  "session" has all that this client has written or seen, and
-        "eventual" is what the asked node has.
+        Args:
+            cls: The object's class.
+            key: The object's key.
+            consistency: `"strong"` reads the latest committed state. `"session"` includes everything that this client
+                has written or read. `"eventual"` returns the contacted node's state, however stale.
+            max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
+
+        Returns:
+            A local copy of the object, for reading only.
+
+        Raises:
+            ObjectNotFound: The object does not exist.
+            Unavailable: No node could serve the read within the timeout.
         """
-        path = path_of(kind_of(cls).name, checked_key(cls, key))
-        answer = await self._read(path, consistency, max_age)
-        with _fits(f"{cls.__name__} {key}"):
-            return kind_of(cls).from_json(key, answer.body, int(answer.headers.get("etag", "0").strip('"')))
+        path = build_path(object_type_of(cls).name, validate_key(cls, key))
+        response = await self._read(path, consistency, max_age)
+        with _report_schema_mismatch(f"{cls.__name__} {key}"):
+            return object_type_of(cls).from_json(key, response.body, int(response.headers.get("etag", "0").strip('"')))
 
     async def pages(
         self, cls: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
     ) -> AsyncIterator[Sequence[O]]:
-        """All objects of a class, by key, some at a time."""
-        described = kind_of(cls)
-        path: str | None = path_of(described.name)
+        """Iterate over all objects of a class in key order, fetching one page at a time.
+
+        Args:
+            cls: The class whose objects are listed.
+            consistency: The consistency level of each page, as for `get`.
+            max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
+
+        Yields:
+            A page of objects from `AsyncObjects.pages`, or a single object from `Objects.list`.
+
+        Raises:
+            Unavailable: No node could serve a page within the timeout.
+        """
+        object_type = object_type_of(cls)
+        path: str | None = build_path(object_type.name)
         while path is not None:
-            answer = await self._read(path, consistency, max_age)
-            page = msgspec.json.decode(answer.body, type=_Page)
-            with _fits(f"an object of {cls.__name__}"):
-                found = [described.from_json(each.key, each.state, each.revision) for each in page.objects]
-            yield found
+            response = await self._read(path, consistency, max_age)
+            page = msgspec.json.decode(response.body, type=_Page)
+            with _report_schema_mismatch(f"an object of {cls.__name__}"):
+                instances = [object_type.from_json(item.key, item.state, item.revision) for item in page.objects]
+            yield instances
             path = page.next
 
     async def list(
         self, cls: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
     ) -> AsyncIterator[O]:
-        """All objects of a class, by key: `async for order in shop.list(Order)`."""
+        """Iterate over all objects of a class in key order, for example `async for order in shop.list(Order)`.
+
+        Args:
+            cls: The class whose objects are listed.
+            consistency: The consistency level of each page, as for `get`.
+            max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
+
+        Yields:
+            A local copy of each object.
+
+        Raises:
+            Unavailable: No node could serve a page within the timeout.
+        """
         async for page in self.pages(cls, consistency=consistency, max_age=max_age):
-            for each in page:
-                yield each
+            for instance in page:
+                yield instance
 
     async def delete(self, cls: type[Object], key: str) -> None:
-        """No effect where there is none."""
-        await self._ask("DELETE", path_of(kind_of(cls).name, checked_key(cls, key)), {}, b"")
+        """Delete an object. Deleting a missing object does nothing.
 
-    async def _read(self, path: str, consistency: Consistency, max_age: float | None) -> Response:
-        """All nodes share the reads that any of them can answer."""
+        Args:
+            cls: The object's class.
+            key: The object's key.
+
+        Raises:
+            Refused: The object was not deleted.
+            OutcomeUnknown: No response arrived within the timeout, so the object may have been deleted.
+        """
+        await self._request("DELETE", build_path(object_type_of(cls).name, validate_key(cls, key)), {}, b"")
+
+    async def _read(self, path: str, consistency: Consistency, max_age: float | None) -> ClientResponse:
+        """Send a read. Reads that do not need the leader are spread over all nodes in round-robin order."""
         headers = {"quorate-consistency": consistency if max_age is None else f"bounded; max-age={max_age:g}"}
         if headers["quorate-consistency"] == "strong":
-            return await self._ask("GET", path, headers, b"")
-        self._reads += 1
-        return await self._ask("GET", path, {**headers, "quorate-token": str(self._token)}, b"", self._reads)
+            return await self._request("GET", path, headers, b"")
+        self._read_count += 1
+        return await self._request(
+            "GET", path, {**headers, "quorate-token": str(self._session_token)}, b"", self._read_count
+        )
 
-    def _decode(self, function: Callable[..., Any], answer: Response) -> Any:
+    def _decode(self, function: Callable[..., Any], response: ClientResponse) -> Any:
         decoder = self._decoders.get(function)
         if decoder is None:
-            returns = hints_of_call(function, function.__qualname__).get("return", Any)
-            decoder = self._decoders[function] = msgspec.json.Decoder(returns, dec_hook=read_other)
-        with _fits(f"{function.__qualname__} was carried out, and its answer"):
-            return decoder.decode(answer.body)
+            return_type = function_type_hints(function, function.__qualname__).get("return", Any)
+            decoder = self._decoders[function] = msgspec.json.Decoder(return_type, dec_hook=decode_custom_type)
+        with _report_schema_mismatch(f"{function.__qualname__} was executed, but its result"):
+            return decoder.decode(response.body)
 
     # --- requests ----------------------------------------------------------------------------
 
-    async def _ask(
-        self, method: str, path: str, headers: Mapping[str, str], body: bytes, first: int | None = None
-    ) -> Response:
-        """The answer, from whichever node has one in time.  `first`: whom to ask first; None: who answered last."""
+    async def _request(
+        self, method: str, path: str, headers: Mapping[str, str], body: bytes, start_index: int | None = None
+    ) -> ClientResponse:
+        """Send a request, retrying on other nodes until one gives a definite response or the timeout expires.
+
+        `start_index` selects the first node to try for a read that needs no leader. With `None`, the request goes to
+        the node that responded last.
+        """
         if self._closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
-        request, tries, pause_s = self._new_request(), 0, FIRST_PAUSE_S
-        last: QuorateError = Unavailable("no node could be asked in time")
-        may_be_done = False
-        # Another try in the last moments could only make a certain answer an uncertain one.
-        while (left_s := deadline_s - loop.time()) > (self._margin_s if tries else 0):
-            tries += 1
-            node = self._nodes[(self._at if first is None or tries > 1 else first) % len(self._nodes)]
-            node_timeout_s = min(left_s - self._margin_s, MAX_TIMEOUT_S)
-            if first is not None and tries < len(self._nodes):
-                # This read needs no leader, but a partitioned node may never get recent enough to serve it.
-                node_timeout_s = min(node_timeout_s / 2, SILENCE_S)
-            own = {
-                **(REQUIRE_LEADER if first is None else {}),
-                **self._who,
+        request_id, attempts, backoff_s = self._new_request_id(), 0, INITIAL_BACKOFF_S
+        last_error: QuorateError = Unavailable("no node could be contacted in time")
+        may_have_executed = False
+        # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
+        while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
+            attempts += 1
+            node = self._nodes[
+                (self._node_index if start_index is None or attempts > 1 else start_index) % len(self._nodes)
+            ]
+            node_timeout_s = min(remaining_s - self._margin_s, MAX_TIMEOUT_S)
+            if start_index is not None and attempts < len(self._nodes):
+                # This read needs no leader, but a partitioned node may never catch up far enough to serve it.
+                node_timeout_s = min(node_timeout_s / 2, PROBE_INTERVAL_S)
+            base_headers = {
+                **(REQUIRE_LEADER if start_index is None else {}),
+                **self._auth_headers,
                 "content-type": "application/json",
-                "idempotency-key": request,
-                "quorate-attempt": "2" if may_be_done else "1",  # what was surely not done is no attempt
+                "idempotency-key": request_id,
+                # Attempts that were definitely not executed do not count.
+                "quorate-attempt": "2" if may_have_executed else "1",
                 "quorate-timeout": f"{node_timeout_s:.3f}",
             }
             try:
-                async with asyncio.timeout_at(deadline_s) as limit:
-                    doubt = loop.call_later(SILENCE_S, self._doubt, node, limit)
-                    self._asking.add(limit)
+                async with asyncio.timeout_at(deadline_s) as timeout:
+                    probe_timer = loop.call_later(PROBE_INTERVAL_S, self._start_probe, node, timeout)
+                    self._in_flight.add(timeout)
                     try:
-                        answer = await node.request(method, path, {**own, **headers}, body)
+                        response = await node.request(method, path, {**base_headers, **headers}, body)
                     finally:
-                        self._asking.remove(limit)
-                        doubt.cancel()
-            except OSError as error:  # a TimeoutError too
-                last = Unavailable(f"{node.host}: {str(error) or 'no answer'}")
+                        self._in_flight.remove(timeout)
+                        probe_timer.cancel()
+            except OSError as error:  # includes TimeoutError
+                last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
                 was_sent = error.__context__ is None or NOT_SENT not in error.__context__.args
-                may_be_done |= was_sent and not isinstance(error, ConnectionRefusedError)
+                may_have_executed |= was_sent and not isinstance(error, ConnectionRefusedError)
             else:
                 # An error such as "out of stock" also reveals a state that later session reads must not precede.
-                self._token = max(self._token, int(answer.headers.get("quorate-token", 0)))
-                if answer.status == 200:
-                    self._learn_if_due(node, loop.time())
-                    return answer
-                problem = _problem_of(answer)
-                last = _error_of(problem)
+                self._session_token = max(self._session_token, int(response.headers.get("quorate-token", 0)))
+                if response.status == 200:
+                    self._discover_if_due(node, loop.time())
+                    return response
+                problem = _parse_problem(response)
+                last_error = _error_from_problem(problem)
                 if problem.code == "too_old" and problem.now_ms:
-                    if may_be_done:
-                        break  # what came of it is forgotten by now
-                    # This machine's clock is wrong, or no node could be reached for a minute.
+                    if may_have_executed:
+                        break  # the cluster no longer has the earlier attempt's result
+                    # This machine's clock is wrong, or no node was reachable for a minute.
                     self._clock_offset_ms = problem.now_ms - _now_ms()
-                    request = self._new_request()
+                    request_id = self._new_request_id()
                     continue
                 if problem.code not in ("unavailable", "unknown"):
-                    raise last
-                may_be_done |= problem.code == "unknown"
-                self._learn_if_due(node, loop.time())  # a node without a leader still knows the other nodes
-            if first is None or tries > 1:
-                self._at += 1
-            if tries >= len(self._nodes):
-                await asyncio.sleep(min(pause_s, max(0.0, deadline_s - loop.time())))
-                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-        if may_be_done and method != "GET":
-            raise OutcomeUnknown(f"{method} {path}: no answer within {self._timeout_s:g} s ({last})") from last
-        raise last
+                    raise last_error
+                may_have_executed |= problem.code == "unknown"
+                self._discover_if_due(node, loop.time())  # a node without a leader still knows the other nodes
+            if start_index is None or attempts > 1:
+                self._node_index += 1
+            if attempts >= len(self._nodes):
+                await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+        if may_have_executed and method != "GET":
+            raise OutcomeUnknown(
+                f"{method} {path}: no response within {self._timeout_s:g} s ({last_error})"
+            ) from last_error
+        raise last_error
 
-    def _doubt(self, node: HttpClient, limit: asyncio.Timeout) -> None:
-        """A call may take long.  But a machine that has lost its power, or stands still, closes no connection."""
-        if limit not in self._asking or self._closed:
+    def _start_probe(self, node: HttpClient, timeout: asyncio.Timeout) -> None:
+        """Probe a node whose response is overdue.
+
+        The call may just be slow. But a machine that has lost power or is frozen does not close its connections, so
+        only a probe can tell the difference.
+        """
+        if timeout not in self._in_flight or self._closed:
             return
         if node not in self._probes:
             self._probes[node] = asyncio.create_task(self._is_healthy(node))
             self._probes[node].add_done_callback(lambda _: self._probes.pop(node))
-        self._probes[node].add_done_callback(partial(self._judge, node, limit))
+        self._probes[node].add_done_callback(partial(self._on_probe_done, node, timeout))
 
     async def _is_healthy(self, node: HttpClient) -> bool:
         """Return whether the node responds and still has a leader, so that waiting for its response is worthwhile."""
-        answer = await node.probe("/-/nodes", {**self._who, **REQUIRE_LEADER}, SILENCE_S)
-        if answer is None:
+        response = await node.probe("/-/nodes", {**self._auth_headers, **REQUIRE_LEADER}, PROBE_INTERVAL_S)
+        if response is None:
             return False
-        return answer.status != HTTPStatus.SERVICE_UNAVAILABLE or answer.body == TOO_MANY_CONNECTIONS.body
+        return response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.body == TOO_MANY_CONNECTIONS.body
 
-    def _judge(self, node: HttpClient, limit: asyncio.Timeout, probe: asyncio.Task[bool]) -> None:
-        if probe.cancelled() or limit not in self._asking:
+    def _on_probe_done(self, node: HttpClient, timeout: asyncio.Timeout, probe: asyncio.Task[bool]) -> None:
+        """Schedule another probe if the node is healthy. Otherwise, abort the request so that it is retried."""
+        if probe.cancelled() or timeout not in self._in_flight:
             return
         loop = asyncio.get_running_loop()
         if probe.result():
-            loop.call_later(SILENCE_S, self._doubt, node, limit)
+            loop.call_later(PROBE_INTERVAL_S, self._start_probe, node, timeout)
         else:
-            limit.reschedule(loop.time())
+            timeout.reschedule(loop.time())
 
-    def _learn_if_due(self, node: HttpClient, now_s: float) -> None:
-        if now_s >= self._learn_s and not self._closed:
-            self._learn_s = now_s + self._learn_pause_s
-            self._learn_pause_s = min(2 * self._learn_pause_s, LONGEST_LEARN_PAUSE_S)
-            self._learning = asyncio.create_task(self._learn(node))
+    def _discover_if_due(self, node: HttpClient, now_s: float) -> None:
+        if now_s >= self._next_discovery_s and not self._closed:
+            self._next_discovery_s = now_s + self._discovery_interval_s
+            self._discovery_interval_s = min(2 * self._discovery_interval_s, MAX_DISCOVERY_INTERVAL_S)
+            self._discovery_task = asyncio.create_task(self._discover_nodes(node))
 
-    async def _learn(self, node: HttpClient) -> None:
-        """Where the other nodes are, in case that this one dies."""
+    async def _discover_nodes(self, node: HttpClient) -> None:
+        """Fetch the URLs of the other nodes, so that the client can fail over if this one dies."""
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            answer = await node.request("GET", "/-/nodes", self._who)
-            known = {node.url for node in self._nodes}
-            for url in msgspec.json.decode(answer.body, type=_Nodes).nodes:
-                if url not in known:
-                    self._nodes.append(_client_of(url, self._tls))
+            response = await node.request("GET", "/-/nodes", self._auth_headers)
+            known_urls = {node.url for node in self._nodes}
+            for url in msgspec.json.decode(response.body, type=_NodeList).nodes:
+                if url not in known_urls:
+                    self._nodes.append(_make_http_client(url, self._tls))
 
-    def _new_request(self) -> str:
+    def _new_request_id(self) -> str:
         return make_request_id(_now_ms() + self._clock_offset_ms, self._random.getrandbits(64))
 
 
-class Objects(Face[AsyncObjects]):
-    """`AsyncObjects`, each call of which waits for its end.
+class Objects(SyncWrapper[AsyncObjects]):
+    """A blocking, thread-safe client that calls methods and transactions of replicated objects.
 
+    If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
+    effect at most once. For asyncio code, use `AsyncObjects`.
+
+    Example:
+        ```python
         with quorate.Objects("http://localhost:8000") as shop:
             shop.call(Stock.take, "apples", 3)
             shop.run(place_order, "ann", "apples", 3)
             for order in shop.list(Order):
                 print(order.key, order.customer)
-
-    Any thread may call.
+        ```
     """
 
     def __init__(
@@ -374,14 +485,25 @@ class Objects(Face[AsyncObjects]):
         address: str | Sequence[str] | None = None,
         **options: Unpack[ObjectsOptions],
     ) -> None:
-        """As `AsyncObjects`."""
-        self._make_core = partial(AsyncObjects, address, **options)
-        super().__init__(*self._made_anew())
+        """Create a client without connecting yet.
 
-    def _made_anew(self) -> tuple[AsyncObjects, Portal]:
-        core, portal = self._make_core(), Portal()
-        weakref.finalize(self, portal.close, core.close)
-        return core, portal
+        Args:
+            address: The URL of one or more nodes, from which the client discovers the others. Defaults to the
+                environment variable `QUORATE_OBJECTS_URL`, and then to `http://localhost:8000`.
+            **options: TLS, authentication and timeout settings. See `ObjectsOptions`.
+
+        Raises:
+            ValueError: The address or the timeout is invalid.
+            TypeError: An option is unknown.
+            OSError: A certificate file cannot be read.
+        """
+        self._make_client = partial(AsyncObjects, address, **options)
+        super().__init__(*self._recreate())
+
+    def _recreate(self) -> tuple[AsyncObjects, Portal]:
+        client, portal = self._make_client(), Portal()
+        weakref.finalize(self, portal.close, client.close)
+        return client, portal
 
     def __enter__(self) -> Self:
         return self
@@ -390,41 +512,78 @@ class Objects(Face[AsyncObjects]):
         self.close()
 
     def close(self) -> None:
-        """Calls of other threads raise ClientClosed.  No effect the second time."""
-        self.portal.close(self._core.close)
+        """Close all connections. Calls from other threads raise `ClientClosed`. Closing again does nothing."""
+        self.portal.close(self._wrapped.close)
 
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """What the method of the object returns: `call(Stock.take, "apples", 3)`."""
-        return self.portal.run(self._core.call(method, key, *args, **kwargs))
+        """Call a method of an object, for example `call(Stock.take, "apples", 3)`.
+
+        Args:
+            method: The method, accessed through its class.
+            key: The object's key.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+
+        Raises:
+            ObjectError: The method raised this error, and nothing was changed.
+            CallFailed: The method raised another exception or exceeded a resource limit.
+            Refused: The call was not executed.
+            OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
+        """
+        return self.portal.run(self._wrapped.call(method, key, *args, **kwargs))
 
     def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
-        """What the transaction returns: `run(place_order, "ann", "apples", 3)`."""
-        return self.portal.run(self._core.run(function, *args, **kwargs))
+        """Run a transaction, for example `run(place_order, "ann", "apples", 3)`.
 
-    get = waits(AsyncObjects.get)
-    list = iterates(AsyncObjects.pages)
-    delete = waits(AsyncObjects.delete)
+        Args:
+            function: A function that is decorated with `quorate.transaction`.
+            *args: Positional arguments for the function, after its `Transaction` parameter.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            ObjectError: The transaction raised this error, and nothing was changed.
+            CallFailed: The transaction raised another exception or exceeded a resource limit.
+            Refused: The transaction was not committed.
+            OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
+        """
+        return self.portal.run(self._wrapped.run(function, *args, **kwargs))
+
+    get = blocking(AsyncObjects.get)
+    list = blocking_page_iterator(AsyncObjects.pages)
+    delete = blocking(AsyncObjects.delete)
 
 
-class _Nodes(msgspec.Struct):
+class _NodeList(msgspec.Struct):
+    """The response of `/-/nodes`: the URLs of the cluster's nodes."""
+
     nodes: list[str]
 
 
-class _Listed(msgspec.Struct):
+class _PageItem(msgspec.Struct):
+    """One object in a listing, with its state still encoded as JSON."""
+
     key: str
     revision: int
     state: msgspec.Raw
 
 
 class _Page(msgspec.Struct):
-    objects: list[_Listed]
+    """One page of an object listing, with the path of the next page."""
+
+    objects: list[_PageItem]
     next: str | None
 
 
-def _client_of(url: str, tls: ssl.SSLContext | None) -> HttpClient:
-    """Raises ValueError."""
+def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:
+    """Return an HTTP client for a node's URL. Raises `ValueError` if the URL is invalid."""
     parts = urlsplit(url if "://" in url else f"http://{url}")
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path not in ("", "/"):
         raise ValueError(f'address {url!r}: expected a URL like "{DEFAULT_ADDRESS}"')
@@ -435,48 +594,49 @@ def _client_of(url: str, tls: ssl.SSLContext | None) -> HttpClient:
 
 
 @contextlib.contextmanager
-def _fits(what: str) -> Iterator[None]:
-    """This program may have older code than the cluster, or newer."""
+def _report_schema_mismatch(subject: str) -> Iterator[None]:
+    """Turn a decoding error into a `QuorateError`. The client's classes may be older or newer than the cluster's."""
     try:
         yield
     except msgspec.DecodeError as error:
-        raise QuorateError(f"{what} does not fit the code that this program has: {error}") from error
+        raise QuorateError(f"{subject} does not match the type declarations in this program: {error}") from error
 
 
-def _problem_of(answer: Response) -> _Problem:
+def _parse_problem(response: ClientResponse) -> _Problem:
     try:
-        return msgspec.json.decode(answer.body, type=_Problem)
+        return msgspec.json.decode(response.body, type=_Problem)
     except msgspec.DecodeError:
-        if answer.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            return _Problem("too_large", answer.body.decode(errors="replace").strip())
-        # A proxy also says 503 when it loses a node that has the request already.
-        may_be_done = answer.status >= 500 and answer.body != TOO_MANY_CONNECTIONS.body
+        if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            return _Problem("too_large", response.body.decode(errors="replace").strip())
+        # A proxy also returns 503 when it loses a node that has already received the request.
+        may_have_executed = response.status >= 500 and response.body != TOO_MANY_CONNECTIONS.body
         return _Problem(
-            "unknown" if may_be_done else "unavailable", f"HTTP status {answer.status}, and no answer of Quorate's"
+            "unknown" if may_have_executed else "unavailable",
+            f"HTTP status {response.status} without a Quorate error body",
         )
 
 
-def _error_of(problem: _Problem) -> QuorateError:
-    """What the caller is to see: of the user's own errors, the class that was raised."""
+def _error_from_problem(problem: _Problem) -> QuorateError:
+    """Return the exception to raise for an error response. An `ObjectError` is rebuilt with its original class."""
     if problem.code == "not_found" and problem.error == ObjectNotFound.__name__:
         return ObjectNotFound(*problem.arguments)
     if problem.code != "object_error":
-        return PROBLEMS.get(problem.code, InvalidCommand)(problem.detail)
-    for kind in _derived(ObjectError):
-        if kind.__name__ == problem.error:
-            error = _made_again(kind, problem.arguments)
+        return ERROR_TYPES_BY_CODE.get(problem.code, InvalidCommand)(problem.detail)
+    for error_type in _all_subclasses(ObjectError):
+        if error_type.__name__ == problem.error:
+            error = _rebuild_error(error_type, problem.arguments)
             _restore_attributes(error, problem.attributes)
             return error
     return ObjectError(f"{problem.error}: {problem.detail}")
 
 
-def _made_again(kind: type[ObjectError], arguments: Sequence[Any]) -> ObjectError:
+def _rebuild_error(error_type: type[ObjectError], arguments: Sequence[Any]) -> ObjectError:
     with contextlib.suppress(Exception):
-        error = kind(*arguments)
+        error = error_type(*arguments)
         if [*error.args] == arguments:
             return error
-    # Its `__init__` makes these arguments of others, a whole sentence say.  So it is not called again.
-    return kind.__new__(kind, *arguments)
+    # The class's `__init__` transforms its arguments, for example into a message, so bypass it.
+    return error_type.__new__(error_type, *arguments)
 
 
 def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw]) -> None:
@@ -490,7 +650,7 @@ def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw
             continue
         value = msgspec.json.decode(data)
         try:
-            value = msgspec.json.decode(data, type=hints[name], dec_hook=read_other)
+            value = msgspec.json.decode(data, type=hints[name], dec_hook=decode_custom_type)
         except (KeyError, TypeError, msgspec.DecodeError):
             with contextlib.suppress(KeyError, TypeError, ValueError):
                 if msgspec.json.encode(vars(error)[name]) == bytes(data):
@@ -499,9 +659,11 @@ def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw
             object.__setattr__(error, name, value)
 
 
-def _derived(kind: type[ObjectError]) -> list[type[ObjectError]]:
-    """The newest first."""
-    return [each for derived in reversed(kind.__subclasses__()) for each in [*_derived(derived), derived]]
+def _all_subclasses(error_type: type[ObjectError]) -> list[type[ObjectError]]:
+    """Return all direct and indirect subclasses, most recently defined first."""
+    return [
+        subclass for child in reversed(error_type.__subclasses__()) for subclass in [*_all_subclasses(child), child]
+    ]
 
 
 def _now_ms() -> int:

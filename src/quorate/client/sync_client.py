@@ -1,4 +1,4 @@
-"""`quorate.Client`: keys and recipes for programs without an event loop."""
+"""`quorate.Client`, the blocking client for keys, watches and coordination recipes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Self, Unpack
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.concurrency.portal import Portal
-from quorate.client.concurrency.sync_wrapper import Face, iterates, makes, waits
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.kv.lease import Lease
 from quorate.client.kv.transaction import KVTransaction
 from quorate.client.kv.watch import Watch
@@ -26,25 +26,45 @@ from quorate.client.recipes.semaphore import Semaphore
 from quorate.client.shared.config import ClientOptions, make_settings
 
 
-class Client(Face[AsyncClient]):
-    """`AsyncClient`, each call of which waits for its end.
+class Client(SyncWrapper[AsyncClient]):
+    """A blocking client for a Quorate or etcd cluster, with key-value operations and coordination recipes.
 
+    It has the same operations as `AsyncClient` and runs them in a background thread. It connects on first use and fails
+    over between servers automatically. Any request can raise `Refused` if it had no effect, or `OutcomeUnknown` if it
+    may have had one.
+
+    The client is thread-safe. After a fork, the client and its recipes open their own connections in the child process.
+    Locks and leases that the parent holds stay with the parent.
+
+    Example:
+        ```python
         with quorate.Client("127.0.0.1:2379") as client:
+            client.put("greeting", "hello")
             with client.lock("printer") as lock:
                 print_page(token=lock.token)
-
-    Any thread may call.  After a fork, the client and its recipes make connections of their own in the child; what the
-    parent holds stays the parent's.
+        ```
     """
 
     def __init__(self, address: str | Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
-        """As `AsyncClient`."""
-        self._settings = make_settings(address, options)
-        super().__init__(*self._made_anew())
+        """Create a client without connecting yet.
 
-    def _made_anew(self) -> tuple[AsyncClient, Portal]:
+        Args:
+            address: A `"host:port"` or a URL, or several of them in a list or a comma-separated string. Defaults to the
+                environment variable `QUORATE_URL`, and then to the local cluster that `quorate up` starts. If it is
+                omitted, `QUORATE_CA`, `QUORATE_CERT` and `QUORATE_KEY` can name the TLS files.
+            **options: TLS, authentication and timeout settings. See `ClientOptions`.
+
+        Raises:
+            ValueError: The address or the timeout is invalid.
+            TypeError: An option is unknown.
+            OSError: A certificate file cannot be read.
+        """
+        self._settings = make_settings(address, options)
+        super().__init__(*self._recreate())
+
+    def _recreate(self) -> tuple[AsyncClient, Portal]:
         client, portal = AsyncClient.with_settings(self._settings), Portal()
-        # A program that never closes its client still gives its locks back when it ends.
+        # Release the locks at exit even if the program never closes the client.
         weakref.finalize(self, portal.close, client.close)
         return client, portal
 
@@ -55,30 +75,33 @@ class Client(Face[AsyncClient]):
         self.close()
 
     def close(self) -> None:
-        """Locks are released and leases end.  Calls of other threads raise ClientClosed.  No effect the second time."""
+        """Release all locks, revoke all leases and close the connection.
+
+        Calls from other threads raise `ClientClosed`. Closing a closed client does nothing.
+        """
         portal = self.portal
-        portal.close(self._core.close)
+        portal.close(self._wrapped.close)
 
-    get = waits(AsyncClient.get)
-    put = waits(AsyncClient.put)
-    create = waits(AsyncClient.create)
-    replace = waits(AsyncClient.replace)
-    delete = waits(AsyncClient.delete)
-    delete_prefix = waits(AsyncClient.delete_prefix)
-    scan = iterates(AsyncClient.scan_pages)
-    watch = makes(Watch, AsyncClient.watch)
-    transaction = makes(KVTransaction, AsyncClient.transaction)
-    lease = makes(Lease, AsyncClient.lease)
+    get = blocking(AsyncClient.get)
+    put = blocking(AsyncClient.put)
+    create = blocking(AsyncClient.create)
+    replace = blocking(AsyncClient.replace)
+    delete = blocking(AsyncClient.delete)
+    delete_prefix = blocking(AsyncClient.delete_prefix)
+    scan = blocking_page_iterator(AsyncClient.scan_pages)
+    watch = wrapping(Watch, AsyncClient.watch)
+    transaction = wrapping(KVTransaction, AsyncClient.transaction)
+    lease = wrapping(Lease, AsyncClient.lease)
 
-    lock = makes(Lock, AsyncClient.lock)
-    config = makes(Config, AsyncClient.config)
-    counter = makes(Counter, AsyncClient.counter)
-    queue = makes(Queue, AsyncClient.queue)
-    limiter = makes(Limiter, AsyncClient.limiter)
-    rwlock = makes(ReadWriteLock, AsyncClient.rwlock)
-    semaphore = makes(Semaphore, AsyncClient.semaphore)
-    election = makes(Election, AsyncClient.election)
-    barrier = makes(Barrier, AsyncClient.barrier)
-    double_barrier = makes(DoubleBarrier, AsyncClient.double_barrier)
-    register = makes(Registration, AsyncClient.register)
-    service = makes(Service, AsyncClient.service)
+    lock = wrapping(Lock, AsyncClient.lock)
+    config = wrapping(Config, AsyncClient.config)
+    counter = wrapping(Counter, AsyncClient.counter)
+    queue = wrapping(Queue, AsyncClient.queue)
+    limiter = wrapping(Limiter, AsyncClient.limiter)
+    rwlock = wrapping(ReadWriteLock, AsyncClient.rwlock)
+    semaphore = wrapping(Semaphore, AsyncClient.semaphore)
+    election = wrapping(Election, AsyncClient.election)
+    barrier = wrapping(Barrier, AsyncClient.barrier)
+    double_barrier = wrapping(DoubleBarrier, AsyncClient.double_barrier)
+    register = wrapping(Registration, AsyncClient.register)
+    service = wrapping(Service, AsyncClient.service)

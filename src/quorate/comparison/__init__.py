@@ -1,14 +1,15 @@
-"""The same work over Raft, Multi-Paxos, ZAB and Paxos with quorums of other sizes, measured on simulated networks.
+"""Benchmarks that compare Raft, Multi-Paxos, ZAB and Flexible Paxos on simulated networks.
 
-Whole nodes with etcd's door and clients, as in `quorate.simulation`, on networks that a profile describes.  Read:
+Each benchmark runs complete nodes with the etcd frontend and etcd clients, using `quorate.simulation`. Read `profiles`
+first.
 
-- `profiles`    the named networks, and what is compared on them
-- `ledger`      what replicas say and who leads, noted without their knowing
-- `stage`       one cluster on one network, with clients beside its nodes
-- `commits`     a trial: messages, bytes and time that a write costs
-- `crashes`     a trial: how long there is no leader after a crash, and the candidacies that led nowhere
-- `partitions`  a trial: who can write and who can read what while the nodes are parted
-- `jobs`        all trials of a comparison, as tasks for worker processes
+- `profiles`: the network profiles and the protocol variants
+- `recorder`: records the messages and leaderships of the replicas
+- `testbed`: one simulated cluster on one network, with clients next to its nodes
+- `commits`: measures the messages, bytes and latency of writes and reads
+- `crashes`: measures failover time and failed elections after a leader crash
+- `partitions`: measures which nodes can serve writes and reads during a partition
+- `jobs`: runs all benchmarks of a comparison in worker processes
 
-Every figure follows from the seed.  `quorate compare` prints them and measures real processes beside them.
+The results are determined by the seed. `quorate compare` prints them, together with measurements of real processes.
 """

@@ -1,4 +1,4 @@
-"""What a write costs: messages, bytes and time, one at a time and under load; and what a read costs beside it."""
+"""Benchmark of the messages, bytes and latency per write, both sequentially and under load, and of read latency."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from quorate.comparison.testbed import (
-    NoLeader,
-    Setting,
-    Stage,
-    ask_at_once,
-    ask_in_turn,
+    BenchmarkConfig,
+    ClusterTestbed,
+    NoLeaderError,
     connect,
-    get,
-    in_peace,
-    put,
-    stage,
+    deterministic,
+    put_request,
+    range_request,
+    running_testbed,
+    send_concurrently,
+    send_sequentially,
 )
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.client.channel import Channel
@@ -25,122 +25,131 @@ from quorate.net.grpc.status import Code, GrpcError
 from quorate.simulation.runtime.machine import Machine
 
 LEADER: NodeId = 0
-IDLE_S = 8.0
+IDLE_SAMPLE_S = 8.0
 KEY = b"key"
 WRITERS = 64
-MAX_DRAWS = 10
+MAX_ATTEMPTS = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
-    """Of requests one after the other, in milliseconds."""
+class Latencies:
+    """Median and 99th percentile latency of sequential requests, in milliseconds."""
 
     p50_ms: float
     p99_ms: float
 
 
 @dataclass(frozen=True, slots=True)
-class CommitFigures:
-    """Of one variant on one profile.  Requests come from a client beside the node that is named."""
+class CommitResult:
+    """Traffic, latency and throughput measured for one protocol variant on one network profile.
+
+    Each latency is measured by a client next to the node that the field names.
+    """
 
     quorum_round_trip_ms: float
-    """To the node whose answer completes the leader's quorum, were all answers sent at once; 0 where it needs none."""
+    """Round trip from the leader to the node that completes its quorum, or 0 if the leader alone is a quorum."""
     messages: float
-    """Between nodes, for one write at a time at the leader; without heartbeats."""
+    """Messages between nodes per sequential write at the leader, excluding heartbeats."""
     message_bytes: float
-    """Between nodes, for one such write of a 100-byte value: with frames; without heartbeats and keep-alives."""
+    """Bytes between nodes per such write of a 100-byte value, including framing but not heartbeats or keep-alives."""
     idle_messages_per_s: float
-    """What an idle service says: heartbeats and their answers."""
+    """Heartbeats and their responses in an idle service."""
     idle_bytes_per_s: float
-    """All that idle nodes say, the cluster's own group with it."""
-    write_at_leader: Times
-    write_at_follower: Times
-    """At the farthest node but for the slow one: its client's writes go to the leader and come back."""
-    read_at_leader: Times
-    """Linearizable."""
-    read_at_follower: Times
-    stale_read: Times
-    """Serializable, at any node."""
+    """All traffic between idle nodes, including that of the cluster's own group."""
+    write_at_leader: Latencies
+    write_at_follower: Latencies
+    """Measured at the farthest node other than the slow one, which forwards the writes to the leader."""
+    read_at_leader: Latencies
+    """Linearizable reads."""
+    read_at_follower: Latencies
+    stale_read: Latencies
+    """Serializable reads, which any node serves locally."""
     writes_per_s: float
-    """With 64 writers at the leader, each with one write under way.  Processors are simulated roughly."""
+    """Throughput of 64 writers at the leader, each with one write in flight. CPU time is only roughly simulated."""
     loaded_messages: float
-    """For a write in that load: a batch of many writes is one entry."""
+    """Messages per write under that load, where many writes are batched into one entry."""
     loaded_bytes: float
 
 
 @dataclass(frozen=True, slots=True)
-class CommitSize:
-    """How much is asked of a trial."""
+class CommitWorkload:
+    """The number of requests that the commit benchmark sends."""
 
     requests: int = 120
-    """Of each kind, one after the other."""
+    """Number of sequential requests of each type."""
     loaded_writes: int = 2000
 
 
-def quantile(sorted_values: Sequence[float], share: float) -> float:
-    """The smallest value that this share of them does not exceed."""
-    return sorted_values[max(0, math.ceil(share * len(sorted_values)) - 1)]
+def quantile(sorted_values: Sequence[float], fraction: float) -> float:
+    """Return the smallest value such that at least `fraction` of the values are less than or equal to it."""
+    return sorted_values[max(0, math.ceil(fraction * len(sorted_values)) - 1)]
 
 
-def times_of(took_s: Sequence[float]) -> Times:
-    ordered = sorted(took_s)
-    return Times(quantile(ordered, 0.5) * 1000, quantile(ordered, 0.99) * 1000)
+def summarize_latencies(latencies_s: Sequence[float]) -> Latencies:
+    ordered = sorted(latencies_s)
+    return Latencies(quantile(ordered, 0.5) * 1000, quantile(ordered, 0.99) * 1000)
 
 
-@in_peace
-def measure_commits(setting: Setting, size: CommitSize) -> CommitFigures:
-    """Of one leadership: lossy links may end it, and what a trial says then is no commit's price.  So another is drawn.
+@deterministic
+def measure_commits(config: BenchmarkConfig, workload: CommitWorkload) -> CommitResult:
+    """Measure the cost of writes and reads under one stable leader.
 
-    Raises NoLeader where no leadership lasts for as long as a trial.
+    Lossy links can cause an election, whose traffic would distort the result. The benchmark then retries with another
+    seed.
+
+    Raises:
+        NoLeaderError: The leader changed in every attempt.
     """
-    for draw in range(MAX_DRAWS):
-        drawn = replace(setting, seed=f"{setting.seed}/{draw}") if draw else setting
-        with stage(drawn) as on:
-            figures = _figures(on, size)
-        if figures is not None:
-            return figures
-    raise NoLeader(f"{setting}: the leadership changed in each of {MAX_DRAWS} trials")
+    for attempt in range(MAX_ATTEMPTS):
+        attempt_config = replace(config, seed=f"{config.seed}/{attempt}") if attempt else config
+        with running_testbed(attempt_config) as testbed:
+            result = _try_measure(testbed, workload)
+        if result is not None:
+            return result
+    raise NoLeaderError(f"{config}: the leadership changed in each of {MAX_ATTEMPTS} trials")
 
 
-def _figures(on: Stage, size: CommitSize) -> CommitFigures | None:
-    """None where the leadership did not last."""
-    generation = on.generation(LEADER)
+def _try_measure(testbed: ClusterTestbed, workload: CommitWorkload) -> CommitResult | None:
+    """Run the benchmark once. Return `None` if the leader changed during the run."""
+    term = testbed.leader_term(LEADER)
     try:
-        figures = _Trial(on, size).figures()
+        result = _CommitBenchmark(testbed, workload).run()
     except GrpcError as error:
         if error.code is not Code.UNAVAILABLE:
             raise
         return None
-    return figures if generation is not None and on.generation(LEADER) == generation else None
+    return result if term is not None and testbed.leader_term(LEADER) == term else None
 
 
-class _Trial:
-    def __init__(self, on: Stage, size: CommitSize) -> None:
-        self._on = on
-        self._size = size
-        self._random = Random(f"{on.setting.seed}/commits")
-        self._idle_messages_per_s, self._idle_bytes_per_s = self._idle()
+class _CommitBenchmark:
+    """One run of the write and read measurements on a testbed."""
 
-    def _idle(self) -> tuple[float, float]:
-        messages, size_bytes = self._said()
-        self._on.pass_time(IDLE_S)
-        after, after_bytes = self._said()
-        return (after - messages) / IDLE_S, (after_bytes - size_bytes) / IDLE_S
+    def __init__(self, testbed: ClusterTestbed, workload: CommitWorkload) -> None:
+        self._testbed = testbed
+        self._workload = workload
+        self._random = Random(f"{testbed.config.seed}/commits")
+        self._idle_messages_per_s, self._idle_bytes_per_s = self._measure_idle_traffic()
 
-    def _said(self) -> tuple[int, int]:
-        return self._on.ledger.messages.total(), self._on.bytes_between_nodes
+    def _measure_idle_traffic(self) -> tuple[float, float]:
+        messages, size_bytes = self._traffic_totals()
+        self._testbed.advance(IDLE_SAMPLE_S)
+        end_messages, end_bytes = self._traffic_totals()
+        return (end_messages - messages) / IDLE_SAMPLE_S, (end_bytes - size_bytes) / IDLE_SAMPLE_S
 
-    def figures(self) -> CommitFigures:
-        on, count = self._on, self._size.requests
-        follower = on.farthest_from(LEADER)
-        at_leader, at_follower = self._client(LEADER), self._client(follower)
-        # The first write of a connection sends what later ones refer to.
-        self._times(at_leader, [put(KEY)] * 3)
-        self._times(at_follower, [put(KEY)] * 3)
-        messages, size_bytes, writes = self._costs(at_leader, count)
-        writes_at_follower = self._times(at_follower, [put(KEY)] * count)
-        loaded_messages, loaded_bytes, writes_per_s = self._load(at_leader)
-        return CommitFigures(
+    def _traffic_totals(self) -> tuple[int, int]:
+        return self._testbed.recorder.messages.total(), self._testbed.bytes_between_nodes
+
+    def run(self) -> CommitResult:
+        testbed, count = self._testbed, self._workload.requests
+        follower = testbed.farthest_from(LEADER)
+        leader_client, follower_client = self._connect(LEADER), self._connect(follower)
+        # Warm up: the first write on a connection sends state that later requests only refer to.
+        self._measure_latencies(leader_client, [put_request(KEY)] * 3)
+        self._measure_latencies(follower_client, [put_request(KEY)] * 3)
+        messages, size_bytes, writes = self._measure_sequential_writes(leader_client, count)
+        writes_at_follower = self._measure_latencies(follower_client, [put_request(KEY)] * count)
+        loaded_messages, loaded_bytes, writes_per_s = self._measure_under_load(leader_client)
+        return CommitResult(
             quorum_round_trip_ms=self._quorum_round_trip_s() * 1000,
             messages=messages,
             message_bytes=size_bytes,
@@ -148,50 +157,55 @@ class _Trial:
             idle_bytes_per_s=self._idle_bytes_per_s,
             write_at_leader=writes,
             write_at_follower=writes_at_follower,
-            read_at_leader=self._times(at_leader, [get(KEY)] * count),
-            read_at_follower=self._times(at_follower, [get(KEY)] * count),
-            stale_read=self._times(at_follower, [get(KEY, serializable=True)] * count),
+            read_at_leader=self._measure_latencies(leader_client, [range_request(KEY)] * count),
+            read_at_follower=self._measure_latencies(follower_client, [range_request(KEY)] * count),
+            stale_read=self._measure_latencies(follower_client, [range_request(KEY, serializable=True)] * count),
             writes_per_s=writes_per_s,
             loaded_messages=loaded_messages,
             loaded_bytes=loaded_bytes,
         )
 
     def _quorum_round_trip_s(self) -> float:
-        nodes, sizes = self._on.cluster.members, self._on.setting.variant.sizes(self._on.setting.nodes)
-        needed = sizes[1] if sizes is not None else len(nodes) // 2 + 1
-        # The leader is the first to have it itself.
-        return sorted(self._on.round_trip_s(LEADER, node) for node in nodes)[needed - 1]
+        nodes, sizes = (
+            self._testbed.cluster.initial_members,
+            self._testbed.config.variant.sizes(self._testbed.config.nodes),
+        )
+        quorum_size = sizes[1] if sizes is not None else len(nodes) // 2 + 1
+        # The leader counts toward the quorum, with a round trip of 0.
+        return sorted(self._testbed.round_trip_s(LEADER, node) for node in nodes)[quorum_size - 1]
 
-    def _client(self, node: NodeId) -> tuple[Machine, Channel]:
-        machine = self._on.client(node)
-        return machine, self._on.run(machine, connect(node))
+    def _connect(self, node: NodeId) -> tuple[Machine, Channel]:
+        machine = self._testbed.boot_client(node)
+        return machine, self._testbed.run(machine, connect(node))
 
-    def _times(self, client: tuple[Machine, Channel], requests: Sequence[tuple[str, bytes]]) -> Times:
+    def _measure_latencies(self, client: tuple[Machine, Channel], requests: Sequence[tuple[str, bytes]]) -> Latencies:
         machine, channel = client
-        return times_of(self._on.run(machine, ask_in_turn(machine, channel, requests, self._random)))
-
-    def _costs(self, client: tuple[Machine, Channel], count: int) -> tuple[float, float, Times]:
-        """Messages and bytes for one write, and how long it takes."""
-        messages, size_bytes = self._said()
-        began_s = self._on.simulation.now_s
-        times = self._times(client, [put(KEY)] * count)
-        return *self._for_each(messages, size_bytes, began_s, count), times
-
-    def _for_each(self, messages: int, size_bytes: int, began_s: float, count: int) -> tuple[float, float]:
-        """What was said since then for each of `count` writes, without what would have been said anyway."""
-        after, after_bytes = self._said()
-        lasted_s = self._on.simulation.now_s - began_s
-        return (
-            (after - messages - self._idle_messages_per_s * lasted_s) / count,
-            (after_bytes - size_bytes - self._idle_bytes_per_s * lasted_s) / count,
+        return summarize_latencies(
+            self._testbed.run(machine, send_sequentially(machine, channel, requests, self._random))
         )
 
-    def _load(self, client: tuple[Machine, Channel]) -> tuple[float, float, float]:
-        """Messages and bytes for one write among many, and how many there are in a second."""
+    def _measure_sequential_writes(self, client: tuple[Machine, Channel], count: int) -> tuple[float, float, Latencies]:
+        """Return the messages per write, the bytes per write, and the latencies."""
+        messages, size_bytes = self._traffic_totals()
+        start_s = self._testbed.simulation.now_s
+        latencies = self._measure_latencies(client, [put_request(KEY)] * count)
+        return *self._traffic_per_write(messages, size_bytes, start_s, count), latencies
+
+    def _traffic_per_write(self, messages: int, size_bytes: int, start_s: float, count: int) -> tuple[float, float]:
+        """Return the messages and bytes per write since the given totals were taken, minus the idle traffic."""
+        end_messages, end_bytes = self._traffic_totals()
+        elapsed_s = self._testbed.simulation.now_s - start_s
+        return (
+            (end_messages - messages - self._idle_messages_per_s * elapsed_s) / count,
+            (end_bytes - size_bytes - self._idle_bytes_per_s * elapsed_s) / count,
+        )
+
+    def _measure_under_load(self, client: tuple[Machine, Channel]) -> tuple[float, float, float]:
+        """Return the messages per write, the bytes per write, and the writes per second with concurrent writers."""
         machine, channel = client
-        count = self._size.loaded_writes
-        messages, size_bytes = self._said()
-        began_s = self._on.simulation.now_s
-        self._on.run(machine, ask_at_once([channel], [put(KEY)] * count, WRITERS))
-        lasted_s = self._on.simulation.now_s - began_s
-        return *self._for_each(messages, size_bytes, began_s, count), count / lasted_s
+        count = self._workload.loaded_writes
+        messages, size_bytes = self._traffic_totals()
+        start_s = self._testbed.simulation.now_s
+        self._testbed.run(machine, send_concurrently([channel], [put_request(KEY)] * count, WRITERS))
+        elapsed_s = self._testbed.simulation.now_s - start_s
+        return *self._traffic_per_write(messages, size_bytes, start_s, count), count / elapsed_s

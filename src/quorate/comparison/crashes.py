@@ -1,4 +1,4 @@
-"""How long there is no leader after a crash of the leader, and how much standing for election led nowhere."""
+"""Benchmark of the failover time and the number of failed elections after the leader crashes."""
 
 from __future__ import annotations
 
@@ -8,38 +8,40 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from quorate.comparison.testbed import Setting, Stage, in_peace, stage
+from quorate.comparison.testbed import BenchmarkConfig, ClusterTestbed, deterministic, running_testbed
 
-ALIKE_SPREAD = 0.01
-"""Election timeouts differ by at most a hundredth, so that all nodes that lost the leader stand at nearly one time."""
-LIMIT_S = 60.0
-"""Where no leader was found for so long, timeouts are as usual from then on: alike, they may split votes for ever."""
-PAUSE_S = (1.0, 2.0)
-"""Between two crashes: a leader finds out about its round trips, and where in its heartbeats it is hit is chance."""
+NARROW_TIMEOUT_SPREAD = 0.01
+"""Use only 1% of the election timeout range, so that all followers campaign at almost the same time."""
+MAX_FAILOVER_S = 60.0
+"""After this long without a leader, normal timeouts are restored, since narrow ones can split the vote forever."""
+PAUSE_RANGE_S = (1.0, 2.0)
+"""The pause before each crash lets the leader measure its round trips, and randomizes the crash relative to its
+heartbeats.
+"""
 
 
-class Crash(enum.Enum):
-    """How the leader is lost."""
+class CrashType(enum.Enum):
+    """The way in which the benchmark crashes the leader."""
 
     PROCESS = "process killed"
-    """Its kernel closes its connections, so the others know at once."""
-    MACHINE = "power lost"
-    """Nothing is heard any more: the others wait for an election timeout."""
-    ALIKE = "power lost, timeouts alike"
-    """And the timeouts hardly differ: the nodes that wait stand all at once, and compete."""
+    """The kernel closes the leader's connections, so the other nodes notice immediately."""
+    POWER_LOSS = "power lost"
+    """The leader goes silent, so the other nodes wait for an election timeout."""
+    POWER_LOSS_NARROW_TIMEOUTS = "power lost, timeouts alike"
+    """A power loss with almost equal election timeouts, so that the other nodes campaign simultaneously."""
 
 
 @dataclass(frozen=True, slots=True)
-class CrashFigures:
-    """Of one variant on one profile after crashes of one kind, in their order."""
+class CrashResult:
+    """Failover measurements for one protocol variant, network profile and crash type, with one value per crash."""
 
     kind: str
     without_leader_s: tuple[float, ...]
-    """From each crash to when the next leader could take writes; LIMIT_S where that took longer."""
+    """Time from each crash until the next leader was ready for writes, capped at `MAX_FAILOVER_S`."""
     failed_elections: tuple[int, ...]
-    """Terms, ballots or epochs that some node stood in, and that nobody came to lead."""
+    """Number of candidacies, each a node and a term, ballot or epoch, that did not result in a leadership."""
     election_messages: tuple[int, ...]
-    """All that was said to find the next leader."""
+    """Number of messages sent to elect the next leader."""
 
     @property
     def median_s(self) -> float:
@@ -50,38 +52,53 @@ class CrashFigures:
         return max(self.without_leader_s)
 
 
-@in_peace
-def measure_crashes(setting: Setting, crash: Crash, trials: int) -> CrashFigures:
-    """So many crashes of whoever leads, one after the other, each node back and whole again before the next."""
-    with stage(setting) as on:
-        random = Random(f"{setting.seed}/crashes")
-        found = [_crash_once(on, crash, random) for _ in range(trials)]
-    without_leader_s, lost, messages = zip(*found, strict=True)
-    return CrashFigures(crash.value, without_leader_s, lost, messages)
+@deterministic
+def measure_crashes(config: BenchmarkConfig, crash: CrashType, trials: int) -> CrashResult:
+    """Crash the current leader `trials` times, restarting it and letting it catch up after each crash."""
+    with running_testbed(config) as testbed:
+        random = Random(f"{config.seed}/crashes")
+        samples = [_crash_once(testbed, crash, random) for _ in range(trials)]
+    without_leader_s, failed_elections, messages = zip(*samples, strict=True)
+    return CrashResult(crash.value, without_leader_s, failed_elections, messages)
 
 
-def _crash_once(on: Stage, crash: Crash, random: Random) -> tuple[float, int, int]:
-    ledger = on.ledger
-    ledger.timeout_spread = ALIKE_SPREAD if crash is Crash.ALIKE else 1.0
-    leader = on.leader()
-    on.pass_time(random.uniform(*PAUSE_S))
-    stood_before, led_before, messages = set(ledger.candidacies), len(ledger.led), ledger.election_messages
-    crashed_s = on.simulation.now_s
-    on.cluster.kill(leader, power_loss=crash is not Crash.PROCESS)
-    on.wait_for(lambda: len(ledger.led) > led_before or on.simulation.now_s >= crashed_s + LIMIT_S)
-    lost = _lost(on, stood_before)
-    spent = ledger.election_messages - messages
-    ledger.timeout_spread = 1.0
-    on.wait_for(lambda: len(ledger.led) > led_before)
-    without_leader_s = min(ledger.led[led_before].at_s - crashed_s, LIMIT_S)
-    on.cluster.start(leader)
-    on.wait_for(on.is_whole)
-    return without_leader_s, lost, spent
+def _crash_once(testbed: ClusterTestbed, crash: CrashType, random: Random) -> tuple[float, int, int]:
+    """Crash the leader once. Return the failover time in seconds, the failed elections and the election messages."""
+    recorder = testbed.recorder
+    recorder.timeout_spread = NARROW_TIMEOUT_SPREAD if crash is CrashType.POWER_LOSS_NARROW_TIMEOUTS else 1.0
+    leader = testbed.leader()
+    testbed.advance(random.uniform(*PAUSE_RANGE_S))
+    earlier_candidacies, earlier_leaderships, earlier_messages = (
+        set(recorder.candidacies),
+        len(recorder.leaderships),
+        recorder.election_messages,
+    )
+    crashed_at_s = testbed.simulation.now_s
+    testbed.cluster.kill(leader, power_loss=crash is not CrashType.PROCESS)
+    testbed.wait_for(
+        lambda: (
+            len(recorder.leaderships) > earlier_leaderships or testbed.simulation.now_s >= crashed_at_s + MAX_FAILOVER_S
+        )
+    )
+    failed_elections = _count_failed_elections(testbed, earlier_candidacies)
+    election_messages = recorder.election_messages - earlier_messages
+    recorder.timeout_spread = 1.0
+    testbed.wait_for(lambda: len(recorder.leaderships) > earlier_leaderships)
+    without_leader_s = min(recorder.leaderships[earlier_leaderships].at_s - crashed_at_s, MAX_FAILOVER_S)
+    testbed.cluster.start(leader)
+    testbed.wait_for(testbed.is_converged)
+    return without_leader_s, failed_elections, election_messages
 
 
-def _lost(on: Stage, stood_before: set[tuple[int, int]]) -> int:
-    led = {(led.node, led.generation) for led in on.ledger.led}
-    return len([stood for stood in on.ledger.candidacies if stood not in stood_before and stood not in led])
+def _count_failed_elections(testbed: ClusterTestbed, earlier_candidacies: set[tuple[int, int]]) -> int:
+    won = {(record.node, record.term) for record in testbed.recorder.leaderships}
+    return len(
+        [
+            candidacy
+            for candidacy in testbed.recorder.candidacies
+            if candidacy not in earlier_candidacies and candidacy not in won
+        ]
+    )
 
 
 def mean(values: Sequence[int]) -> float:

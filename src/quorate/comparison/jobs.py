@@ -1,4 +1,4 @@
-"""All trials of a comparison as tasks, which worker processes can carry out in any order, and what came of them."""
+"""Plans the benchmarks of a protocol comparison as independent tasks and runs them in worker processes."""
 
 from __future__ import annotations
 
@@ -7,149 +7,167 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from quorate.comparison.commits import CommitFigures, CommitSize, measure_commits
-from quorate.comparison.crashes import Crash, CrashFigures, measure_crashes
-from quorate.comparison.partitions import Partition, PartitionFigures, measure_partition, partitions_of
-from quorate.comparison.profiles import PROFILES, STEPS, VARIANTS, variant_of
-from quorate.comparison.testbed import Setting
-from quorate.simulation.runner.process_pool import Lost, Workers
+from quorate.comparison.commits import CommitResult, CommitWorkload, measure_commits
+from quorate.comparison.crashes import CrashResult, CrashType, measure_crashes
+from quorate.comparison.partitions import PartitionResult, PartitionScenario, measure_partition, scenarios_for
+from quorate.comparison.profiles import PROFILES, STEPS, VARIANTS, parse_variant
+from quorate.comparison.testbed import BenchmarkConfig
+from quorate.simulation.runner.process_pool import ProcessPool, TaskFailure
 
-TASK_LIMIT_S: Final = 300.0
-"""Of real time; each takes some seconds."""
-LOOK_S: Final = 0.1
+TASK_TIMEOUT_S: Final = 300.0
+"""In wall-clock time. A task normally takes a few seconds."""
+POLL_INTERVAL_S: Final = 0.1
 
-Figures: TypeAlias = CommitFigures | CrashFigures | PartitionFigures
+BenchmarkResult: TypeAlias = CommitResult | CrashResult | PartitionResult
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
-    """What is compared, and how much of it."""
+class ComparisonOptions:
+    """The network profiles, protocol variants, cluster size and workload sizes of a comparison."""
 
     profiles: tuple[str, ...] = tuple(PROFILES)
     variants: tuple[str, ...] = tuple(VARIANTS)
     nodes: int = 5
     seed: int = 0
-    commits: CommitSize = field(default_factory=CommitSize)
+    commits: CommitWorkload = field(default_factory=CommitWorkload)
     crashes: int = 15
-    """Of each kind."""
+    """Number of crashes of each type."""
 
 
 @dataclass(frozen=True, slots=True)
-class Task:
-    """One trial.  Exactly one of `crash` and `partition` is set, or none: then it is of commits."""
+class BenchmarkTask:
+    """One benchmark run. It measures crashes if `crash` is set, a partition if `partition` is set, and otherwise
+    commits.
+    """
 
-    choice: Choice
+    options: ComparisonOptions
     variant: str
     profile: str
-    """`STEPS.name`, or a name in PROFILES."""
-    crash: Crash | None = None
+    """`STEPS.name`, or a name in `PROFILES`."""
+    crash: CrashType | None = None
     partition: int | None = None
-    """Index in `partitions`."""
+    """An index into the result of `applicable_scenarios`."""
 
 
 @dataclass(slots=True)
-class Found:
-    """All figures.  Each by variant, within what is named first."""
+class ComparisonResults:
+    """All results of a protocol comparison. The innermost key of each mapping is the variant's name."""
 
-    steps: dict[str, CommitFigures] = field(default_factory=dict)
-    commits: dict[str, dict[str, CommitFigures]] = field(default_factory=dict)
-    """By profile."""
-    crashes: dict[str, dict[str, dict[str, CrashFigures]]] = field(default_factory=dict)
-    """By profile and kind of crash."""
-    partitions: dict[str, dict[str, PartitionFigures]] = field(default_factory=dict)
-    """By partition."""
-
-
-class TaskFailed(Exception):
-    """A trial did not come to its end; the text says which, and why."""
+    steps: dict[str, CommitResult] = field(default_factory=dict)
+    commits: dict[str, dict[str, CommitResult]] = field(default_factory=dict)
+    """By profile and variant."""
+    crashes: dict[str, dict[str, dict[str, CrashResult]]] = field(default_factory=dict)
+    """By profile, crash type and variant."""
+    partitions: dict[str, dict[str, PartitionResult]] = field(default_factory=dict)
+    """By partition and variant."""
 
 
-def tasks_of(choice: Choice) -> list[Task]:
-    """In the order in which figures are shown."""
-    tasks = [Task(choice, variant, STEPS.name) for variant in choice.variants]
-    tasks += [Task(choice, variant, profile) for profile in choice.profiles for variant in choice.variants]
+class TaskFailedError(Exception):
+    """A benchmark task did not finish. The message names the task and the reason."""
+
+
+def plan_tasks(options: ComparisonOptions) -> list[BenchmarkTask]:
+    """Return all tasks of a comparison, in the order in which their results are displayed."""
+    tasks = [BenchmarkTask(options, variant, STEPS.name) for variant in options.variants]
+    tasks += [BenchmarkTask(options, variant, profile) for profile in options.profiles for variant in options.variants]
     tasks += [
-        Task(choice, variant, profile, crash=crash)
-        for profile in choice.profiles
-        for crash in Crash
-        for variant in choice.variants
+        BenchmarkTask(options, variant, profile, crash=crash)
+        for profile in options.profiles
+        for crash in CrashType
+        for variant in options.variants
     ]
     tasks += [
-        Task(choice, variant, PARTED_ON, partition=number)
-        for number in range(len(partitions(choice)))
-        for variant in choice.variants
+        BenchmarkTask(options, variant, PARTITION_PROFILE, partition=index)
+        for index in range(len(applicable_scenarios(options)))
+        for variant in options.variants
     ]
     return tasks
 
 
-def partitions(choice: Choice) -> list[Partition]:
-    """Sizes of quorums that were given are meant for `choice.nodes`, so with them none of a cluster of another size."""
-    given = any(variant_of(name).given_sizes is not None for name in choice.variants)
-    return [of for of in partitions_of(choice.nodes) if not given or of.nodes in (None, choice.nodes)]
+def applicable_scenarios(options: ComparisonOptions) -> list[PartitionScenario]:
+    """Return the partition scenarios to run.
 
-
-PARTED_ON: Final = "rack"
-"""Who can write does not depend on how far apart nodes are."""
-
-
-def perform(task: Task) -> Figures:
-    """The same task gives the same figures, in any process."""
-    choice = task.choice
-    profile = STEPS if task.profile == STEPS.name else PROFILES[task.profile]
-    # The same seed for all variants: they meet the same delays as far as they do the same.
-    setting = Setting(variant_of(task.variant), choice.nodes, profile, f"{choice.seed}/{profile.name}")
-    if task.crash is not None:
-        return measure_crashes(setting, task.crash, choice.crashes)
-    if task.partition is not None:
-        partition = partitions(choice)[task.partition]
-        nodes = partition.nodes or choice.nodes
-        return measure_partition(Setting(setting.variant, nodes, profile, setting.seed), partition)
-    return measure_commits(setting, choice.commits)
-
-
-def compare(choice: Choice, progress: Callable[[int, int], None], processes: int = 0) -> Found:
-    """Carry all trials out, on so many processes (0: as many as there are processors).  Raises TaskFailed.
-
-    `progress` is told how many are done, of how many.
+    Explicit quorum sizes are valid only for `options.nodes`. If a variant has them, scenarios that require another
+    cluster size are skipped.
     """
-    tasks = tasks_of(choice)
-    done: dict[Task, Figures] = {}
-    # Those that take longest first, so that no process is left alone with one at the end.
-    waiting = sorted(tasks, key=_is_long)
-    with Workers(processes or os.cpu_count() or 1, perform) as workers:
-        while len(done) < len(tasks):
+    has_explicit_sizes = any(parse_variant(name).explicit_sizes is not None for name in options.variants)
+    return [
+        scenario
+        for scenario in scenarios_for(options.nodes)
+        if not has_explicit_sizes or scenario.nodes in (None, options.nodes)
+    ]
+
+
+PARTITION_PROFILE: Final = "rack"
+"""One profile is enough, because availability during a partition does not depend on network delays."""
+
+
+def run_task(task: BenchmarkTask) -> BenchmarkResult:
+    """Run one benchmark. A task gives the same result in every process."""
+    options = task.options
+    profile = STEPS if task.profile == STEPS.name else PROFILES[task.profile]
+    # All variants use the same seed, so they see the same delays for as long as they behave the same.
+    config = BenchmarkConfig(parse_variant(task.variant), options.nodes, profile, f"{options.seed}/{profile.name}")
+    if task.crash is not None:
+        return measure_crashes(config, task.crash, options.crashes)
+    if task.partition is not None:
+        partition = applicable_scenarios(options)[task.partition]
+        nodes = partition.nodes or options.nodes
+        return measure_partition(BenchmarkConfig(config.variant, nodes, profile, config.seed), partition)
+    return measure_commits(config, options.commits)
+
+
+def compare(options: ComparisonOptions, progress: Callable[[int, int], None], processes: int = 0) -> ComparisonResults:
+    """Run all benchmarks of a comparison in parallel.
+
+    Args:
+        options: The variants, profiles and workload sizes.
+        progress: Called periodically with the number of finished tasks and the total.
+        processes: Number of worker processes, or 0 for one per CPU.
+
+    Raises:
+        TaskFailedError: A task failed or timed out.
+    """
+    tasks = plan_tasks(options)
+    results: dict[BenchmarkTask, BenchmarkResult] = {}
+    # Tasks are popped from the end, so the slowest start first and no worker is left running one alone at the end.
+    queued = sorted(tasks, key=_is_slow)
+    with ProcessPool(processes or os.cpu_count() or 1, run_task) as workers:
+        while len(results) < len(tasks):
             for worker in workers.idle:
-                if waiting:
-                    workers.begin(worker, waiting.pop(), TASK_LIMIT_S)
-            for _, task, result in workers.wait(LOOK_S):
-                if isinstance(result, Lost):
-                    raise TaskFailed(f"{_name(task)}: {result.text}")
-                done[task] = result
-            progress(len(done), len(tasks))
-    return gather((task, done[task]) for task in tasks)
+                if queued:
+                    workers.submit(worker, queued.pop(), TASK_TIMEOUT_S)
+            for _, task, result in workers.wait(POLL_INTERVAL_S):
+                if isinstance(result, TaskFailure):
+                    raise TaskFailedError(f"{_describe_task(task)}: {result.text}")
+                results[task] = result
+            progress(len(results), len(tasks))
+    return collect_results((task, results[task]) for task in tasks)
 
 
-def _is_long(task: Task) -> bool:
+def _is_slow(task: BenchmarkTask) -> bool:
     return task.profile in ("continents", STEPS.name)
 
 
-def _name(task: Task) -> str:
-    what = task.crash.value if task.crash is not None else "commits"
+def _describe_task(task: BenchmarkTask) -> str:
+    benchmark = task.crash.value if task.crash is not None else "commits"
     if task.partition is not None:
-        what = partitions(task.choice)[task.partition].name
-    return f"{task.variant} on {task.profile}, {what}"
+        benchmark = applicable_scenarios(task.options)[task.partition].name
+    return f"{task.variant} on {task.profile}, {benchmark}"
 
 
-def gather(results: Iterator[tuple[Task, Figures]] | Sequence[tuple[Task, Figures]]) -> Found:
-    found = Found()
-    for task, figures in results:
-        if isinstance(figures, CrashFigures):
-            by_kind = found.crashes.setdefault(task.profile, {}).setdefault(figures.kind, {})
-            by_kind[task.variant] = figures
-        elif isinstance(figures, PartitionFigures):
-            found.partitions.setdefault(figures.partition, {})[task.variant] = figures
+def collect_results(
+    results: Iterator[tuple[BenchmarkTask, BenchmarkResult]] | Sequence[tuple[BenchmarkTask, BenchmarkResult]],
+) -> ComparisonResults:
+    comparison = ComparisonResults()
+    for task, result in results:
+        if isinstance(result, CrashResult):
+            by_kind = comparison.crashes.setdefault(task.profile, {}).setdefault(result.kind, {})
+            by_kind[task.variant] = result
+        elif isinstance(result, PartitionResult):
+            comparison.partitions.setdefault(result.partition, {})[task.variant] = result
         elif task.profile == STEPS.name:
-            found.steps[task.variant] = figures
+            comparison.steps[task.variant] = result
         else:
-            found.commits.setdefault(task.profile, {})[task.variant] = figures
-    return found
+            comparison.commits.setdefault(task.profile, {})[task.variant] = result
+    return comparison

@@ -1,11 +1,11 @@
-"""Who can write, and who can read what, while the nodes are parted: the choice that the CAP theorem names, as a table.
+"""Benchmark of which nodes can serve writes and reads during a network partition (the CAP trade-off).
 
-Clients stand beside their nodes and reach no other.  A trial waits until the elections that the partition sets off are
-over, then asks every node for everything:
+Each client can reach only the node next to it. The benchmark waits for the elections that the partition triggers, and
+then sends these requests to every node:
 
-- write: put a key
-- linearizable read: sees every write that was answered before it began, or does not come about
-- serializable read: what the node itself has; *stale* where it misses a write that somebody got answered
+- write: puts a key.
+- linearizable read: either sees every write that was acknowledged before it began, or fails.
+- serializable read: returns the node's local state, which is *stale* if it misses an acknowledged write.
 """
 
 from __future__ import annotations
@@ -14,113 +14,130 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from quorate.comparison.testbed import NoLeader, Setting, Stage, connect, get, in_peace, put, stage
+from quorate.comparison.testbed import (
+    BenchmarkConfig,
+    ClusterTestbed,
+    NoLeaderError,
+    connect,
+    deterministic,
+    put_request,
+    range_request,
+    running_testbed,
+)
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.status import GrpcError
-from quorate.simulation.harness.cluster import host_of
+from quorate.simulation.harness.cluster import node_host
 from quorate.wire.etcd.messages import RangeResponse
 
 LEADER: NodeId = 0
-UNTIL_SETTLED_S = 15.0
-ANSWER_LIMIT_S = 10.0
-"""Longer than the door lets a request wait."""
-UNTIL_HEARD_S = 1.0
-"""After a write: by then all nodes that can hear of it have."""
+SETTLE_TIME_S = 15.0
+REQUEST_TIMEOUT_S = 10.0
+"""Longer than the frontend lets a request wait."""
+PROPAGATION_TIME_S = 1.0
+"""Time for a write to reach every node that it can reach."""
 PREFIX = b"key/"
-OLD, NEW = b"old", b"new"
+OLD_VALUE, NEW_VALUE = b"old", b"new"
 
 Link: TypeAlias = tuple[NodeId, NodeId]
-"""From the first to the second nothing goes."""
+"""A one-way link, as (source, target)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Side:
-    """Nodes that fare alike."""
+class PartitionSide:
+    """A named group of nodes that a partition affects in the same way."""
 
     name: str
     nodes: tuple[NodeId, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Partition:
-    """Some links of a cluster whose leader is node 0."""
+class PartitionScenario:
+    """A partition to benchmark: the sides and the links to cut in a cluster whose leader is node 0."""
 
     name: str
-    sides: Callable[[int], list[Side]]
-    """Of so many nodes."""
-    cuts: Callable[[list[Side]], Iterable[Link]]
+    sides: Callable[[int], list[PartitionSide]]
+    """Returns the sides for a given cluster size."""
+    cuts: Callable[[list[PartitionSide]], Iterable[Link]]
     nodes: int | None = None
-    """Only in a cluster of so many."""
-    least_nodes: int = 3
+    """The cluster size that the scenario requires, or `None` if any size works."""
+    min_nodes: int = 3
 
 
-def _between(sides: list[Side]) -> Iterable[Link]:
-    """Whole sides do not hear each other."""
+def _links_between_sides(sides: list[PartitionSide]) -> Iterable[Link]:
+    """Return all links between nodes on different sides."""
     return [
-        (one, other)
+        (source, target)
         for side in sides
-        for rest in sides
-        if side is not rest
-        for one in side.nodes
-        for other in rest.nodes
+        for other_side in sides
+        if side is not other_side
+        for source in side.nodes
+        for target in other_side.nodes
     ]
 
 
-def _among_others(sides: list[Side]) -> Iterable[Link]:
+def _links_within_second_side(sides: list[PartitionSide]) -> Iterable[Link]:
     others = sides[1].nodes
-    return [(one, other) for one in others for other in others if one != other]
+    return [(source, target) for source in others for target in others if source != target]
 
 
-def _everywhere(sides: list[Side]) -> Iterable[Link]:
+def _all_links(sides: list[PartitionSide]) -> Iterable[Link]:
     nodes = [node for side in sides for node in side.nodes]
-    return [(one, other) for one in nodes for other in nodes if one != other]
+    return [(source, target) for source in nodes for target in nodes if source != target]
 
 
-def _from_first(sides: list[Side]) -> Iterable[Link]:
-    return [(one, other) for one in sides[0].nodes for other in sides[1].nodes]
+def _links_from_first_side(sides: list[PartitionSide]) -> Iterable[Link]:
+    return [(source, target) for source in sides[0].nodes for target in sides[1].nodes]
 
 
-def _to_first(sides: list[Side]) -> Iterable[Link]:
-    return [(other, one) for one, other in _from_first(sides)]
+def _links_to_first_side(sides: list[PartitionSide]) -> Iterable[Link]:
+    return [(target, source) for source, target in _links_from_first_side(sides)]
 
 
-def _leader_and(companions: Callable[[int], int], name: str, rest: str) -> Callable[[int], list[Side]]:
-    """The leader with so many followers, and the rest."""
+def _split_with_leader(
+    follower_count: Callable[[int], int], name: str, rest_name: str
+) -> Callable[[int], list[PartitionSide]]:
+    """Return a function that splits a cluster into the leader with `follower_count(nodes)` followers, and the rest."""
 
-    def sides(nodes: int) -> list[Side]:
-        cut = 1 + companions(nodes)
-        return [Side(name, tuple(range(cut))), Side(rest, tuple(range(cut, nodes)))]
+    def sides(nodes: int) -> list[PartitionSide]:
+        boundary = 1 + follower_count(nodes)
+        return [PartitionSide(name, tuple(range(boundary))), PartitionSide(rest_name, tuple(range(boundary, nodes)))]
 
     return sides
 
 
-def _follower_alone(nodes: int) -> list[Side]:
-    return [Side("that follower", (1,)), Side("others, the old leader too", (0, *range(2, nodes)))]
+def _follower_and_rest(nodes: int) -> list[PartitionSide]:
+    return [PartitionSide("that follower", (1,)), PartitionSide("others, the old leader too", (0, *range(2, nodes)))]
 
 
-_ALONE = _leader_and(lambda _: 0, "leader", "others")
+_LEADER_AND_REST = _split_with_leader(lambda _: 0, "leader", "others")
 
 PARTITIONS = (
-    Partition("leader cut off", _leader_and(lambda _: 0, "leader", "majority"), _between),
-    Partition(
+    PartitionScenario("leader cut off", _split_with_leader(lambda _: 0, "leader", "majority"), _links_between_sides),
+    PartitionScenario(
         "leader in a minority",
-        _leader_and(lambda nodes: (nodes - 1) // 2 - 1, "leader's side", "majority"),
-        _between,
-        least_nodes=5,
+        _split_with_leader(lambda nodes: (nodes - 1) // 2 - 1, "leader's side", "majority"),
+        _links_between_sides,
+        min_nodes=5,
     ),
-    Partition("minority cut off", _leader_and(lambda nodes: nodes // 2, "leader's majority", "minority"), _between),
-    Partition("only the leader sees all", _ALONE, _among_others),
-    Partition("only a follower sees all", _follower_alone, _among_others),
-    Partition("leader not heard", _ALONE, _from_first),
-    Partition("leader hears nobody", _ALONE, _to_first),
-    Partition("every node alone", _ALONE, _everywhere),
-    Partition("two halves", _leader_and(lambda _: 1, "leader's half", "other half"), _between, nodes=4),
+    PartitionScenario(
+        "minority cut off",
+        _split_with_leader(lambda nodes: nodes // 2, "leader's majority", "minority"),
+        _links_between_sides,
+    ),
+    PartitionScenario("only the leader sees all", _LEADER_AND_REST, _links_within_second_side),
+    PartitionScenario("only a follower sees all", _follower_and_rest, _links_within_second_side),
+    PartitionScenario("leader not heard", _LEADER_AND_REST, _links_from_first_side),
+    PartitionScenario("leader hears nobody", _LEADER_AND_REST, _links_to_first_side),
+    PartitionScenario("every node alone", _LEADER_AND_REST, _all_links),
+    PartitionScenario(
+        "two halves", _split_with_leader(lambda _: 1, "leader's half", "other half"), _links_between_sides, nodes=4
+    ),
 )
 
 
 @dataclass(frozen=True, slots=True)
-class SideFigures:
-    """What the clients beside the nodes of one side could do.  Numbers of nodes at which it worked."""
+class SideResult:
+    """The number of nodes on one side of a partition at which each type of request succeeded."""
 
     side: str
     nodes: int
@@ -128,106 +145,111 @@ class SideFigures:
     linearizable_reads: int
     serializable_reads: int
     stale_reads: int
-    """Of the serializable ones."""
+    """The number of serializable reads that were stale."""
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionFigures:
-    """Of one variant in one partition."""
+class PartitionResult:
+    """The availability of each side of one partition under one protocol variant."""
 
     partition: str
     nodes: int
-    sides: tuple[SideFigures, ...]
+    sides: tuple[SideResult, ...]
 
 
-def partitions_of(nodes: int) -> list[Partition]:
-    """Those that a comparison of clusters of so many nodes shows; halves are of four in any case."""
-    return [partition for partition in PARTITIONS if partition.nodes is not None or nodes >= partition.least_nodes]
+def scenarios_for(nodes: int) -> list[PartitionScenario]:
+    """Return the scenarios that apply to a cluster of this size, plus those that have their own fixed size."""
+    return [partition for partition in PARTITIONS if partition.nodes is not None or nodes >= partition.min_nodes]
 
 
-class StaleRead(Exception):
-    """A linearizable read missed a write that was answered before it: a bug, and no figure."""
+class StaleReadError(Exception):
+    """A linearizable read missed a previously acknowledged write. This is a bug, not a benchmark result."""
 
 
-@in_peace
-def measure_partition(setting: Setting, partition: Partition) -> PartitionFigures:
-    """`setting.nodes` is as the partition wants it."""
-    with stage(setting) as on:
-        sides = partition.sides(setting.nodes)
-        asked = _Asked(on)
-        if len(asked.write(OLD)) < setting.nodes:
-            raise NoLeader(f"{setting}: not every node can write while nothing is wrong")
-        on.pass_time(UNTIL_HEARD_S)
-        for one, other in partition.cuts(sides):
-            on.simulation.network.cut(host_of(one), host_of(other))
-        on.pass_time(UNTIL_SETTLED_S)
-        written = asked.write(NEW)
-        on.pass_time(UNTIL_HEARD_S)
-        linearizable = asked.read(serializable=False)
-        serializable = asked.read(serializable=True)
+@deterministic
+def measure_partition(config: BenchmarkConfig, partition: PartitionScenario) -> PartitionResult:
+    """Partition a cluster and count the nodes on each side that serve writes and reads.
+
+    `config.nodes` must be a size that the scenario supports.
+    """
+    with running_testbed(config) as testbed:
+        sides = partition.sides(config.nodes)
+        clients = _NodeClients(testbed)
+        if len(clients.write(OLD_VALUE)) < config.nodes:
+            raise NoLeaderError(f"{config}: some nodes could not write even before the partition")
+        testbed.advance(PROPAGATION_TIME_S)
+        for source, target in partition.cuts(sides):
+            testbed.simulation.network.cut(node_host(source), node_host(target))
+        testbed.advance(SETTLE_TIME_S)
+        written = clients.write(NEW_VALUE)
+        testbed.advance(PROPAGATION_TIME_S)
+        linearizable = clients.read(serializable=False)
+        serializable = clients.read(serializable=True)
     for node, values in linearizable.items():
         if not _is_fresh(values, written):
-            raise StaleRead(f"{setting}, {partition.name}: node {node} read {values} after nodes {written} had written")
+            raise StaleReadError(
+                f"{config}, {partition.name}: node {node} read {values} after nodes {written} had written"
+            )
 
-    def figures(side: Side) -> SideFigures:
-        read = [node for node in side.nodes if node in serializable]
-        return SideFigures(
+    def side_result(side: PartitionSide) -> SideResult:
+        readers = [node for node in side.nodes if node in serializable]
+        return SideResult(
             side=side.name,
             nodes=len(side.nodes),
             writes=len([node for node in side.nodes if node in written]),
             linearizable_reads=len([node for node in side.nodes if node in linearizable]),
-            serializable_reads=len(read),
-            stale_reads=len([node for node in read if not _is_fresh(serializable[node], written)]),
+            serializable_reads=len(readers),
+            stale_reads=len([node for node in readers if not _is_fresh(serializable[node], written)]),
         )
 
-    return PartitionFigures(partition.name, setting.nodes, tuple(map(figures, sides)))
+    return PartitionResult(partition.name, config.nodes, tuple(map(side_result, sides)))
 
 
 def _is_fresh(values: Mapping[bytes, bytes], written: Iterable[NodeId]) -> bool:
-    return all(values.get(_key_of(node)) == NEW for node in written)
+    return all(values.get(_key_of(node)) == NEW_VALUE for node in written)
 
 
 def _key_of(node: NodeId) -> bytes:
-    """Each node's client has its own: whether one can write does not depend on the others."""
+    """Return the key that this node's client writes. Separate keys keep the writes independent of each other."""
     return PREFIX + b"%d" % node
 
 
-class _Asked:
-    """Clients beside all nodes, asked all at once."""
+class _NodeClients:
+    """One client per node, used to send a request to all nodes concurrently."""
 
-    def __init__(self, on: Stage) -> None:
-        self._on = on
-        self._machines = {node: on.client(node) for node in range(on.setting.nodes)}
+    def __init__(self, testbed: ClusterTestbed) -> None:
+        self._testbed = testbed
+        self._machines = {node: testbed.boot_client(node) for node in range(testbed.config.nodes)}
 
     def write(self, value: bytes) -> list[NodeId]:
-        """The nodes at which it was answered."""
-        return list(self._ask(lambda node: put(_key_of(node), value)))
+        """Write `value` through every node, and return the nodes that acknowledged it."""
+        return list(self._send_to_all(lambda node: put_request(_key_of(node), value)))
 
     def read(self, *, serializable: bool) -> dict[NodeId, dict[bytes, bytes]]:
-        """Everything, as the nodes that answered have it."""
+        """Read all keys through every node, and return the results of the nodes that responded."""
         end = PREFIX[:-1] + bytes([PREFIX[-1] + 1])
-        answers = self._ask(lambda _: get(PREFIX, serializable=serializable, end=end))
+        responses = self._send_to_all(lambda _: range_request(PREFIX, serializable=serializable, end=end))
         return {
-            node: {found.key: found.value for found in RangeResponse.FromString(answer).kvs}
-            for node, answer in answers.items()
+            node: {item.key: item.value for item in RangeResponse.FromString(response).kvs}
+            for node, response in responses.items()
         }
 
-    def _ask(self, request_of: Callable[[NodeId], tuple[str, bytes]]) -> dict[NodeId, bytes]:
-        """The answers of those that gave one in time."""
-        answers: dict[NodeId, bytes] = {}
+    def _send_to_all(self, make_request: Callable[[NodeId], tuple[str, bytes]]) -> dict[NodeId, bytes]:
+        """Send one request to each node, and return the successful responses by node."""
+        responses: dict[NodeId, bytes] = {}
 
-        async def ask(node: NodeId) -> None:
+        async def send(node: NodeId) -> None:
             try:
                 channel = await connect(node)
                 try:
-                    answers[node] = await channel.unary(*request_of(node), ANSWER_LIMIT_S)
+                    responses[node] = await channel.unary(*make_request(node), REQUEST_TIMEOUT_S)
                 finally:
                     await channel.close()
             except GrpcError:
                 return
 
-        tasks = [self._on.simulation.start(machine, ask(node)) for node, machine in self._machines.items()]
-        self._on.wait_for(lambda: all(task.done() for task in tasks))
+        tasks = [self._testbed.simulation.start(machine, send(node)) for node, machine in self._machines.items()]
+        self._testbed.wait_for(lambda: all(task.done() for task in tasks))
         for task in tasks:
             task.result()
-        return dict(sorted(answers.items()))
+        return dict(sorted(responses.items()))

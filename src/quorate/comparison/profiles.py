@@ -1,6 +1,6 @@
-"""The networks that protocols are compared on, by name, and what is compared.
+"""The simulated network profiles and the consensus protocol variants that `quorate compare` benchmarks.
 
-A profile says where nodes are and how far apart.  Clients stand beside a node, at the same place.
+A profile specifies where the nodes are and the delays between them. Each client is at the same site as its node.
 """
 
 from __future__ import annotations
@@ -10,64 +10,64 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TypeAlias
 
-from quorate.consensus.api.quorums import Flexible
+from quorate.consensus.api.quorums import FlexibleQuorum
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.paxos import flexible
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.protocols import quorum_sizes
 
-Bounds: TypeAlias = tuple[float, float]
-"""Of a time in seconds; what happens lies anywhere between, each time anew."""
+DelayRange: TypeAlias = tuple[float, float]
+"""The minimum and maximum of a delay in seconds. Each occurrence takes a new random value in this range."""
 
-SAME_PLACE_S: Bounds = (50e-6, 150e-6)
-QUICK_SYNC_S: Bounds = (50e-6, 300e-6)
-"""How long a sync takes on a good local disk (docs/performance.md)."""
+LOCAL_DELAY_S: DelayRange = (50e-6, 150e-6)
+FAST_SYNC_S: DelayRange = (50e-6, 300e-6)
+"""The duration of an fsync on a good local disk (docs/performance.md)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Profile:
-    """Node i is at place i modulo the number of places."""
+class NetworkProfile:
+    """The delays, packet loss and disk speeds of a simulated deployment. Nodes are assigned to `places` round-robin."""
 
     name: str
     title: str
     about: str
     places: tuple[str, ...]
-    one_way_s: Mapping[tuple[int, int], Bounds] = field(default_factory=dict)
-    """Between two places, the smaller number first."""
-    same_place_s: Bounds = SAME_PLACE_S
+    one_way_s: Mapping[tuple[int, int], DelayRange] = field(default_factory=dict)
+    """One-way delay for each pair of sites, with the lower index first."""
+    same_place_s: DelayRange = LOCAL_DELAY_S
     loss: float = 0.0
-    """Share of what goes between two nodes that is lost on the way and sent again by TCP."""
-    sync_s: Bounds = QUICK_SYNC_S
+    """Fraction of the packets between two nodes that are lost and retransmitted by TCP."""
+    sync_s: DelayRange = FAST_SYNC_S
     slow_delay_factor: float = 1.0
-    """The last node's messages, both ways, take so many times as long."""
-    slow_sync_s: Bounds | None = None
-    """And its syncs this long."""
+    """Multiplies the delay of messages to and from the last node."""
+    slow_sync_s: DelayRange | None = None
+    """The fsync duration of the last node, if it is slow."""
 
-    def place_of(self, node: int) -> int:
+    def site_of(self, node: int) -> int:
         return node % len(self.places)
 
-    def delay_s(self, one: int, other: int) -> Bounds:
-        """One way between two nodes, or what stands beside them."""
-        first, second = sorted((self.place_of(one), self.place_of(other)))
+    def delay_s(self, node: int, other: int) -> DelayRange:
+        """Return the range of the one-way delay between the sites of two nodes."""
+        first, second = sorted((self.site_of(node), self.site_of(other)))
         return self.same_place_s if first == second else self.one_way_s[first, second]
 
 
-RACK = Profile("rack", "one rack", "all nodes in one rack: 0.2 ms there and back", ("rack",))
-ZONES = Profile(
+RACK = NetworkProfile("rack", "one rack", "all nodes in one rack: 0.2 ms round trip", ("rack",))
+ZONES = NetworkProfile(
     "zones",
     "three zones",
-    "three data centres of one region: 1.2 ms there and back between them",
+    "three data centers in one region: 1.2 ms round trip between them",
     ("zone a", "zone b", "zone c"),
     {(0, 1): (0.5e-3, 0.7e-3), (1, 2): (0.5e-3, 0.7e-3), (0, 2): (0.5e-3, 0.7e-3)},
 )
-CONTINENTS = Profile(
+CONTINENTS = NetworkProfile(
     "continents",
     "three continents",
-    "Europe, America, Asia: 85 ms there and back from Europe to America, 165 on to Asia, 230 from Europe to Asia",
+    "round trips of 85 ms between Europe and America, 165 ms between America and Asia, 230 ms between Europe and Asia",
     ("Europe", "America", "Asia"),
     {(0, 1): (40e-3, 45e-3), (1, 2): (80e-3, 85e-3), (0, 2): (112e-3, 118e-3)},
 )
-SLOW_NODE = Profile(
+SLOW_NODE = NetworkProfile(
     "slow-node",
     "one slow node",
     "one rack; the last node's messages take ten times as long, and its syncs 20 to 40 ms",
@@ -75,89 +75,90 @@ SLOW_NODE = Profile(
     slow_delay_factor=10.0,
     slow_sync_s=(20e-3, 40e-3),
 )
-LOSSY = Profile(
+LOSSY = NetworkProfile(
     "lossy",
     "lossy links",
-    "three zones, and between any two nodes one packet in a hundred is lost: TCP sends it again after 0.2 s",
+    "three zones with 1% packet loss between nodes; TCP retransmits after 0.2 s",
     ZONES.places,
     ZONES.one_way_s,
     loss=0.01,
 )
-PROFILES: Mapping[str, Profile] = MappingProxyType(
+PROFILES: Mapping[str, NetworkProfile] = MappingProxyType(
     {profile.name: profile for profile in (RACK, ZONES, CONTINENTS, SLOW_NODE, LOSSY)}
 )
 
-STEPS = Profile(
+STEPS = NetworkProfile(
     "steps",
     "steps",
-    "every message takes exactly 50 ms one way, disks and a client's way to its node no time: time counts steps",
+    "every message takes exactly 50 ms one way; disks and client links take no time, so latency counts message steps",
     ("everywhere",),
     same_place_s=(0.05, 0.05),
     sync_s=(0.0, 0.0),
 )
-"""Not a network that anybody has: one on which a time is a number of round trips."""
+"""An artificial network in which a latency translates directly into a number of round trips."""
 
 
 @dataclass(frozen=True, slots=True)
-class Variant:
-    """One of what is compared: a protocol, with quorums that are majorities or of other sizes."""
+class ProtocolVariant:
+    """A consensus protocol to benchmark, with either majority quorums or custom quorum sizes."""
 
     name: str
     protocol: str
     is_flexible: bool = False
-    """With sizes that follow from the number of nodes."""
-    given_sizes: tuple[int, int] | None = None
-    """Of the quorums of phase 1 and phase 2; not of one that is flexible."""
+    """Whether the quorum sizes are derived from the number of nodes."""
+    explicit_sizes: tuple[int, int] | None = None
+    """The phase 1 and phase 2 quorum sizes. Ignored if `is_flexible` is set."""
 
     def sizes(self, nodes: int) -> tuple[int, int] | None:
-        """(phase 1, phase 2) where they are no majorities.
+        """Return the phase 1 and phase 2 quorum sizes, or `None` for majority quorums.
 
-        Of *flexible* phase 2 is one less than a majority, phase 1 the least that is safe.
+        The flexible variant uses one less than a majority for phase 2, and the smallest safe size for phase 1.
         """
         if not self.is_flexible:
-            return self.given_sizes
-        decision = max(1, nodes // 2)
-        return nodes + 1 - decision, decision
+            return self.explicit_sizes
+        phase2_size = max(1, nodes // 2)
+        return nodes + 1 - phase2_size, phase2_size
 
-    def problem(self, nodes: int) -> str | None:
-        """Why so many nodes cannot have its quorums."""
+    def validation_error(self, nodes: int) -> str | None:
+        """Return the reason that the quorum sizes are invalid for this cluster size, or `None` if they are valid."""
         sizes = self.sizes(nodes)
         try:
             if sizes is not None:
-                Flexible(tuple(range(nodes)), *sizes)
+                FlexibleQuorum(tuple(range(nodes)), *sizes)
         except ValueError as error:
             return str(error)
         return None
 
     def title(self, nodes: int) -> str:
-        """Also what a node is told with the setting `protocol`."""
+        """Return the display name, which is also a valid value for a node's `protocol` setting."""
         sizes = self.sizes(nodes)
         return self.protocol if sizes is None else f"{self.protocol}:{sizes[0]}+{sizes[1]}"
 
     def build(self, nodes: int) -> ConsensusProtocol:
-        """For nodes that can have its quorums; see `problem`."""
+        """Return the protocol for a cluster of this size. Check `validation_error` first."""
         sizes = self.sizes(nodes)
         return PROTOCOLS[self.protocol] if sizes is None else flexible(*sizes)
 
 
-VARIANTS: Mapping[str, Variant] = MappingProxyType(
+VARIANTS: Mapping[str, ProtocolVariant] = MappingProxyType(
     {
         variant.name: variant
         for variant in (
-            Variant("raft", "raft"),
-            Variant("paxos", "paxos"),
-            Variant("zab", "zab"),
-            Variant("flexible", "paxos", is_flexible=True),
+            ProtocolVariant("raft", "raft"),
+            ProtocolVariant("paxos", "paxos"),
+            ProtocolVariant("zab", "zab"),
+            ProtocolVariant("flexible", "paxos", is_flexible=True),
         )
     }
 )
-"""What `--protocol` may name, beside paxos:4+2 and its like; see `variant_of`."""
+"""The named variants that `--protocol` accepts. It also accepts sizes, such as `paxos:4+2` (see `parse_variant`)."""
 
 
-def variant_of(name: str) -> Variant:
-    """One of VARIANTS, or Paxos with quorums of sizes of one's own, by the setting `protocol` of a node that has them.
+def parse_variant(name: str) -> ProtocolVariant:
+    """Return the variant for a name in `VARIANTS`, or for Paxos with explicit quorum sizes, such as `paxos:4+2`.
 
-    Raises KeyError.
+    Raises:
+        KeyError: The name is unknown.
     """
     sizes = quorum_sizes(name)
-    return VARIANTS[name] if sizes is None else Variant(name, name.partition(":")[0], given_sizes=sizes)
+    return VARIANTS[name] if sizes is None else ProtocolVariant(name, name.partition(":")[0], explicit_sizes=sizes)

@@ -1,8 +1,8 @@
-"""Notes what the replicas of a service say and who of them leads, without their knowing.
+"""Records the consensus messages, candidacies and leaderships of a service's replicas by wrapping them.
 
-A node is handed protocols (`Node(..., protocols)`); those from `Ledger.protocols` build the real replicas, each behind
-a `NotedReplica`.  What nodes say beside consensus, and the cluster's own group, is not noted here; the bytes of
-all that is said between nodes are counted by the network's meter (`stage`).
+A node is constructed with a set of protocols. Those returned by `ConsensusRecorder.wrap_protocols` build the real
+replica and wrap it in a `RecordingReplica`. Traffic other than consensus and that of the cluster's own group is not
+recorded here. The network meter in `testbed` counts the bytes of all traffic between nodes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Effects,
@@ -30,17 +30,17 @@ from quorate.consensus.zab import messages as zab
 from quorate.runtime.random_source import RandomSource
 
 ELECTION_MESSAGES = (
-    *(raft.RequestVote, raft.Vote),
-    *(paxos.PreVote, paxos.PreVoted, paxos.Prepare, paxos.Promise, paxos.Rejected),
+    *(raft.RequestVote, raft.RequestVoteResponse),
+    *(paxos.PreVote, paxos.PreVoteResponse, paxos.Prepare, paxos.Promise, paxos.Rejected),
     *(zab.Notification, zab.Leading, zab.FollowerInfo, zab.NewEpoch, zab.AckEpoch),
 )
-"""What is said to find a leader, from the first question to the last promise."""
+"""The message types used to elect a leader, from the first pre-vote to the last promise."""
 
 
-def candidacy_of(message: Message) -> int | None:
-    """The generation in which the sender of this message stands; None where it only asks, or says something else.
+def campaign_term(message: Message) -> int | None:
+    """Return the term in which the sender is campaigning, or `None` for a pre-vote or any other message.
 
-    Raft: a term for which votes are asked; Paxos: a ballot of phase 1; ZAB: an epoch that is proposed.
+    This is the term of a vote request in Raft, the phase 1 ballot in Paxos, and the proposed epoch in ZAB.
     """
     match message:
         case raft.RequestVote(pre_vote=False):
@@ -54,106 +54,112 @@ def candidacy_of(message: Message) -> int | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Led:
-    """A node's leadership became ready to take writes."""
+class LeadershipRecord:
+    """Records when a node became a leader that was ready for writes, and in which term."""
 
     at_s: float
     node: NodeId
-    generation: int
+    term: int
 
 
-class Ledger:
-    """One run: all nodes.  Times are true times in seconds."""
+class ConsensusRecorder:
+    """Collects message counts, candidacies and leaderships from all nodes of one run, in true time."""
 
     def __init__(self) -> None:
         self.messages: Counter[str] = Counter()
-        """Of the service's group, by class."""
+        """Number of messages sent in the service's group, by class name."""
         self.election_messages = 0
         self.candidacies: dict[tuple[NodeId, int], None] = {}
-        """(node, generation) of every candidacy that binds others."""
-        self.led: list[Led] = []
-        """Leaderships that became ready, in order."""
+        """The (node, term) of every candidacy, excluding pre-votes."""
+        self.leaderships: list[LeadershipRecord] = []
+        """The leaderships that became ready, in order."""
         self.timeout_spread = 1.0
-        """Election timeouts are drawn from the lower end of what the protocol asks for, this share of it: 1 is as in
-        production, and near 0 all nodes stand at nearly the same time."""
+        """The fraction of the protocol's election timeout range to use, starting at its lower end. Production uses 1.
+        With a value near 0, all nodes campaign at almost the same time.
+        """
 
-    def protocols(
+    def wrap_protocols(
         self, protocols: Mapping[str, ConsensusProtocol], node: NodeId, true_s: Callable[[], float]
     ) -> Mapping[str, ConsensusProtocol]:
-        """For one start of a node, whose first group is the service's: that one is noted.
+        """Return protocols for one incarnation of a node, which record its first group (the service's).
 
-        `true_s` is true time on the node's machine.
+        `true_s` returns the true time on the node's machine.
         """
-        start = _Start(self, node, true_s)
-        return MappingProxyType({name: _noted(protocol, start) for name, protocol in protocols.items()})
+        incarnation = _Incarnation(self, node, true_s)
+        return MappingProxyType({name: _with_recording(protocol, incarnation) for name, protocol in protocols.items()})
 
-    def stepped(self, node: NodeId, effects: Effects, now_s: Callable[[], float]) -> None:
+    def on_step(self, node: NodeId, effects: Effects, now_s: Callable[[], float]) -> None:
         for send in (*effects.messages, *effects.messages_after_persist):
             message = send.message
             self.messages[type(message).__name__] += 1
             if isinstance(message, ELECTION_MESSAGES):
                 self.election_messages += 1
-                generation = candidacy_of(message)
-                if generation is not None:
-                    self.candidacies[node, generation] = None
+                term = campaign_term(message)
+                if term is not None:
+                    self.candidacies[node, term] = None
         leadership = effects.leadership
         if leadership is not None and leadership.ready:
-            led = Led(now_s(), node, leadership.generation)
-            if not self.led or (self.led[-1].node, self.led[-1].generation) != (led.node, led.generation):
-                self.led.append(led)
+            record = LeadershipRecord(now_s(), node, leadership.term)
+            if not self.leaderships or (self.leaderships[-1].node, self.leaderships[-1].term) != (
+                record.node,
+                record.term,
+            ):
+                self.leaderships.append(record)
 
 
 @dataclass(slots=True)
-class _Start:
-    """One start of one node."""
+class _Incarnation:
+    """The recording state for one run of a node's process."""
 
-    ledger: Ledger
+    recorder: ConsensusRecorder
     node: NodeId
     true_s: Callable[[], float]
-    groups: int = 0
-    """Built so far."""
+    groups_built: int = 0
+    """Number of replicas built so far."""
 
 
-def _noted(protocol: ConsensusProtocol, start: _Start) -> ConsensusProtocol:
-    def build(config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> Replica:
-        start.groups += 1
-        if start.groups > 1:
+def _with_recording(protocol: ConsensusProtocol, incarnation: _Incarnation) -> ConsensusProtocol:
+    def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
+        incarnation.groups_built += 1
+        if incarnation.groups_built > 1:
             return protocol.build(config, recovered, random, now_ms)
-        return NotedReplica(protocol.build(config, recovered, _Timeouts(random, start.ledger), now_ms), start)
+        return RecordingReplica(
+            protocol.build(config, recovered, _NarrowedRandom(random, incarnation.recorder), now_ms), incarnation
+        )
 
     return replace(protocol, build=build)
 
 
-class _Timeouts:
-    """The randomness of a replica, with election timeouts as alike as the ledger says.
+class _NarrowedRandom:
+    """A random source that narrows a replica's election timeouts according to `timeout_spread`.
 
-    What a replica draws from 0 on is no timeout, but a number that nobody else may have.
+    Ranges that start at 0 are left unchanged, because replicas use those for unique numbers rather than timeouts.
     """
 
-    def __init__(self, random: RandomSource, ledger: Ledger) -> None:
+    def __init__(self, random: RandomSource, recorder: ConsensusRecorder) -> None:
         self._random = random
-        self._ledger = ledger
+        self._recorder = recorder
 
     def randrange(self, start: int, stop: int) -> int:
-        drawn = self._random.randrange(start, stop)
-        return drawn if start == 0 else start + int((drawn - start) * self._ledger.timeout_spread)
+        value = self._random.randrange(start, stop)
+        return value if start == 0 else start + int((value - start) * self._recorder.timeout_spread)
 
 
-class NotedReplica:
-    """Implements `quorate.consensus.api.replica.Replica`."""
+class RecordingReplica:
+    """A `Replica` that forwards to a real one and reports the effects of each step to the recorder."""
 
-    def __init__(self, replica: Replica, start: _Start) -> None:
+    def __init__(self, replica: Replica, incarnation: _Incarnation) -> None:
         self.deadline_ms: Callable[[], int] = replica.deadline_ms
         self.status: Callable[[], Status] = replica.status
         self.configuration: Callable[[], Configuration] = replica.configuration
         self.configuration_at: Callable[[int], Configuration] = replica.configuration_at
-        self.settled_version: Callable[[], int] = replica.settled_version
+        self.committed_config_version: Callable[[], int] = replica.committed_config_version
         self.quorum_contact_ms: Callable[[], int | None] = replica.quorum_contact_ms
         self.uncommitted_bytes: Callable[[], int] = replica.uncommitted_bytes
         self._replica = replica
-        self._start = start
+        self._incarnation = incarnation
 
     def step(self, event: Event, now_ms: int) -> Effects:
         effects = self._replica.step(event, now_ms)
-        self._start.ledger.stepped(self._start.node, effects, self._start.true_s)
+        self._incarnation.recorder.on_step(self._incarnation.node, effects, self._incarnation.true_s)
         return effects

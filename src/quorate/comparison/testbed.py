@@ -1,4 +1,7 @@
-"""One cluster of whole nodes on one network, with clients beside its nodes.  Times are true times in seconds."""
+"""A simulated cluster of complete nodes on a given network profile, with client helpers for benchmarks.
+
+All times are the simulator's true time, in seconds.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ from itertools import count
 from random import Random
 from typing import Any, Final, ParamSpec, TypeVar
 
-from quorate.comparison.profiles import Profile, Variant
-from quorate.comparison.recorder import Ledger
+from quorate.comparison.profiles import NetworkProfile, ProtocolVariant
+from quorate.comparison.recorder import ConsensusRecorder
 from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.net.grpc.client.channel import Channel
@@ -26,9 +29,9 @@ from quorate.simulation.harness.cluster import (
     ClusterSettings,
     SimulatedCluster,
     client_host,
-    host_of,
+    node_host,
 )
-from quorate.simulation.runtime.gc_control import undisturbed
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.wire.etcd.messages import PutRequest, RangeRequest
@@ -37,242 +40,248 @@ T = TypeVar("T")
 P = ParamSpec("P")
 Address = tuple[str, int]
 
-LOOK_S: Final = 0.01
-LEADER_LIMIT_S: Final = 120.0
-"""Far longer than any election takes: who waits longer waits for ever."""
-SETTLING_S: Final = 3.0
-"""After which the leader's measures of round trips have reached the others, and links are up."""
-LONGEST_PAUSE_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.01
+LEADER_TIMEOUT_S: Final = 120.0
+"""Far longer than any election takes. A wait that exceeds this would never end."""
+WARMUP_S: Final = 3.0
+"""Time for the links to connect and for the leader's round-trip measurements to reach the other nodes."""
+MAX_PAUSE_S: Final = 0.1
 VALUE: Final = b"v" * 100
-PUT: Final = "/etcdserverpb.KV/Put"
-RANGE: Final = "/etcdserverpb.KV/Range"
+PUT_METHOD: Final = "/etcdserverpb.KV/Put"
+RANGE_METHOD: Final = "/etcdserverpb.KV/Range"
 
 
-class NoLeader(Exception):
-    """The cluster has none, or none that lasts, though little is in its way: a bug, of the cluster or of the trial."""
+class NoLeaderError(Exception):
+    """The cluster has no stable leader although it should, which indicates a bug in the cluster or the benchmark."""
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
-    """What a stage is made of."""
+class BenchmarkConfig:
+    """The protocol variant, cluster size, network profile and seed of a benchmark run."""
 
-    variant: Variant
+    variant: ProtocolVariant
     nodes: int
-    profile: Profile
+    profile: NetworkProfile
     seed: str
 
 
-class Stage:
-    """Use as a context: `with stage(setting) as on: ...`."""
+class ClusterTestbed:
+    """A simulated etcd cluster for one benchmark run, which counts the traffic between its nodes.
 
-    def __init__(self, setting: Setting) -> None:
-        self.setting = setting
-        self.simulation = Simulation(setting.seed)
-        self.ledger = Ledger()
+    Create it with `running_testbed`.
+    """
+
+    def __init__(self, config: BenchmarkConfig) -> None:
+        self.config = config
+        self.simulation = Simulation(config.seed)
+        self.recorder = ConsensusRecorder()
         self.bytes_between_nodes = 0
-        protocol = setting.variant.build(setting.nodes)
+        protocol = config.variant.build(config.nodes)
         self._protocols: Mapping[str, ConsensusProtocol] = {**PROTOCOLS, protocol.name: protocol}
         self.cluster = SimulatedCluster(
             self.simulation,
             ClusterSettings(
-                setting.nodes,
+                config.nodes,
                 make_service(EtcdOptions()),
-                setting.variant.protocol,
+                config.variant.protocol,
                 limits=LimitsConfig(),
                 storage=StorageConfig(segment_bytes=1 << 20),
             ),
-            protocols=self._protocols_of,
+            protocols=self._protocols_for,
         )
-        self.simulation.network.meter = self._count
-        self._clients = count()
-        self._lay_out_nodes()
+        self.simulation.network.on_send = self._count_bytes
+        self._client_ids = count()
+        self._apply_profile()
 
-    def _protocols_of(self, node: NodeId) -> Mapping[str, ConsensusProtocol]:
-        return self.ledger.protocols(self._protocols, node, self.cluster.machine(node).true_s)
+    def _protocols_for(self, node: NodeId) -> Mapping[str, ConsensusProtocol]:
+        return self.recorder.wrap_protocols(self._protocols, node, self.cluster.machine(node).true_s)
 
-    def _count(self, source: Address, target: Address, size_bytes: int) -> None:
+    def _count_bytes(self, source: Address, target: Address, size_bytes: int) -> None:
         if PEER_PORT in (source[1], target[1]):
             self.bytes_between_nodes += size_bytes
 
-    # --- the network -------------------------------------------------------------------------
+    # --- Network ---------------------------------------------------------------------------------------
 
-    def _lay_out_nodes(self) -> None:
-        profile, nodes = self.setting.profile, range(self.setting.nodes)
+    def _apply_profile(self) -> None:
+        profile, nodes = self.config.profile, range(self.config.nodes)
         for node in nodes:
             self.cluster.disks[node].sync_s = profile.sync_s
             for other in nodes:
                 if other != node:
-                    quality = self.simulation.network.quality(host_of(node), host_of(other))
+                    quality = self.simulation.network.link(node_host(node), node_host(other))
                     quality.delay_s = profile.delay_s(node, other)
                     quality.loss = profile.loss
         slow = nodes[-1]
         if profile.slow_sync_s is not None:
             self.cluster.disks[slow].sync_s = profile.slow_sync_s
         for other in nodes[:-1]:
-            for ends in ((slow, other), (other, slow)):
-                quality = self.simulation.network.quality(*map(host_of, ends))
+            for endpoints in ((slow, other), (other, slow)):
+                quality = self.simulation.network.link(*map(node_host, endpoints))
                 quality.delay_factor = profile.slow_delay_factor
 
-    def client(self, node: NodeId) -> Machine:
-        """A new machine beside a node, on the way to which nothing is lost; in `STEPS` it takes no time."""
-        host = client_host(next(self._clients))
-        profile = self.setting.profile
-        near = (0.0, 0.0) if profile.sync_s == (0.0, 0.0) else profile.same_place_s
-        for ends in ((host, host_of(node)), (host_of(node), host)):
-            self.simulation.network.quality(*ends).delay_s = near
+    def boot_client(self, node: NodeId) -> Machine:
+        """Boot a client machine with a lossless link to `node`. In the `STEPS` profile, the link has no delay."""
+        host = client_host(next(self._client_ids))
+        profile = self.config.profile
+        delay_s = (0.0, 0.0) if profile.sync_s == (0.0, 0.0) else profile.same_place_s
+        for endpoints in ((host, node_host(node)), (node_host(node), host)):
+            self.simulation.network.link(*endpoints).delay_s = delay_s
         return self.simulation.boot(host, host)
 
     def round_trip_s(self, node: NodeId, other: NodeId) -> float:
-        """Of a message between two nodes and its answer, on average, where neither is lost."""
+        """Return the mean round-trip time between two nodes, ignoring packet loss."""
         if node == other:
             return 0.0
-        ways = [
-            self.simulation.network.quality(host_of(source), host_of(target))
+        links = [
+            self.simulation.network.link(node_host(source), node_host(target))
             for source, target in ((node, other), (other, node))
         ]
-        return sum(sum(way.delay_s) / 2 * way.delay_factor for way in ways)
+        return sum(sum(link.delay_s) / 2 * link.delay_factor for link in links)
 
     def farthest_from(self, node: NodeId) -> NodeId:
-        """The node farthest away, but for the slow one."""
-        sound = [other for other in self.cluster.members if not self._is_slow(other)]
-        return max(sound, key=lambda other: self.round_trip_s(node, other))
+        """Return the node with the longest round trip from `node`, excluding the slow node."""
+        healthy = [other for other in self.cluster.initial_members if not self._is_slow(other)]
+        return max(healthy, key=lambda other: self.round_trip_s(node, other))
 
     def _is_slow(self, node: NodeId) -> bool:
-        return self.setting.profile.slow_sync_s is not None and node == self.setting.nodes - 1
+        return self.config.profile.slow_sync_s is not None and node == self.config.nodes - 1
 
-    # --- time --------------------------------------------------------------------------------
+    # --- Time ------------------------------------------------------------------------------------------
 
-    def pass_time(self, duration_s: float) -> None:
-        self.simulation.pass_until(self.simulation.now_s + duration_s)
+    def advance(self, duration_s: float) -> None:
+        self.simulation.run_until(self.simulation.now_s + duration_s)
 
-    def wait_for(self, what: Callable[[], bool], limit_s: float = LEADER_LIMIT_S) -> None:
-        """Raises NoLeader."""
-        until_s = self.simulation.now_s + limit_s
-        while not what():
-            if self.simulation.now_s >= until_s:
-                raise NoLeader(f"{self.setting} after {limit_s:g} s: {self.cluster.describe()}")
-            self.pass_time(LOOK_S)
+    def wait_for(self, condition: Callable[[], bool], timeout_s: float = LEADER_TIMEOUT_S) -> None:
+        """Advance the simulation until `condition` holds. Raise `NoLeaderError` after `timeout_s`."""
+        deadline_s = self.simulation.now_s + timeout_s
+        while not condition():
+            if self.simulation.now_s >= deadline_s:
+                raise NoLeaderError(f"{self.config} timed out after {timeout_s:g} s: {self.cluster.describe()}")
+            self.advance(POLL_INTERVAL_S)
 
-    def run(self, machine: Machine, work: Coroutine[Any, Any, T]) -> T:
-        """Let time pass until `work` is done there."""
-        return self.simulation.run(machine, work)
+    def run(self, machine: Machine, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on `machine`, advancing the simulation until it finishes."""
+        return self.simulation.run(machine, coroutine)
 
-    # --- the cluster -------------------------------------------------------------------------
+    # --- Cluster ---------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """All nodes, led by node 0."""
-        for node in self.cluster.members:
+        """Start all nodes, make node 0 the leader, and let the cluster warm up."""
+        for node in self.cluster.initial_members:
             self.cluster.start(node)
-        self.lead_from(0)
-        self.pass_time(SETTLING_S)
-        self.lead_from(0)
+        self.make_leader(0)
+        self.advance(WARMUP_S)
+        self.make_leader(0)
 
-    def is_whole(self) -> bool:
-        """All nodes run, follow one ready leader and have applied what that has."""
+    def is_converged(self) -> bool:
+        """Return whether all nodes are running, follow the same ready leader, and have applied as much as it has."""
         leader = self.cluster.leader()
-        members = self.cluster.members
+        members = self.cluster.initial_members
         if leader is None or any(self.cluster.group(node) is None for node in members):
             return False
         groups = [self.cluster.group(node) for node in members]
         return all(group is not None and group.leadership.leader == leader for group in groups) and (
-            min(map(self.cluster.applied, members)) >= self.cluster.applied(leader)
+            min(map(self.cluster.applied_index, members)) >= self.cluster.applied_index(leader)
         )
 
-    def lead_from(self, node: NodeId) -> None:
-        """See to it that this node leads, and wait until the others are up to it.  Raises NoLeader."""
-        until_s = self.simulation.now_s + LEADER_LIMIT_S
-        while self.simulation.now_s < until_s:
-            self.wait_for(self.is_whole)
+    def make_leader(self, node: NodeId) -> None:
+        """Transfer the leadership to `node` and wait for the others to catch up, or raise `NoLeaderError`."""
+        deadline_s = self.simulation.now_s + LEADER_TIMEOUT_S
+        while self.simulation.now_s < deadline_s:
+            self.wait_for(self.is_converged)
             leader = self.cluster.leader()
             if leader == node:
                 return
             assert leader is not None
             group = self.cluster.group(leader)
             assert group is not None
-            work = self.cluster.nodes[leader].hand_overs.hand_over(
-                group, "request", "this comparison asks for it", node
+            transfer = self.cluster.nodes[leader].leader_transfer.transfer(
+                group, "request", "requested by the protocol comparison", node
             )
-            self.run(self.cluster.machine(leader), work)
-            self.pass_time(0.1)
-        raise NoLeader(f"node {node} does not come to lead: {self.cluster.describe()}")
+            self.run(self.cluster.machine(leader), transfer)
+            self.advance(0.1)
+        raise NoLeaderError(f"node {node} did not become the leader: {self.cluster.describe()}")
 
     def leader(self) -> NodeId:
-        self.wait_for(self.is_whole)
+        self.wait_for(self.is_converged)
         leader = self.cluster.leader()
         assert leader is not None
         return leader
 
-    def generation(self, node: NodeId) -> int | None:
-        """Of the leadership of this node; None where it does not lead."""
+    def leader_term(self, node: NodeId) -> int | None:
+        """Return the term in which `node` leads, or `None` if it is not a ready leader."""
         group = self.cluster.group(node)
-        return group.leadership.generation if group is not None and group.leads() else None
+        return group.leadership.term if group is not None and group.is_ready_leader() else None
 
 
 @contextmanager
-def stage(setting: Setting) -> Iterator[Stage]:
-    """A cluster that works, led by node 0.  Its machines end with the context."""
-    on = Stage(setting)
+def running_testbed(config: BenchmarkConfig) -> Iterator[ClusterTestbed]:
+    """Start a cluster with node 0 as the leader, and kill all its machines when the context exits."""
+    testbed = ClusterTestbed(config)
     try:
-        on.start()
-        yield on
+        testbed.start()
+        yield testbed
     finally:
-        for host in list(on.simulation.machines):
-            on.simulation.kill(host)
+        for host in list(testbed.simulation.machines):
+            testbed.simulation.kill(host)
 
 
-def in_peace(measure: Callable[P, T]) -> Callable[P, T]:
-    """For a function that has stages: the same arguments give the same figures, whatever else the process does."""
+def deterministic(measure: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a benchmark so that its result depends only on its arguments, not on garbage collection in the
+    process.
+    """
 
     @wraps(measure)
-    def measure_undisturbed(*args: P.args, **kwargs: P.kwargs) -> T:
-        with undisturbed():
-            figures = measure(*args, **kwargs)
-            gc.collect()  # what the stages left behind, before anybody is told of it
-        return figures
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        with isolated_run():
+            result = measure(*args, **kwargs)
+            gc.collect()  # Finalize the testbeds' garbage while still inside `isolated_run`.
+        return result
 
-    return measure_undisturbed
-
-
-# --- requests -------------------------------------------------------------------------------------
+    return wrapper
 
 
-def put(key: bytes, value: bytes = VALUE) -> tuple[str, bytes]:
-    return PUT, PutRequest(key=key, value=value).SerializeToString()
+# --- Requests -----------------------------------------------------------------------------------------------
 
 
-def get(key: bytes, *, serializable: bool = False, end: bytes = b"") -> tuple[str, bytes]:
-    """One key, or with `end` a range."""
-    return RANGE, RangeRequest(key=key, range_end=end, serializable=serializable).SerializeToString()
+def put_request(key: bytes, value: bytes = VALUE) -> tuple[str, bytes]:
+    return PUT_METHOD, PutRequest(key=key, value=value).SerializeToString()
+
+
+def range_request(key: bytes, *, serializable: bool = False, end: bytes = b"") -> tuple[str, bytes]:
+    """Return the gRPC method and body of a read of one key, or of a range if `end` is given."""
+    return RANGE_METHOD, RangeRequest(key=key, range_end=end, serializable=serializable).SerializeToString()
 
 
 async def connect(node: NodeId) -> Channel:
-    channel = Channel(host_of(node), CLIENT_PORT)
+    channel = Channel(node_host(node), CLIENT_PORT)
     await channel.connect()
     return channel
 
 
-async def ask_in_turn(
+async def send_sequentially(
     machine: Machine, channel: Channel, requests: Sequence[tuple[str, bytes]], random: Random
 ) -> list[float]:
-    """How long each took, one after the other, in seconds.  Raises GrpcError.
+    """Send the requests one at a time and return their latencies in seconds. Raise `GrpcError` if one fails.
 
-    After pauses by chance: what one lost packet holds up is to meet few of them, and no rhythm to fit the heartbeats'.
+    A random pause precedes each request, so that one lost packet delays few requests and the requests do not
+    synchronize with the heartbeats.
     """
-    took_s = []
+    latencies_s = []
     for method, message in requests:
-        await asyncio.sleep(random.uniform(0.0, LONGEST_PAUSE_S))
-        began_s = machine.loop.time()
+        await asyncio.sleep(random.uniform(0.0, MAX_PAUSE_S))
+        start_s = machine.loop.time()
         await channel.unary(method, message, 60.0)
-        took_s.append(machine.loop.time() - began_s)
-    return took_s
+        latencies_s.append(machine.loop.time() - start_s)
+    return latencies_s
 
 
-async def ask_at_once(channels: Sequence[Channel], requests: Sequence[tuple[str, bytes]], writers: int) -> None:
-    """So many at a time, each the next one as soon as its last is answered."""
-    left = iter(requests)
+async def send_concurrently(channels: Sequence[Channel], requests: Sequence[tuple[str, bytes]], writers: int) -> None:
+    """Send the requests from `writers` concurrent tasks, each of which keeps one request in flight."""
+    remaining = iter(requests)
 
     async def write(channel: Channel) -> None:
-        for method, message in left:
+        for method, message in remaining:
             await channel.unary(method, message, 60.0)
 
-    await asyncio.gather(*(write(channels[number % len(channels)]) for number in range(writers)))
+    await asyncio.gather(*(write(channels[index % len(channels)]) for index in range(writers)))

@@ -1,13 +1,13 @@
-"""The busiest modules as machine code, made of the same source by mypyc.
+"""Optionally compiles the performance-critical modules to C extensions with mypyc.
 
-A node spends most of its processor time on a few thousand lines: frames, requests, commands, answers.  These modules
-are typed throughout, and mypyc, which comes with mypy, translates them to C.  Nothing is written twice, and nothing
-needs it: without a C compiler, or after a change of the source, nodes run the source as it is.
+A node spends most of its CPU time in a few thousand lines that handle frames, requests, commands and responses. These
+modules are fully typed, so mypyc, which ships with mypy, can translate them to C. There is only one copy of the code,
+and compiling is optional: without a C compiler, or after the source has changed, nodes run the Python source.
 
-    quorate compile     translation   a copy of the source goes through mypyc and the C compiler
-                        build         what came of it is kept in `built/`, with a digest of that source
-    quorate node        finder        imports come from there, if the digest is still that of the source
+Start with `modules`, which lists what is compiled. `quorate compile` calls `build`, which runs `translation` on a copy
+of the source and stores the result in `built/` with a digest of that source. `quorate node` uses `finder` to import
+from `built/` if the digest still matches.
 
-Only nodes do this, and the tests where `make test` runs them.  The simulator and one's own programs run the source;
-`tests/project/compilation` holds the two together: one seed, simulated with either, gives one trace, to the last byte.
+Only nodes, and the tests under `make test`, use the compiled modules. The simulator and users' programs run the source.
+`tests/project/compilation` checks that both behave alike: simulating one seed with either gives a byte-identical trace.
 """

@@ -1,4 +1,4 @@
-"""Makes the compiled modules, and puts them where nodes look for them."""
+"""Builds the compiled modules and installs them in the directory from which nodes import them."""
 
 from __future__ import annotations
 
@@ -12,63 +12,79 @@ import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 
-from quorate.compilation.finder import BUILT, DIGEST, FILES, PACKAGE, State, digest_of, state
+from quorate.compilation.finder import (
+    BUILD_DIR,
+    DIGEST_FILE_NAME,
+    EXTENSION_FILES,
+    PACKAGE_DIR,
+    BuildState,
+    build_state,
+    source_digest,
+)
 
 
-class CannotCompile(Exception):
-    """mypyc or the C compiler failed: the message is theirs."""
+class CompilationError(Exception):
+    """mypyc or the C compiler failed. The message contains their output."""
 
 
-class MissingTools(CannotCompile):
-    """The message says what has to be installed first."""
+class MissingToolsError(CompilationError):
+    """A tool that is required for compiling is not installed. The message says how to install it."""
 
 
 def check_tools() -> None:
-    """Raises MissingTools."""
+    """Raise `MissingToolsError` unless mypyc, a C compiler and Python's header files are available."""
     if find_spec("mypyc") is None or find_spec("setuptools") is None:
-        raise MissingTools("mypyc is not installed: pip install 'mypy[mypyc]>=2.0'")
+        raise MissingToolsError("mypyc is not installed: pip install 'mypy[mypyc]>=2.0'")
     compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
     if shutil.which(compiler) is None:
-        raise MissingTools(f"there is no C compiler ({compiler}); on Debian and Ubuntu: apt-get install gcc")
+        raise MissingToolsError(f"no C compiler was found ({compiler}); on Debian and Ubuntu: apt-get install gcc")
     if not (Path(sysconfig.get_path("include")) / "Python.h").is_file():
-        raise MissingTools("Python's header files are missing; on Debian and Ubuntu: apt-get install python3-dev")
+        raise MissingToolsError("Python's header files are missing; on Debian and Ubuntu: apt-get install python3-dev")
 
 
-def build(built: Path = BUILT, package: Path = PACKAGE) -> None:
-    """Takes about half a minute.  Raises CannotCompile, and OSError where the package's folder cannot be written."""
+def build(build_dir: Path = BUILD_DIR, package_dir: Path = PACKAGE_DIR) -> None:
+    """Compile and install the modules unless they are up to date. This takes about half a minute.
+
+    Raises:
+        CompilationError: A tool is missing or failed.
+        OSError: `build_dir` is not writable.
+    """
     check_tools()
-    built.parent.mkdir(parents=True, exist_ok=True)
-    with open(built.parent / "lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if state(built, package) is not State.CURRENT:
-            # Aside: whatever is left behind where this is ended must not look like a part of the package.
-            with tempfile.TemporaryDirectory(prefix="quorate-compile-") as folder:
-                _install(_translate(Path(folder), package), built)
+    build_dir.parent.mkdir(parents=True, exist_ok=True)
+    with open(build_dir.parent / "lock", "w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
+        if build_state(build_dir, package_dir) is not BuildState.CURRENT:
+            # Work outside the package, so that files left by an interrupted build cannot be mistaken for a part of it.
+            with tempfile.TemporaryDirectory(prefix="quorate-compile-") as temp_dir:
+                _install(_compile_copy(Path(temp_dir), package_dir), build_dir)
 
 
-def _translate(folder: Path, package: Path) -> Path:
-    """A folder with all that `built` is to hold."""
-    copy, made = folder / "copy", folder / "made"
-    shutil.copytree(package, copy / "quorate", ignore=shutil.ignore_patterns("__pycache__", "built", ".*"))
-    digest = digest_of(copy / "quorate")
+def _compile_copy(temp_dir: Path, package_dir: Path) -> Path:
+    """Compile a copy of the package in `temp_dir`, and return a directory with the files to install."""
+    source_dir, output_dir = temp_dir / "copy", temp_dir / "made"
+    shutil.copytree(package_dir, source_dir / "quorate", ignore=shutil.ignore_patterns("__pycache__", "built", ".*"))
+    digest = source_digest(source_dir / "quorate")
     command = [sys.executable, "-m", "quorate.compilation.translation"]
-    done = subprocess.run(command, cwd=copy, capture_output=True, text=True)
-    if done.returncode != 0:
-        raise CannotCompile(f"mypyc or the C compiler failed:\n{(done.stdout + done.stderr)[-4000:]}")
-    for file in FILES.values():
-        (made / file).parent.mkdir(parents=True, exist_ok=True)
-        (copy / file).rename(made / file)
-    (made / DIGEST).write_text(digest, encoding="ascii")
-    return made
+    process = subprocess.run(command, cwd=source_dir, capture_output=True, text=True)
+    if process.returncode != 0:
+        raise CompilationError(f"mypyc or the C compiler failed:\n{(process.stdout + process.stderr)[-4000:]}")
+    for file in EXTENSION_FILES.values():
+        (output_dir / file).parent.mkdir(parents=True, exist_ok=True)
+        (source_dir / file).rename(output_dir / file)
+    (output_dir / DIGEST_FILE_NAME).write_text(digest, encoding="ascii")
+    return output_dir
 
 
-def _install(made: Path, built: Path) -> None:
-    """In the place of what is there.  Nodes that run keep the files that they have open."""
-    new, old = built.with_name(f"{built.name}.new"), built.with_name(f"{built.name}.old")
-    for leftover in (new, old):
+def _install(output_dir: Path, build_dir: Path) -> None:
+    """Replace `build_dir` with a copy of `output_dir`. Running nodes keep the files that they have open."""
+    staging_dir, previous_dir = (
+        build_dir.with_name(f"{build_dir.name}.new"),
+        build_dir.with_name(f"{build_dir.name}.old"),
+    )
+    for leftover in (staging_dir, previous_dir):
         shutil.rmtree(leftover, ignore_errors=True)
-    shutil.copytree(made, new)
-    if built.exists():
-        built.rename(old)
-    new.rename(built)
-    shutil.rmtree(old, ignore_errors=True)
+    shutil.copytree(output_dir, staging_dir)
+    if build_dir.exists():
+        build_dir.rename(previous_dir)
+    staging_dir.rename(build_dir)
+    shutil.rmtree(previous_dir, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Has Python import compiled modules, if they are made of the source that is here."""
+"""An import hook that loads the compiled modules if they were built from the current source."""
 
 from __future__ import annotations
 
@@ -13,86 +13,99 @@ from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import MappingProxyType, ModuleType
 
-from quorate.compilation.modules import GROUPS, PARTS
+from quorate.compilation.modules import MODULE_GROUPS, SOURCE_PATHS
 
-PACKAGE = Path(__file__).parents[1]
-BUILT = Path(__file__).parent / "built" / EXTENSION_SUFFIXES[0].strip(".").removesuffix(".so")
-"""One folder for each version of Python and each platform."""
-DIGEST = "source.sha256"
-LIBRARIES = tuple(f"{group}__mypyc" for group in GROUPS)
-"""In which the modules of a group are."""
-FILES = MappingProxyType(
+PACKAGE_DIR = Path(__file__).parents[1]
+BUILD_DIR = Path(__file__).parent / "built" / EXTENSION_SUFFIXES[0].strip(".").removesuffix(".so")
+"""There is one directory for each combination of Python version and platform."""
+DIGEST_FILE_NAME = "source.sha256"
+LIBRARIES = tuple(f"{group}__mypyc" for group in MODULE_GROUPS)
+"""The shared libraries that contain the code of each group of modules."""
+EXTENSION_FILES = MappingProxyType(
     {
         name: name.replace(".", "/") + EXTENSION_SUFFIXES[0]
-        for name in (*LIBRARIES, *(module for modules in GROUPS.values() for module in modules))
+        for name in (*LIBRARIES, *(module for modules in MODULE_GROUPS.values() for module in modules))
     }
 )
-"""What Python imports -> where it is, below `built`."""
+"""Maps each importable name to the path of its extension file, relative to the build directory."""
 
 
-class State(enum.Enum):
+class BuildState(enum.Enum):
+    """Whether the compiled modules can be used. Each value describes, for users, which code a node runs."""
+
     CURRENT = "compiled modules"
     OUTDATED = "the source, which has changed since it was compiled"
     MISSING = "the source, which is not compiled"
-    UNUSABLE = "the source, because what was compiled cannot be loaded here"
+    UNUSABLE = "the source, because the compiled modules cannot be loaded on this system"
 
 
-def state(built: Path = BUILT, package: Path = PACKAGE) -> State:
-    """What nodes run, as far as files tell."""
+def build_state(build_dir: Path = BUILD_DIR, package_dir: Path = PACKAGE_DIR) -> BuildState:
+    """Return whether a build exists and matches the source, without trying to load it."""
     try:
-        made_of = (built / DIGEST).read_text(encoding="ascii")
+        built_digest = (build_dir / DIGEST_FILE_NAME).read_text(encoding="ascii")
     except OSError:
-        return State.MISSING
+        return BuildState.MISSING
     try:
-        return State.CURRENT if made_of == digest_of(package) else State.OUTDATED
+        return BuildState.CURRENT if built_digest == source_digest(package_dir) else BuildState.OUTDATED
     except OSError:
-        return State.OUTDATED  # it is being changed
+        return BuildState.OUTDATED  # the source is being modified
 
 
-def digest_of(package: Path) -> str:
-    """Of all source that the machine code depends on: a few milliseconds.  Raises OSError."""
-    total = hashlib.sha256()
-    for file in _files_of(package):
+def source_digest(package_dir: Path) -> str:
+    """Return a SHA-256 digest of all source files that the compiled code depends on.
+
+    This takes a few milliseconds. Raises `OSError`.
+    """
+    digest = hashlib.sha256()
+    for file in _source_files(package_dir):
         content = file.read_bytes()
-        total.update(f"{file.relative_to(package).as_posix()} {len(content)}\n".encode())
-        total.update(content)
-    return total.hexdigest()
+        digest.update(f"{file.relative_to(package_dir).as_posix()} {len(content)}\n".encode())
+        digest.update(content)
+    return digest.hexdigest()
 
 
-def _files_of(package: Path) -> Iterator[Path]:
-    for part in PARTS:
-        place = package / part
-        if place.is_file():
-            yield place
+def _source_files(package_dir: Path) -> Iterator[Path]:
+    for relative_path in SOURCE_PATHS:
+        path = package_dir / relative_path
+        if path.is_file():
+            yield path
         else:
-            # Editors keep links to nowhere beside files that are being changed.
-            yield from (file for file in sorted(place.rglob("[!.]*.py")) if file.is_file())
+            # Editors create dangling symbolic links next to the files that are being edited.
+            yield from (file for file in sorted(path.rglob("[!.]*.py")) if file.is_file())
 
 
-def use_compiled(built: Path = BUILT, package: Path = PACKAGE) -> State:
-    """Import from `built` from now on, where that is right.  To be called before anything of it is imported."""
-    found = state(built, package)
-    if found is State.CURRENT:
-        early = sorted(FILES.keys() & sys.modules.keys())
-        assert not early, f"imported already, and classes must not be there twice: {early}"
-        finder = _CompiledFinder(built)
+def use_compiled(build_dir: Path = BUILD_DIR, package_dir: Path = PACKAGE_DIR) -> BuildState:
+    """Install the import hook if the build is current and loadable, and return the state of the build.
+
+    Call this before any of the compiled modules is imported.
+    """
+    state = build_state(build_dir, package_dir)
+    if state is BuildState.CURRENT:
+        already_imported = sorted(EXTENSION_FILES.keys() & sys.modules.keys())
+        assert not already_imported, (
+            "these modules were imported before use_compiled(), which would duplicate their classes: "
+            f"{already_imported}"
+        )
+        finder = _CompiledFinder(build_dir)
         sys.meta_path.insert(0, finder)
         try:
             for library in LIBRARIES:
                 import_module(library)
         except ImportError:
-            # Made on another system, whose C library is newer, say.
+            # The build may come from another system, for example one with a newer C library.
             sys.meta_path.remove(finder)
-            return State.UNUSABLE
-    return found
+            return BuildState.UNUSABLE
+    return state
 
 
 class _CompiledFinder(MetaPathFinder):
-    def __init__(self, built: Path) -> None:
-        self._built = built
+    """Resolves imports of the compiled modules to their extension files in the build directory."""
+
+    def __init__(self, build_dir: Path) -> None:
+        self._build_dir = build_dir
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        file = FILES.get(fullname)
-        return None if file is None else spec_from_file_location(fullname, self._built / file)
+        file = EXTENSION_FILES.get(fullname)
+        return None if file is None else spec_from_file_location(fullname, self._build_dir / file)

@@ -1,23 +1,24 @@
-"""Which modules are compiled, and why the others are not.
+"""Lists the modules that mypyc compiles, and explains why the others are excluded.
 
-Left out, though a node spends time in them:
+These are excluded although a node spends time in them:
 
-- Definitions of `msgspec.Struct`: it reads the annotations when a class is made, and mypyc does not keep them.
-- `consensus`: its work is once for an entry, which holds hundreds of commands; and subclasses narrow the types of
-  attributes, for which mypyc has no layout.
-- `net.http2.headers`, `net.grpc.server.request_headers`: they make objects without calling `__init__`, which mypyc's
-  classes cannot. A connection decodes each header block once and remembers it.
-- Classes that have subclasses in modules that are not compiled, like the stores of services, and protocols of
-  `typing` that others name as a base, like those of `net.grpc.api`.
-- `net.http1.server`: what h11 declares as bytes is often a bytearray, for which compiled code raises TypeError; and
-  an `await` in a `finally` raised an exception there that had been dealt with long before.
-- `services.objects.frontend`, `http` and most of `workers`: calls at the leader gained less than a tenth with
-  them, and there was three times as much C for that group.
-- Everything that is not on the way of a request.
+- Definitions of `msgspec.Struct`. msgspec reads the annotations when a class is created, and mypyc does not keep them.
+- `consensus`. It works once per entry, and an entry holds hundreds of commands. Also, its subclasses narrow the types
+  of attributes, for which mypyc has no object layout.
+- `net.http2.headers` and `net.grpc.server.request_headers`. They create objects without calling `__init__`, which
+  mypyc's classes do not support. A connection decodes each header block only once and caches it.
+- Classes with subclasses in uncompiled modules, such as the services' stores, and `typing` protocols that are used as
+  base classes, such as those in `net.grpc.api`.
+- `net.http1.server`. Values that h11 declares as `bytes` are often a `bytearray`, for which compiled code raises
+  `TypeError`. Also, an `await` in a `finally` block re-raised an exception that had been handled long before.
+- The frontend, the HTTP API and most of `workers` in `services.objects`. Compiling them made calls at the leader less
+  than 10% faster, and tripled the amount of C in that group.
 
-Compiled code believes mypy, and mypy forgets that a method can change an attribute.  After `self.next = None` and
-`self.go()` it takes `self.next` for None, and where that is read compiled code raises TypeError for anything else.
-mypy's `warn_unreachable` names most such places, so it is on for these packages.
+Everything that is not on the request path is excluded too.
+
+Compiled code trusts mypy's inferred types, and mypy ignores that a method call can change an attribute. After
+`self.next = None` and `self.go()`, it assumes that `self.next` is still `None`, and compiled code raises `TypeError` if
+it reads any other value. mypy's `warn_unreachable` finds most such places, so it is enabled for these packages.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
         "quorate_net": (
             "quorate.net.framing",
@@ -80,9 +81,9 @@ GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         ),
     }
 )
-"""Name of a shared library -> its modules.  Several, so that several processors make them."""
+"""Maps the name of each shared library to its modules. There are several so that they can be built in parallel."""
 
-PARTS: Final = (
+SOURCE_PATHS: Final = (
     "_version.py",
     "errors.py",
     "compilation",
@@ -97,5 +98,6 @@ PARTS: Final = (
     "storage",
     "wire",
 )
-"""Of the package: what the machine code is made of and by.  Constants and types of all that these modules import are
-in it too."""
+"""The files and subpackages that the build depends on. They include everything that the compiled modules import,
+because imported constants and types become part of the machine code.
+"""

@@ -1,34 +1,34 @@
-"""Run in a copy of the source, as `python -m quorate.compilation.translation`: it makes the libraries there.
+"""Runs mypyc and the C compiler on a copy of the source, as `python -m quorate.compilation.translation`.
 
-A process of its own, because mypyc names modules by their paths from the current folder, and ends the process where it
-finds an error.
+This needs its own process, because mypyc derives module names from paths relative to the working directory, and exits
+the process on an error.
 """
 
 from __future__ import annotations
 
 import os
 
-from quorate.compilation.modules import GROUPS
+from quorate.compilation.modules import MODULE_GROUPS
 
-OPTIMISATION = "1"
-"""-O1 makes nodes as fast as -O2 does, in four fifths of the time."""
+OPTIMIZATION_LEVEL = "1"
+"""-O1 makes nodes as fast as -O2 does, and compiles in 80% of the time."""
 
 
-def translate() -> None:
-    """Leaves the libraries beside the sources."""
+def run_mypyc() -> None:
+    """Compile the modules under the working directory, and leave the libraries next to their sources."""
     from mypyc.build import mypycify
     from setuptools import Distribution
 
     groups: list[tuple[list[str], str | None]] = [
-        ([module.replace(".", "/") + ".py" for module in modules], name) for name, modules in GROUPS.items()
+        ([module.replace(".", "/") + ".py" for module in modules], name) for name, modules in MODULE_GROUPS.items()
     ]
-    files = [file for names, _ in groups for file in names]
+    files = [file for group_files, _ in groups for file in group_files]
     extensions = mypycify(
-        # Types are checked elsewhere, with the stubs of all libraries and our settings.  Here stubs may be missing, and
-        # what mypy finds in a folder above is anybody's.
+        # Types are checked elsewhere, with the project's settings and the stubs of all libraries. Here, stubs may be
+        # missing, and a configuration file in a parent directory could belong to another user.
         ["--config-file=", "--ignore-missing-imports", *files],
         separate=groups,
-        opt_level=OPTIMISATION,
+        opt_level=OPTIMIZATION_LEVEL,
         debug_level="0",
     )
     command = Distribution({"name": "quorate", "ext_modules": extensions}).get_command_obj("build_ext")
@@ -39,4 +39,4 @@ def translate() -> None:
 
 
 if __name__ == "__main__":
-    translate()
+    run_mypyc()

@@ -1,36 +1,23 @@
-"""Sans-I/O consensus: replicas are values that turn events into effects.
+"""Raft, Multi-Paxos and ZAB, implemented as deterministic state machines behind one interface.
 
-Nothing here does I/O, logs, reads a clock or draws randomness of its own.
-Three protocols stand behind one interface, `replica`.  Each has a package that reads beside
-its paper and holds what is its own; what they do alike stands here, once.  `protocols` lists
-them by name.
+A consensus protocol makes a group of servers agree on a log of entries, even if some servers crash and the network
+loses, duplicates, delays or reorders messages. Each server runs one *replica* per group. A replica takes an event (a
+message, a timer tick, a proposal, a completed disk write) and returns *effects* (records to persist, messages to send,
+entries to apply). It does no I/O, logs nothing, reads no clock and receives its source of randomness as an argument.
+The production node and the simulator therefore run exactly the same code.
 
-- `replica`, `records`   the interface: events, effects, and what is to be made durable
-- `membership`           a configuration: voters, learners, and both sets of voters on the way to another
-- `configurations`       which one holds where in a log, and the steps from one to the next
+Read `api.replica` first, which defines the interface, and then the `raft` package.
 
-What is common to all three, for their classes to extend.  Roles are told apart at every step, so
-these are plain classes, not `abc.ABC`, whose `isinstance` is slow.
+- `api` holds the types that a node and a replica exchange.
+- `raft`, `paxos` and `zab` hold the protocols. Each package docstring outlines the protocol, maps the paper's names to
+  ours and lists every deviation from the paper.
+- `common` holds the code that the protocols share, such as flow control, linearizable reads, membership changes and
+  leadership transfer.
+- `registry` maps protocol names to implementations.
 
-- `core`           what a server is in every role: positions, tickets, configurations, snapshots
-- `base_follower`  waits for its leader, forwards barriers to it
-- `stable_leader`  heartbeats, barriers, check-quorum, members, handing over
-- `base_replica`   events to roles, status, and who leads
+All three protocol packages have the same layout: `messages`, `hard_state`, `state`, `follower`, the election roles,
+`leader` and `replica`. Shared code uses Raft's vocabulary, so a *term* is also a Paxos ballot or a ZAB epoch, and an
+*index* is also a Paxos slot number.
 
-What is common to two of them:
-
-- `log_core`, `log`   a log without holes (Raft, ZAB)
-- `pre_vote`          elections with pre-vote (Raft, Multi-Paxos)
-
-And what these hold:
-
-- `progress`   what a leader believes of one peer
-- `barriers`   heartbeat rounds, and linearizable reads that ride on them
-- `timing`     election timeouts that follow round trips
-- `sanity`     which numbers off the network are nonsense
-
-A protocol's package has the same modules in the same order: `messages`, `hard_state`, `core`,
-`follower`, the roles of its election, `leader`, `replica`.
-
-Beside them, to read and to learn from: `single_decree`, `synchronous`.
+For smaller algorithms that are meant only for study, such as single-decree Paxos and FloodSet, see `quorate.textbook`.
 """

@@ -1,4 +1,4 @@
-"""The protocols by name.  Any service runs on any of them."""
+"""Maps protocol names to consensus implementations. Every service can run on any of them."""
 
 from __future__ import annotations
 

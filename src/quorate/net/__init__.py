@@ -1,6 +1,8 @@
-"""Peer links: framed, one-way message connections between nodes, and snapshot transfers beside them.
+"""Network protocols and the infrastructure that Quorate's servers share.
 
-`frames` cuts a byte stream into frames, `handshake` decides who may talk to whom, `links`
-keeps a connection to every peer, `listener` accepts theirs, `transfer` carries snapshots.
-Nodes know one another by certificates (`tls`) or by their cluster's `secret`.
+`peer` carries messages and snapshots between nodes. `http1`, `http2` and `grpc` implement the client-facing protocols.
+`server` accepts connections and divides time and memory fairly among them, `tls` provides encryption, and `framing`
+splits a byte stream into length-prefixed frames.
+
+Start with `peer.transport` for traffic between nodes, or with `grpc.api` for client traffic.
 """

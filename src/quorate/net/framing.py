@@ -1,7 +1,7 @@
-"""Frames: a 4-byte big-endian length and that many bytes, which are one msgpack value.
+"""Length-prefixed framing: each frame is a 4-byte big-endian length followed by one msgpack value.
 
-The empty frame is a keep-alive.  A frame that announces more than the limit is an error at
-once, before anything of it is gathered, so that no peer can make a node hold memory.
+An empty frame is a keep-alive. A frame whose declared length exceeds the limit is rejected before its body is buffered,
+so a peer cannot make a node allocate unbounded memory.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from typing import Any
 
 import msgspec
 
-_LENGTH = struct.Struct(">I")
-HEADER_BYTES = _LENGTH.size
-KEEP_ALIVE = _LENGTH.pack(0)
+_LENGTH_PREFIX = struct.Struct(">I")
+HEADER_BYTES = _LENGTH_PREFIX.size
+KEEP_ALIVE = _LENGTH_PREFIX.pack(0)
 
 
 class FrameError(ValueError):
-    """Bytes that are no frame: the connection that they came on cannot be used any longer."""
+    """The received bytes are not a valid frame, so the connection must be closed."""
 
 
 class FrameEncoder:
-    """Turns values into frames, reusing one msgpack encoder."""
+    """Encodes values as length-prefixed frames, reusing one msgpack encoder."""
 
     def __init__(self) -> None:
         self._encode_into = msgspec.msgpack.Encoder().encode_into
@@ -29,51 +29,57 @@ class FrameEncoder:
     def encode(self, value: Any) -> bytearray:
         frame = bytearray(64)
         self._encode_into(value, frame, HEADER_BYTES)
-        _LENGTH.pack_into(frame, 0, len(frame) - HEADER_BYTES)
+        _LENGTH_PREFIX.pack_into(frame, 0, len(frame) - HEADER_BYTES)
         return frame
 
 
 class FrameDecoder:
-    """Cuts received bytes into frame bodies.
+    """Incrementally splits a received byte stream into frame bodies.
 
-    `max_frame_bytes` bounds one body; it may be raised once a peer has shown who it is.
+    `max_frame_bytes` limits the size of one body. It may be raised after the peer has authenticated.
     """
 
     def __init__(self, max_frame_bytes: int) -> None:
         self.max_frame_bytes = max_frame_bytes
-        self._parts: list[bytes] = []
-        """What came of the next frame, as it came: a large one is put together once."""
-        self._size = 0
-        """Of all parts."""
-        self._wanted = HEADER_BYTES
-        """So many bytes of the next frame tell more."""
+        self._chunks: list[bytes] = []
+        """The received chunks of the incomplete frame. They are joined only once, so a large frame is not copied
+        repeatedly.
+        """
+        self._buffered_bytes = 0
+        """Total size of `_chunks`."""
+        self._needed_bytes = HEADER_BYTES
+        """Number of buffered bytes at which parsing can continue."""
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The bodies completed by `data`, in order.  Raises FrameError on an oversized frame."""
-        parts = self._parts
-        if parts:
-            parts.append(data)
-            self._size += len(data)
-            if self._size < self._wanted:
+        """Return the frame bodies that `data` completes, in order.
+
+        Raises:
+            FrameError: A frame declares a length above `max_frame_bytes`.
+        """
+        chunks = self._chunks
+        if chunks:
+            chunks.append(data)
+            self._buffered_bytes += len(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return []
-            data = b"".join(parts)
-            parts.clear()
+            data = b"".join(chunks)
+            chunks.clear()
         bodies = []
         start, available = 0, len(data)
         while True:
             if available - start < HEADER_BYTES:
-                self._wanted = HEADER_BYTES
+                self._needed_bytes = HEADER_BYTES
                 break
-            (length,) = _LENGTH.unpack_from(data, start)
+            (length,) = _LENGTH_PREFIX.unpack_from(data, start)
             if length > self.max_frame_bytes:
-                raise FrameError(f"a frame of {length} bytes was announced, at most {self.max_frame_bytes} are allowed")
+                raise FrameError(f"frame length of {length} bytes exceeds the limit of {self.max_frame_bytes}")
             end = start + HEADER_BYTES + length
             if end > available:
-                self._wanted = HEADER_BYTES + length
+                self._needed_bytes = HEADER_BYTES + length
                 break
             bodies.append(data[start + HEADER_BYTES : end])
             start = end
         if start < available:
-            parts.append(data[start:])
-            self._size = available - start
+            chunks.append(data[start:])
+            self._buffered_bytes = available - start
         return bodies

@@ -1,6 +1,9 @@
-"""The node: one event loop that hosts groups, each a replica with its store and its door.
+"""The Quorate server: one event loop that hosts a consensus group for each service.
 
-`driver` is the one place where effects are carried out in their order (persist, send,
-apply); `group` joins a replica to its service; `node` puts the parts together; `process`
-is the operating system's side of it.
+Each group consists of a consensus replica, the service's store (its state machine) and the service's frontend (its
+client protocol handler). One more group, the cluster group, replicates the membership.
+
+Start with `node`, which assembles the components and starts and stops them in order. Then read `replication.driver`,
+the only place where effects are executed (persist, then send, then apply), and `replication.group`, which connects a
+replica to its service. `main` runs a node as an operating system process.
 """

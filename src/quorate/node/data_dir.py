@@ -1,4 +1,4 @@
-"""A node's data folder: whose it is, what it runs on, what its log holds, and when it is given up."""
+"""Opens a node's data directory and checks that its identity, services and protocols match the configuration."""
 
 from __future__ import annotations
 
@@ -7,67 +7,84 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
-from quorate.node.config.protocols import CLUSTER_GROUP, protocol_text, protocols_in, protocols_of, why_members_stay
+from quorate.node.config.protocols import (
+    CLUSTER_GROUP,
+    fixed_membership_reason,
+    format_protocols,
+    parse_protocols,
+    parse_stored_protocols,
+)
 from quorate.node.disaster_recovery import apply_entries
 from quorate.node.replication.decode_check import decoding
-from quorate.node.replication.snapshotter import DamagedData
+from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.services.membership.store import ClusterStore
-from quorate.storage.datadir.metadata import FILE_NAME, Identity, IdentityMismatch
-from quorate.storage.datadir.quarantine import set_aside_at_next_start, was_set_aside
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError
+from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine_at_next_start
 from quorate.storage.disk.api import Disk
-from quorate.storage.snapshots import Snapshots
-from quorate.storage.wal.log import Log
+from quorate.storage.snapshots import SnapshotStore
+from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import TornTail
 
 _log = logging.getLogger(__name__)
 
-_NEW_FORMAT = "format %d from now on: a release of Quorate that does not read it will refuse this folder"
+_FORMAT_UPGRADED_MESSAGE = (
+    "the data directory now uses format %d: releases of Quorate that do not support it will reject the directory"
+)
 
 
 @dataclass(slots=True)
-class OpenFolder:
-    """A folder in use by its node."""
+class DataDirectory:
+    """A node's open data directory: its identity, WAL, snapshots and the state recovered from them."""
 
     identity: Identity
-    log: Log
-    snapshots: Snapshots
-    recovered: Mapping[int, Recovered]
-    """Group -> what its records come to."""
+    wal: WriteAheadLog
+    snapshots: SnapshotStore
+    recovered: Mapping[int, RecoveredState]
+    """The state recovered from the WAL, by group ID."""
     protocols: Mapping[str, str]
-    """Service -> what its group runs on."""
-    torn: TornTail | None
-    is_written: bool
-    """A member's is not, until all that a start reads was read: what cannot be read is not touched."""
+    """The name of the consensus protocol, by service."""
+    torn_tail: TornTail | None
+    is_writable: bool
+    """Whether `enable_writes` has run. A member first loads all of its data, so that a directory that cannot be loaded
+    is left unmodified.
+    """
     is_saving_format: bool = False
     """`raise_format` is waiting for the disk, so `identity.format` may not be durable yet."""
     _durable_format: int = 0
 
-    def check_services(self, members: ClusterStore, served: Mapping[int, str]) -> None:
-        """Which services a cluster has is decided when it is formed.  Raises IdentityMismatch.
+    def check_services(self, members: ClusterStore, configured: Mapping[int, str]) -> None:
+        """Check that the configuration lists the services that the cluster was bootstrapped with.
 
-        `members` are those of the snapshot, `served` is group -> service by the settings.
+        Args:
+            members: The membership as of the snapshot. Later log entries are applied to a copy.
+            configured: The configured services, by group ID.
+
+        Raises:
+            IdentityMismatch: The two sets of services differ.
         """
-        known = ClusterStore.of(members.content(), members.common_format)
-        apply_entries(known, self.recovered.get(CLUSTER_GROUP, Recovered()).entries)
-        there = set(known.groups) - {CLUSTER_GROUP}
-        if not there:
-            # A log that does not know yet how the cluster was formed may hold something of its groups.
-            there = {*served, *self.recovered} - {CLUSTER_GROUP}
-        if there != served.keys():
-            names = {group: service for service, group in SERVICE_GROUPS.items()}
-            formed_with = [names.get(group, f"group {group}") for group in sorted(there)]
-            raise IdentityMismatch(
-                f"the cluster of this data folder was formed to serve {' and '.join(formed_with)}, these settings say "
-                f"{' and '.join(served.values())}: set services = {json.dumps(formed_with)}"
+        latest_members = ClusterStore.deserialize(members.serialize(), members.cluster_format)
+        apply_entries(latest_members, self.recovered.get(CLUSTER_GROUP, RecoveredState()).entries)
+        existing_groups = set(latest_members.groups) - {CLUSTER_GROUP}
+        if not existing_groups:
+            # The bootstrap entry has not reached this node yet, but the WAL may already hold records of the cluster's
+            # groups.
+            existing_groups = {*configured, *self.recovered} - {CLUSTER_GROUP}
+        if existing_groups != configured.keys():
+            service_names = {group: service for service, group in SERVICE_GROUPS.items()}
+            existing_services = [service_names.get(group, f"group {group}") for group in sorted(existing_groups)]
+            raise IdentityMismatchError(
+                f"this data directory belongs to a cluster that serves {' and '.join(existing_services)}, but the "
+                f"configuration lists {' and '.join(configured.values())}: set services = "
+                f"{json.dumps(existing_services)}"
             )
 
     def format(self) -> int:
         """Return the format that is durably recorded in the identity file."""
         return self._durable_format if self.is_saving_format else self.identity.format
 
-    async def raise_format(self, new: int) -> None:
+    async def raise_format(self, version: int) -> None:
         """Like `use_format`, but without blocking the event loop. Run one call at a time. Raises OSError.
 
         All nodes change their format at about the same moment, so on slow disks a blocking write would cost the
@@ -75,87 +92,109 @@ class OpenFolder:
         """
         self._durable_format, self.is_saving_format = self.identity.format, True
         try:
-            await self.identity.raise_format_aside(new)
+            await self.identity.upgrade_format_async(version)
         finally:
             self.is_saving_format = False
-        _log.info(_NEW_FORMAT, new)
+        _log.info(_FORMAT_UPGRADED_MESSAGE, version)
 
-    def use_format(self, new: int) -> None:
-        """Something that needs this format is about to be written, or was just now.  Raises OSError."""
-        if new > self.identity.format:
-            self.identity.raise_format(new)
-            _log.info(_NEW_FORMAT, new)
+    def use_format(self, version: int) -> None:
+        """Record that data in this format is about to be written, or has just been written. Blocks. Raises OSError."""
+        if version > self.identity.format:
+            self.identity.upgrade_format(version)
+            _log.info(_FORMAT_UPGRADED_MESSAGE, version)
 
-    def begin_to_write(self) -> None:
-        """Once more does nothing.  Raises DiskFull, LogSyncFailed, OSError."""
-        if not self.is_written:
-            self.is_written = True
-            _begin_to_write(self.log, self.snapshots, self.torn)
+    def enable_writes(self) -> None:
+        """Make the directory writable. Idempotent. Raises DiskFull, LogSyncFailed or OSError."""
+        if not self.is_writable:
+            self.is_writable = True
+            _prepare_for_writes(self.wal, self.snapshots, self.torn_tail)
 
 
-def open_folder(
+def open_data_dir(
     disk: Disk, config: NodeConfig, services: Iterable[str], new_incarnation: Callable[[], str]
-) -> OpenFolder:
-    """Read the folder of a member, which has to `begin_to_write`; or make another folder that of this node.
+) -> DataDirectory:
+    """Open the data directory, and initialize it if the node is not a member of a cluster yet.
 
-    Raises IdentityMismatch, before anything is written, where the settings do not fit the folder; UnknownFormat,
-    DamagedData, DamagedIdentity, CorruptLog, all of these before anything is written; LogSyncFailed, OSError.
+    A member's directory is only read. The caller must call `DataDirectory.enable_writes` once it has loaded the data.
+
+    Raises:
+        IdentityMismatch: The configuration does not match the directory. Nothing has been written.
+        UnknownFormat: This release cannot read the data. Nothing has been written.
+        DamagedData: The WAL or the identity file is missing. Nothing has been written.
+        DamagedIdentity: The identity file is corrupt. Nothing has been written.
+        CorruptLog: The WAL is corrupt. Nothing has been written.
+        LogSyncFailed: The WAL could not be synced.
+        OSError: Another I/O operation failed.
     """
-    known = Identity.load(disk)
-    if known is not None:
-        known.check(config.cluster, config.node)
-    protocols = _protocols_for(known, config.protocol, services)
-    log, recovery = Log.read(disk, segment_bytes=config.storage.segment_bytes)
-    if known is not None and recovery.fresh:
-        raise DamagedData("this data folder has been in use, but its log is gone: what the node voted is forgotten")
-    if known is None and recovery.groups:
-        raise DamagedData("the log belongs to a node, but its identity is gone: of which cluster it is, nobody knows")
-    snapshots = Snapshots(disk)
-    if known is not None and known.cluster_id:
-        return OpenFolder(known, log, snapshots, recovery.groups, protocols, recovery.torn, is_written=False)
-    # The log first, so that a first start which is cut short leaves no identity without a log.
-    _begin_to_write(log, snapshots, recovery.torn)
-    identity = Identity.open(disk, config.cluster, config.node, new_incarnation(), protocol_text(protocols))
-    return OpenFolder(identity, log, snapshots, recovery.groups, protocols, None, is_written=True)
+    stored_identity = Identity.load(disk)
+    if stored_identity is not None:
+        stored_identity.check_owner(config.cluster, config.node)
+    protocols = _resolve_protocols(stored_identity, config.protocol, services)
+    wal, recovery = WriteAheadLog.read(disk, segment_bytes=config.storage.segment_bytes)
+    if stored_identity is not None and recovery.is_new:
+        raise CorruptDataError(
+            "this data directory has been used before, but its WAL is missing, so the node's votes are lost"
+        )
+    if stored_identity is None and recovery.groups:
+        raise CorruptDataError(
+            "the data directory has a WAL but no identity file, so it is unknown which cluster it belongs to"
+        )
+    snapshots = SnapshotStore(disk)
+    if stored_identity is not None and stored_identity.cluster_id:
+        return DataDirectory(
+            stored_identity, wal, snapshots, recovery.groups, protocols, recovery.torn_tail, is_writable=False
+        )
+    # Create the WAL first, so that an interrupted first start cannot leave an identity file without a WAL.
+    _prepare_for_writes(wal, snapshots, recovery.torn_tail)
+    identity = Identity.open(disk, config.cluster, config.node, new_incarnation(), format_protocols(protocols))
+    return DataDirectory(identity, wal, snapshots, recovery.groups, protocols, None, is_writable=True)
 
 
-def _begin_to_write(log: Log, snapshots: Snapshots, torn: TornTail | None) -> None:
-    log.resume()
-    snapshots.remove_unfinished()
-    if torn is not None:
-        _log.warning("cut a torn tail of %d bytes from %s at offset %d", torn.bytes_cut, torn.file, torn.offset)
+def _prepare_for_writes(wal: WriteAheadLog, snapshots: SnapshotStore, torn_tail: TornTail | None) -> None:
+    wal.resume()
+    snapshots.remove_partial_files()
+    if torn_tail is not None:
+        _log.warning(
+            "truncated a torn tail of %d bytes from %s at offset %d",
+            torn_tail.discarded_bytes,
+            torn_tail.file,
+            torn_tail.offset,
+        )
 
 
-def give_up(disk: Disk, protocol: str, why: str) -> bool:
-    """Have the data of a node that runs set aside when it starts again.  False where it is better kept.
+def schedule_quarantine(disk: Disk, protocol: str, reason: str) -> bool:
+    """Mark a running node's data to be quarantined at the next start. Return False if the data is kept instead.
 
-    A node whose data was set aside before keeps it: what comes again has another cause, and would fill the disk.
+    The data is kept if the membership is fixed, because the node could not rejoin. It is also kept if the node has been
+    quarantined before: a recurring problem has another cause, and repeated quarantines would fill the disk.
     """
-    if why_members_stay(protocol) is not None or was_set_aside(disk):
+    if fixed_membership_reason(protocol) is not None or has_quarantined_member(disk):
         return False
     try:
-        set_aside_at_next_start(disk, why)
+        quarantine_at_next_start(disk, reason)
     except OSError as error:
-        _log.error("the data cannot be set aside: %s", error)
+        _log.error("cannot quarantine the data: %s", error)
         return False
     return True
 
 
-def _protocols_for(identity: Identity | None, wanted: str | None, services: Iterable[str]) -> dict[str, str]:
-    """Service -> protocol on a node with this data folder, whose settings say what `protocols_of` takes.
+def _resolve_protocols(
+    identity: Identity | None, protocol_setting: str | None, services: Iterable[str]
+) -> dict[str, str]:
+    """Return the protocol of each service, given the data directory and the `protocol` setting.
 
-    A cluster keeps what it was made with, be that what the settings say, or left out there.
-    Raises IdentityMismatch where they say something else.  Of services that the folder's
-    cluster does not have, or not any more, nothing is said here.
+    A cluster keeps the protocols that it was bootstrapped with, so the setting must match them or be omitted. Otherwise
+    this raises IdentityMismatch. A mismatch in the set of services is left to `DataDirectory.check_services`.
     """
-    chosen = protocols_of(wanted, services)
+    configured = parse_protocols(protocol_setting, services)
     if identity is None or not identity.cluster_id:
-        return chosen
-    with decoding(FILE_NAME):
-        made_with = protocols_in(identity.protocol, chosen)
-    if wanted is not None and any(chosen[service] != name for service, name in made_with.items()):
-        raise IdentityMismatch(
-            f"the cluster of this data folder was made with the protocol {identity.protocol}, these settings say "
-            f'{protocol_text(chosen)}, and a cluster keeps its protocol for good: set protocol = "{identity.protocol}"'
+        return configured
+    with decoding(IDENTITY_FILE_NAME):
+        stored = parse_stored_protocols(identity.protocol, configured)
+    if protocol_setting is not None and any(configured[service] != name for service, name in stored.items()):
+        raise IdentityMismatchError(
+            f"this data directory belongs to a cluster that uses the protocol {identity.protocol}, but the "
+            f"configuration specifies {format_protocols(configured)}, and a cluster cannot change its protocol: set "
+            f'protocol = "{identity.protocol}"'
         )
-    return chosen | made_with
+    return configured | stored

@@ -1,32 +1,32 @@
-"""A new cluster out of what is left of an old one, offline: a survivor's data folder, or a backup.
+"""Offline disaster recovery: builds a new one-node cluster from a surviving data directory or a backup.
 
-    found = examine(disk, create_store)         # loads a survivor's directory; changes nothing
-    await recover(disk, found, new, why)        # makes it the directory of a one-node cluster
+```python
+source = inspect_data_dir(disk, create_store)  # read-only
+await recover(disk, source, options, reason)
 
-    found = examine_backup(path, create_store)  # loads a backup; changes nothing
-    await restore_backup(disk, path, found, new)
+source = inspect_backup(path, create_store)  # read-only
+await restore_backup(disk, path, source, options)
 
-    await restore_store(disk, "etcd", store, new, why)   # imports the state of another system
+await restore_store(disk, "etcd", store, options, reason)  # import from another system
+```
 
-Clients may have seen writes that the new cluster lacks. So the store of each built-in service is
-loaded, prepared (`RestorableStore.prepare_restore`) and written as a new snapshot. The snapshot's log
-position is advanced by the same amount as the revision, because session tokens are log positions.
-Every node that joins later receives this state. A user-defined state machine cannot be loaded here,
-so its snapshot and log are kept as they are. The new cluster has no older member, so it uses the newest format.
+Clients may have seen writes that the new cluster lacks. The store of each built-in service is therefore loaded,
+prepared (`RestorableStore.prepare_restore`) and written as a new snapshot. The snapshot's log index is advanced by the
+same amount as the revision, because session tokens are log indexes. Every node that joins later receives this state. A
+user-defined state machine cannot be loaded here, so its snapshot and log are kept as they are. The new cluster has no
+older member, so it uses the newest format.
 
-Everything in the survivor's log is kept, committed or not: whether an entry was committed
-only a quorum could tell, and there is none any more.  To each group's log an entry is added
-with the configuration in which this node alone votes, and to the cluster group's the
-command that makes it the only member, under a new cluster id.  The node takes both for
-committed as soon as it leads, as it does the rest.  What is added is written as a leader
-would that comes after all that the node has heard of: under a generation of its own.
+All entries in the survivor's log are kept, committed or not, because only a quorum could tell which were committed.
+Recovery appends to each group's log a configuration in which this node is the only voter. To the cluster group's log it
+also appends a command that makes the node the only member, under a new cluster ID. These entries get a term above any
+that the node has seen, as if a new leader had written them. The node commits them, along with the rest of the log, as
+soon as it becomes leader.
 
-A log of Paxos may have holes, where only the lost members hold something.  They are filled
-as such a leader fills them, with entries of nothing; so what the former leader wrote after
-one becomes void, because what it wrote before is gone.
+A Paxos log may have gaps where only the lost members held an entry. Recovery fills them with no-op entries, as a new
+leader would. This voids the entries that the previous leader wrote after a gap, because their predecessors are lost.
 
-The node gets a new incarnation as well, so that neither it nor any other former member can
-be taken for a member of the old cluster, or of the new one.
+The node also gets a new incarnation, so that it cannot be mistaken for a member of the old cluster, and no former
+member can be mistaken for a member of the new one.
 """
 
 from __future__ import annotations
@@ -41,58 +41,64 @@ import msgspec
 from quorate.consensus.api.membership import (
     NO_CONFIGURATION,
     Configuration,
-    InvalidConfiguration,
+    InvalidConfigurationError,
     decode_configuration,
     is_configuration,
 )
-from quorate.consensus.api.records import CompactedThrough, Entry, InvalidState, Recovered
+from quorate.consensus.api.records import CompactedThrough, Entry, InvalidStateError, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.config import DEFAULT_REVISION_BUMP, SERVICE_GROUPS
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
     CLUSTER_SERVICE,
-    protocol_text,
-    protocols_in,
-    protocols_of,
-    without_sizes,
+    format_protocols,
+    parse_protocols,
+    parse_stored_protocols,
+    strip_quorum_sizes,
 )
 from quorate.node.replication.decode_check import check_log, decoding, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
-from quorate.node.replication.snapshot_header import GroupSlice, decode_header
+from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.runtime import format_version
 from quorate.services.api import RestorableStore, Store
 from quorate.services.membership.commands import Member, Recover, encode
 from quorate.services.membership.store import ClusterStore
-from quorate.storage.backup import make_ready, open_snapshots, unpack
+from quorate.storage.backup import open_snapshots, prepare_staging, unpack
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
-from quorate.storage.rebuild import STAGED_SNAPSHOTS, NewIdentity, discard_staged, finish_interrupted, start_over
-from quorate.storage.snapshots import SnapshotInfo, Snapshots
-from quorate.storage.wal.recovery import read_log
+from quorate.storage.rebuild import (
+    STAGED_SNAPSHOTS_DIR,
+    NewIdentity,
+    discard_staged,
+    finish_interrupted_rebuild,
+    rebuild_data_dir,
+)
+from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
+from quorate.storage.wal.recovery import read_wal_contents
 
 StoreFactory = Callable[[str], RestorableStore]
 """Returns an empty store for the name of a service."""
 
 
-class CannotRecover(Exception):
-    """What is there does not make a cluster; nothing was changed.  The message says why."""
+class RecoveryError(Exception):
+    """The data directory or backup cannot be turned into a cluster. Nothing was modified."""
 
 
 @dataclass(frozen=True, slots=True)
-class NewNode:
-    """What the new cluster's only node is to be; None stands for what the old one was."""
+class RecoveryOptions:
+    """The identity of the new cluster and its only node. Fields that are None keep their old value."""
 
     cluster_id: str
-    """Drawn at random, as is the incarnation: 128 bits as 32 hexadecimal digits each."""
+    """128 random bits as 32 hexadecimal digits. `incarnation` has the same form."""
     incarnation: str
     node: NodeId | None = None
     peer: str | None = None
-    """host:port where other nodes will reach it."""
+    """The `host:port` at which other nodes will reach this node."""
     cluster: str | None = None
-    """The name."""
+    """The cluster's name."""
     revision_bump: int = DEFAULT_REVISION_BUMP
-    """How far revisions, zxids and log positions are advanced. It must exceed the number of lost writes."""
+    """How far revisions, zxids and log indexes are advanced. It must exceed the number of lost writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,80 +112,85 @@ class LoadedStore:
 
 
 @dataclass(frozen=True, slots=True)
-class FoundGroup:
-    """How far one group's log goes."""
+class GroupSummary:
+    """The extent, terms and latest configuration of one group's surviving log."""
 
     protocol: ConsensusProtocol
-    snapshot_position: int
-    last_position: int
-    generation: int
-    """The highest of an entry."""
-    state_generation: int
-    """That the node had promised to follow: where it is higher, somebody may have led after the last entry."""
-    holes: tuple[int, ...]
-    """Positions before the last one of which the node has nothing."""
+    snapshot_index: int
+    last_index: int
+    term: int
+    """The highest term of any entry."""
+    hard_state_term: int
+    """The term in the hard state. If it exceeds `term`, another leader may have written after the last entry."""
+    gaps: tuple[int, ...]
+    """The indexes below `last_index` for which the node has no entry."""
     configuration: Configuration
-    """The newest in the log; `NO_CONFIGURATION` where there is none."""
+    """The latest configuration in the log, or `NO_CONFIGURATION` if there is none."""
 
-    def next_generation(self) -> int:
-        """Above all that the node has heard of."""
-        return max(self.generation, self.state_generation) + 1
+    def next_term(self) -> int:
+        """Return a term above any that the node has seen."""
+        return max(self.term, self.hard_state_term) + 1
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """What a folder or a backup holds."""
+class RecoverySource:
+    """The contents of a surviving data directory or a backup, loaded as the input of a recovery."""
 
     cluster: str
     cluster_id: str
     protocol: str
-    """Which one each group runs on (`protocols.protocol_text`)."""
+    """The protocol of each group, in the format of `format_protocols`."""
     node: NodeId | None
-    """None in a backup."""
-    groups: Mapping[int, FoundGroup]
+    """The surviving node's ID, or None for a backup."""
+    groups: Mapping[int, GroupSummary]
     members: ClusterStore
-    """The members as they come out of all that is there, committed or not."""
-    torn: bool
-    """The log ends in a write that a crash cut off; that was never acknowledged."""
+    """The membership after applying all entries, committed or not."""
+    has_torn_tail: bool
+    """Whether the WAL ends in a write that a crash interrupted. Such a write was never acknowledged."""
     addresses: Mapping[NodeId, str]
-    recovered: Mapping[int, Recovered]
+    recovered: Mapping[int, RecoveredState]
     stores: Mapping[int, LoadedStore]
-    """The built-in services, by group. A restore changes these stores, so a `Found` can be used only once."""
+    """The built-in services, by group ID. A restore modifies these stores, so a `RecoverySource` can be used only
+    once.
+    """
 
-    def version(self) -> int:
-        """The latest that is known of anywhere."""
+    def membership_version(self) -> int:
+        """Return the highest membership version found in the membership store or in any group."""
         return max([self.members.version, *(group.configuration.version for group in self.groups.values())])
 
-    def others(self) -> list[NodeId]:
-        """Who voted beside this node, in any group, as far as is known: what only they had is lost."""
+    def other_voters(self) -> list[NodeId]:
+        """Return the other known voters of all groups. Writes that only they stored are lost."""
         voters = set(self.members.voters)
         for group in self.groups.values():
             voters |= {*group.configuration.voters, *group.configuration.old_voters}
         return sorted(voters - {self.node})
 
-    def doubts(self) -> list[str]:
-        """Why this may not be the best that is left, for people."""
-        doubts = []
+    def data_loss_warnings(self) -> list[str]:
+        """Return human-readable reasons why another survivor may have more recent data."""
+        warnings = []
         for group_id, group in self.groups.items():
-            if self.node is not None and not group.configuration.votes(self.node):
-                doubts.append(f"group {group_id}: node {self.node} did not vote, so it may lack what was written")
-            if group.state_generation > group.generation:
-                describe = group.protocol.describe_generation
-                doubts.append(
-                    f"group {group_id}: the last entry is of {describe(group.generation)}, but the node had heard of "
-                    f"{describe(group.state_generation)}: another node may have written after it"
+            if self.node is not None and not group.configuration.is_voter(self.node):
+                warnings.append(
+                    f"group {group_id}: node {self.node} was not a voter, so it may be missing committed writes"
                 )
-            if group.holes:
-                doubts.append(
-                    f"group {group_id}: {len(group.holes)} of the entries before the last never came to this node, "
-                    f"the first at {group.holes[0]}: they are lost, and what the same leader wrote after them is void"
+            if group.hard_state_term > group.term:
+                describe = group.protocol.describe_term
+                warnings.append(
+                    f"group {group_id}: the last entry is from {describe(group.term)}, but the node has seen "
+                    f"{describe(group.hard_state_term)}: another node may have newer entries"
                 )
-        return doubts
+            if group.gaps:
+                warnings.append(
+                    f"group {group_id}: this node never received {len(group.gaps)} of the entries before its last "
+                    f"one, starting at index {group.gaps[0]}: they are lost, and later entries from the same leader "
+                    "are void"
+                )
+        return warnings
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
-    """A new cluster, and where what was there before is kept."""
+class RecoveryResult:
+    """Describes the cluster that a recovery created, and where the previous data was moved."""
 
     cluster: str
     cluster_id: str
@@ -187,342 +198,367 @@ class Recovery:
     peer: str
     protocol: str
     services: tuple[str, ...]
-    kept: str
-    """Name of the folder, inside the data folder."""
+    archive_dir: str
+    """The name of the subdirectory of the data directory that holds the previous data."""
 
 
-def examine(disk: Disk, create_store: StoreFactory) -> Found:
+def inspect_data_dir(disk: Disk, create_store: StoreFactory) -> RecoverySource:
     """Load a survivor's data directory, with every entry of its log applied. Nothing is written.
 
     Raises CannotRecover, CorruptLog, CorruptSnapshot, UnknownFormat, UnfinishedRecovery, DamagedIdentity,
     IdentityMismatch, OSError.
     """
-    found = _examine_log(disk)
-    snapshots = Snapshots(disk)
+    source = _inspect_wal(disk)
+    snapshots = SnapshotStore(disk)
     stores = {}
     for service, group in SERVICE_GROUPS.items():
-        if group not in found.groups and group not in found.members.groups:
+        if group not in source.groups and group not in source.members.groups:
             continue
         store, time_ms = create_store(service), 0
-        recovered, protocol = found.recovered.get(group, Recovered()), _protocol(found.protocol, group)
+        recovered, protocol = source.recovered.get(group, RecoveredState()), _group_protocol(source.protocol, group)
         check_log(service, recovered, protocol, store)
-        if (info := _snapshot_of(snapshots, group, recovered)) is not None:
-            with closing(snapshots.open(info)) as slices:
-                time_ms = load_snapshot(info.path, slices, store).time_ms
+        if (info := _base_snapshot(snapshots, group, recovered)) is not None:
+            with closing(snapshots.open(info)) as chunks:
+                time_ms = load_snapshot(info.path, chunks, store).time_ms
         time_ms = apply_entries(store, _effective_entries(recovered, protocol), time_ms)
         stores[group] = LoadedStore(service, store, time_ms)
-    return replace(found, stores=stores)
+    return replace(source, stores=stores)
 
 
-def examine_backup(path: Path, create_store: StoreFactory) -> Found:
+def inspect_backup(path: Path, create_store: StoreFactory) -> RecoverySource:
     """Verify a backup and load its snapshots. Nothing is written.
 
     Raises CannotRecover, CorruptBackup, UnknownFormat, OSError.
     """
-    recovered: dict[int, Recovered] = {}
-    groups: dict[int, FoundGroup] = {}
+    recovered: dict[int, RecoveredState] = {}
+    groups: dict[int, GroupSummary] = {}
     stores: dict[int, LoadedStore] = {}
     members = ClusterStore()
-    with open_snapshots(path) as (info, slices_of):
+    with open_snapshots(path) as (info, read_chunks):
         header = info.header
-        for saved in info.groups:
-            group, what = saved.group, f"the snapshot of {saved.service} in {path}"
+        for backup_group in info.groups:
+            group, description = backup_group.group, f"the snapshot of {backup_group.service} in {path}"
             if group == CLUSTER_GROUP:
-                first = load_snapshot(what, slices_of(group), members)
-            elif SERVICE_GROUPS.get(saved.service) == group:
-                store = create_store(saved.service)
-                first = load_snapshot(what, slices_of(group), store)
-                stores[group] = LoadedStore(saved.service, store, first.time_ms)
+                snapshot_header = load_snapshot(description, read_chunks(group), members)
+            elif SERVICE_GROUPS.get(backup_group.service) == group:
+                store = create_store(backup_group.service)
+                snapshot_header = load_snapshot(description, read_chunks(group), store)
+                stores[group] = LoadedStore(backup_group.service, store, snapshot_header.time_ms)
             else:
-                with decoding(what):
-                    first = decode_header(next(slices_of(group), b""))
-            recovered[group] = Recovered(None, CompactedThrough(saved.position, saved.generation, first.configuration))
-            groups[group] = _found(group, recovered[group], NO_CONFIGURATION, _protocol(header.protocol, group))
-    _check_has_members(groups)
-    return Found(
+                with decoding(description):
+                    snapshot_header = decode_header(next(read_chunks(group), b""))
+            recovered[group] = RecoveredState(
+                None, CompactedThrough(backup_group.index, backup_group.term, snapshot_header.configuration)
+            )
+            groups[group] = _summarize_group(
+                group, recovered[group], NO_CONFIGURATION, _group_protocol(header.protocol, group)
+            )
+    _require_cluster_group(groups)
+    return RecoverySource(
         header.cluster, header.cluster_id, header.protocol, None, groups, members, False, {}, recovered, stores
     )
 
 
-async def recover(disk: Disk, found: Found, new: NewNode, why: str) -> Recovery:
-    """Make the directory that was examined the one of a new cluster's only node.
+async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, reason: str) -> RecoveryResult:
+    """Convert an inspected data directory into that of a new one-node cluster.
 
-    Raises CannotRecover, and what `rebuild.start_over` raises.
+    Raises `RecoveryError` and the errors of `rebuild.rebuild_data_dir`.
     """
-    assert found.node is not None, "a backup is restored"
-    if new.node not in (None, found.node):
-        raise CannotRecover(f"the folder is that of node {found.node}, not of node {new.node}")
+    assert source.node is not None, "use restore_backup for a backup"
+    if options.node not in (None, source.node):
+        raise RecoveryError(f"the data directory belongs to node {source.node}, not to node {options.node}")
     discard_staged(disk)
-    # The staged snapshots replace all old ones, so those that stay the same are copied.
-    snapshots, staged = Snapshots(disk), []
-    for group, recovered in found.recovered.items():
-        if group not in found.stores and (info := _snapshot_of(snapshots, group, recovered)) is not None:
-            with closing(snapshots.open(info)) as slices:
-                staged.append(await _stage(disk, group, info.position, info.generation, info.service, slices))
-    return await _start_over(disk, found, new, why, staged)
+    # The staged snapshots replace all old ones, so unchanged snapshots must be copied.
+    snapshots, staged = SnapshotStore(disk), []
+    for group, recovered in source.recovered.items():
+        if group not in source.stores and (info := _base_snapshot(snapshots, group, recovered)) is not None:
+            with closing(snapshots.open(info)) as chunks:
+                staged.append(await _stage_snapshot(disk, group, info.index, info.term, info.service, chunks))
+    return await _rebuild_data_dir(disk, source, options, reason, staged)
 
 
-async def restore_backup(disk: Disk, path: Path, found: Found, new: NewNode) -> Recovery:
-    """Make an empty directory the one of a new cluster's only node. `found` is the result of `examine_backup`.
+async def restore_backup(disk: Disk, path: Path, source: RecoverySource, options: RecoveryOptions) -> RecoveryResult:
+    """Restore a backup into an empty directory as a new one-node cluster. `source` is the result of `inspect_backup`.
 
-    Raises CannotRecover, and what `backup.unpack` and `rebuild.start_over` raise.
+    Raises `RecoveryError` and the errors of `backup.unpack` and `rebuild.rebuild_data_dir`.
     """
-    assert new.node is not None, "a backup is nobody's"
-    staged = await unpack(path, disk, skip=found.stores)
-    return await _start_over(disk, found, new, f"restored from {path.name}", staged)
+    assert options.node is not None, "a backup has no node ID, so the caller must provide one"
+    staged = await unpack(path, disk, skip=source.stores)
+    return await _rebuild_data_dir(disk, source, options, f"restored from {path.name}", staged)
 
 
-async def restore_store(disk: Disk, service: str, store: RestorableStore, new: NewNode, why: str) -> Recovery:
-    """Make an empty folder the one of a new cluster's only node, which serves what this store holds.
+async def restore_store(
+    disk: Disk, service: str, store: RestorableStore, options: RecoveryOptions, reason: str
+) -> RecoveryResult:
+    """Initialize an empty directory as a new one-node cluster that serves the contents of `store`.
 
-    Raises what `backup.make_ready` and `rebuild.start_over` raise.
+    Raises the errors of `backup.prepare_staging` and `rebuild.rebuild_data_dir`.
     """
-    assert new.node is not None and new.cluster is not None, "nothing here says what they were"
-    make_ready(disk)
-    protocol = protocol_text(protocols_of(None, [service]))
-    members, recovered = ClusterStore(), Recovered(None, CompactedThrough(1, 1))
-    groups = {CLUSTER_GROUP: _found(CLUSTER_GROUP, recovered, NO_CONFIGURATION, _protocol(protocol, CLUSTER_GROUP))}
+    assert options.node is not None and options.cluster is not None, "an import needs a node ID and a cluster name"
+    prepare_staging(disk)
+    protocol = format_protocols(parse_protocols(None, [service]))
+    members, recovered = ClusterStore(), RecoveredState(None, CompactedThrough(1, 1))
+    groups = {
+        CLUSTER_GROUP: _summarize_group(
+            CLUSTER_GROUP, recovered, NO_CONFIGURATION, _group_protocol(protocol, CLUSTER_GROUP)
+        )
+    }
     stores = {SERVICE_GROUPS[service]: LoadedStore(service, store, 0)}
-    found = Found(new.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores)
-    staged = await _stage(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, _slices_of(members, 0, b""))
-    return await _start_over(disk, found, new, why, [staged])
+    source = RecoverySource(
+        options.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores
+    )
+    staged = await _stage_snapshot(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, _snapshot_chunks(members, 0, b""))
+    return await _rebuild_data_dir(disk, source, options, reason, [staged])
 
 
-def finish(disk: Disk) -> Recovery | None:
-    """Do the rest of a `recover` or `restore_backup` that was interrupted.  None where there is nothing to finish.
+def resume_recovery(disk: Disk) -> RecoveryResult | None:
+    """Complete an interrupted `recover` or `restore_backup`. Return None if none was interrupted.
 
-    Raises DamagedIdentity and OSError, and what `examine` raises.
+    Raises DamagedIdentity, OSError and the errors of `inspect_data_dir`.
     """
-    kept = finish_interrupted(disk)
-    if kept is None:
+    archive_dir = finish_interrupted_rebuild(disk)
+    if archive_dir is None:
         return None
-    found = _examine_log(disk)
-    assert found.node is not None, "this is no backup"
-    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in found.groups)
-    peer = _address_of(found, found.node)
-    return Recovery(found.cluster, found.cluster_id, found.node, peer, found.protocol, services, kept)
+    source = _inspect_wal(disk)
+    assert source.node is not None, "a data directory always has a node ID"
+    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in source.groups)
+    peer = _peer_address(source, source.node)
+    return RecoveryResult(source.cluster, source.cluster_id, source.node, peer, source.protocol, services, archive_dir)
 
 
 def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> int:
-    """Apply log entries, committed or not. `time_ms` is the log's time before them; return its time after them.
+    """Apply log entries, committed or not, and return the log's timestamp after them.
 
-    Raises msgspec.DecodeError, UnknownFormat.
+    `time_ms` is the log's timestamp before the entries. Raises msgspec.DecodeError or UnknownFormat.
     """
     codec = PayloadCodec()
     for entry in entries:
         if entry.payload and not is_configuration(entry.payload):
             payload = codec.decode(entry.payload)
-            store.common_format = max(store.common_format, payload.format)
+            store.cluster_format = max(store.cluster_format, payload.format)
             time_ms = max(time_ms, payload.time_ms)
             for batch in payload.batches:
-                done = 0
-                while done < len(batch.commands):
-                    done += len(store.apply(batch.commands[done:], time_ms))
+                applied_count = 0
+                while applied_count < len(batch.commands):
+                    applied_count += len(store.apply(batch.commands[applied_count:], time_ms))
     return time_ms
 
 
-# --- inside ----------------------------------------------------------------------------------
+# --- helpers ---------------------------------------------------------------------------------
 
 
-def _examine_log(disk: Disk) -> Found:
-    """As `examine`, without loading the stores of the services."""
+def _inspect_wal(disk: Disk) -> RecoverySource:
+    """Like `inspect_data_dir`, but without loading the stores of the services."""
     identity = Identity.load(disk)
     if identity is None:
-        raise CannotRecover("the folder has no identity.json: it is not the data folder of a node")
+        raise RecoveryError("the directory has no identity.json, so it is not a node's data directory")
     if not identity.cluster_id:
-        raise CannotRecover("its node did not belong to any cluster yet: there is nothing to recover")
-    contents = read_log(disk, "log")
-    if contents.active is None:
-        raise CannotRecover("the log is gone")
-    snapshots = Snapshots(disk)
-    initial = Configuration.make(1, identity.formation) if identity.formation else NO_CONFIGURATION
+        raise RecoveryError("the node never joined a cluster, so there is nothing to recover")
+    contents = read_wal_contents(disk, "log")
+    if contents.active_sequence is None:
+        raise RecoveryError("the WAL is missing")
+    snapshots = SnapshotStore(disk)
+    initial = Configuration.make(1, identity.founders) if identity.founders else NO_CONFIGURATION
     groups = {}
     for group, recovered in contents.groups.items():
-        _snapshot_of(snapshots, group, recovered)
-        groups[group] = _found(group, recovered, initial, _protocol(identity.protocol, group))
-    _check_has_members(groups)
-    return Found(
+        _base_snapshot(snapshots, group, recovered)
+        groups[group] = _summarize_group(group, recovered, initial, _group_protocol(identity.protocol, group))
+    _require_cluster_group(groups)
+    return RecoverySource(
         identity.cluster,
         identity.cluster_id,
         identity.protocol,
         identity.node,
         groups,
-        _members(contents.groups[CLUSTER_GROUP], groups[CLUSTER_GROUP].protocol, snapshots),
-        bool(contents.torn),
+        _load_members(contents.groups[CLUSTER_GROUP], groups[CLUSTER_GROUP].protocol, snapshots),
+        bool(contents.torn_tails),
         identity.addresses,
         contents.groups,
         {},
     )
 
 
-def _check_has_members(groups: Mapping[int, FoundGroup]) -> None:
+def _require_cluster_group(groups: Mapping[int, GroupSummary]) -> None:
     if CLUSTER_GROUP not in groups:
-        raise CannotRecover("the list of members is missing: there is nothing of the cluster's own group")
+        raise RecoveryError("the membership is missing: there is no data for the cluster group")
 
 
-def _effective_entries(recovered: Recovered, protocol: ConsensusProtocol) -> Iterator[Entry]:
-    """Yield the entries that a replica would apply once the holes in its log are filled.
+def _effective_entries(recovered: RecoveredState, protocol: ConsensusProtocol) -> Iterator[Entry]:
+    """Yield the entries that a replica would apply once the gaps in its log are filled.
 
     In Paxos, an entry with commands is void unless it directly follows a valid entry of the same ballot.
     """
-    position, generation = recovered.compacted.position, recovered.compacted.generation
+    index, term = recovered.compacted.index, recovered.compacted.term
     for entry in recovered.entries:
-        follows = (entry.position, entry.generation) == (position + 1, generation)
-        if follows or not protocol.leaves_holes or not entry.payload or is_configuration(entry.payload):
-            position, generation = entry.position, entry.generation
+        is_contiguous = (entry.index, entry.term) == (index + 1, term)
+        if is_contiguous or not protocol.allows_gaps or not entry.payload or is_configuration(entry.payload):
+            index, term = entry.index, entry.term
             yield entry
 
 
-def _slices_of(store: Store, time_ms: int, configuration: bytes) -> Iterator[bytes]:
-    yield msgspec.msgpack.encode(GroupSlice(time_ms, configuration, store.common_format))
-    with closing(store.snapshot()) as slices:
-        yield from slices
+def _snapshot_chunks(store: Store, time_ms: int, configuration: bytes) -> Iterator[bytes]:
+    yield msgspec.msgpack.encode(SnapshotHeader(time_ms, configuration, store.cluster_format))
+    with closing(store.snapshot()) as chunks:
+        yield from chunks
 
 
-async def _stage(
-    disk: Disk, group: int, position: int, generation: int, service: str, slices: Iterable[bytes]
+async def _stage_snapshot(
+    disk: Disk, group: int, index: int, term: int, service: str, chunks: Iterable[bytes]
 ) -> SnapshotInfo:
     """Write a snapshot to the staging directory. If that fails, everything staged so far is removed."""
     try:
-        writer = Snapshots(disk, STAGED_SNAPSHOTS).create(group, position, generation, service)
+        writer = SnapshotStore(disk, STAGED_SNAPSHOTS_DIR).create(group, index, term, service)
         try:
-            for slice_ in slices:
-                await writer.write(slice_)
+            for chunk in chunks:
+                await writer.write(chunk)
             return await writer.finish()
         finally:
-            writer.abandon()
+            writer.abort()
     except BaseException:
         discard_staged(disk)
         raise
 
 
-async def _stage_stores(disk: Disk, found: Found, revision_bump: int) -> tuple[Found, list[SnapshotInfo]]:
-    """Prepare and stage each loaded store. Return `found` with those logs replaced by the new snapshots."""
-    groups, recovered, staged = dict(found.groups), dict(found.recovered), []
-    for group_id, loaded in found.stores.items():
-        protocol = _protocol(found.protocol, group_id)
-        old = groups.get(group_id) or _found(group_id, Recovered(), NO_CONFIGURATION, protocol)
-        position, generation = max(old.last_position, 1) + revision_bump, max(old.generation, 1)
+async def _stage_stores(
+    disk: Disk, source: RecoverySource, revision_bump: int
+) -> tuple[RecoverySource, list[SnapshotInfo]]:
+    """Prepare and stage each loaded store. Return `source` with those logs replaced, and the new snapshots."""
+    groups, recovered, staged = dict(source.groups), dict(source.recovered), []
+    for group_id, loaded in source.stores.items():
+        protocol = _group_protocol(source.protocol, group_id)
+        old = groups.get(group_id) or _summarize_group(group_id, RecoveredState(), NO_CONFIGURATION, protocol)
+        index, term = max(old.last_index, 1) + revision_bump, max(old.term, 1)
         configuration = old.configuration.encode() if old.configuration.voters else b""
-        loaded.store.common_format = format_version.NEWEST
+        loaded.store.cluster_format = format_version.NEWEST
         loaded.store.prepare_restore(revision_bump)
-        slices = _slices_of(loaded.store, loaded.time_ms, configuration)
-        staged.append(await _stage(disk, group_id, position, generation, loaded.service, slices))
-        recovered[group_id] = Recovered(None, CompactedThrough(position, generation, configuration))
-        groups[group_id] = replace(
-            old, snapshot_position=position, last_position=position, generation=generation, holes=()
-        )
-    return replace(found, groups=groups, recovered=recovered), staged
+        chunks = _snapshot_chunks(loaded.store, loaded.time_ms, configuration)
+        staged.append(await _stage_snapshot(disk, group_id, index, term, loaded.service, chunks))
+        recovered[group_id] = RecoveredState(None, CompactedThrough(index, term, configuration))
+        groups[group_id] = replace(old, snapshot_index=index, last_index=index, term=term, gaps=())
+    return replace(source, groups=groups, recovered=recovered), staged
 
 
-async def _start_over(disk: Disk, found: Found, new: NewNode, why: str, staged: Sequence[SnapshotInfo]) -> Recovery:
-    """`staged` has the snapshots of the groups that are not in `found.stores`."""
-    node = new.node if new.node is not None else found.node
+async def _rebuild_data_dir(
+    disk: Disk, source: RecoverySource, options: RecoveryOptions, reason: str, staged: Sequence[SnapshotInfo]
+) -> RecoveryResult:
+    """Write the new cluster's data directory. `staged` has the snapshots of the groups that are not in
+    `source.stores`.
+    """
+    node = options.node if options.node is not None else source.node
     assert node is not None
-    peer = new.peer or _address_of(found, node)
-    found, prepared = await _stage_stores(disk, found, new.revision_bump)
-    recovered = {group: _taken_over(was, found.groups[group]) for group, was in found.recovered.items()}
-    cluster = new.cluster or found.cluster
+    peer = options.peer or _peer_address(source, node)
+    source, prepared = await _stage_stores(disk, source, options.revision_bump)
+    recovered = {group: _advance_term(old_state, source.groups[group]) for group, old_state in source.recovered.items()}
+    cluster = options.cluster or source.cluster
     identity = NewIdentity(
         cluster,
-        new.cluster_id,
+        options.cluster_id,
         node,
-        new.incarnation,
-        without_sizes(found.protocol),
-        recovered_from=found.cluster_id,
+        options.incarnation,
+        strip_quorum_sizes(source.protocol),
+        recovered_from=source.cluster_id,
     )
-    extra = _extra_entries(found, new, node, peer)
-    kept = start_over(disk, recovered, extra, identity, why, unpacked=(*staged, *prepared))
-    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in extra)
-    return Recovery(cluster, new.cluster_id, node, peer, identity.protocol, services, kept)
+    new_entries = _recovery_entries(source, options, node, peer)
+    archive_dir = rebuild_data_dir(disk, recovered, new_entries, identity, reason, unpacked=(*staged, *prepared))
+    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in new_entries)
+    return RecoveryResult(cluster, options.cluster_id, node, peer, identity.protocol, services, archive_dir)
 
 
-def _protocol(text: str, group: int) -> ConsensusProtocol:
-    names = {CLUSTER_GROUP: CLUSTER_SERVICE, **{number: service for service, number in SERVICE_GROUPS.items()}}
+def _group_protocol(protocol_spec: str, group: int) -> ConsensusProtocol:
+    service_names = {
+        CLUSTER_GROUP: CLUSTER_SERVICE,
+        **{group_id: service for service, group_id in SERVICE_GROUPS.items()},
+    }
     try:
-        [protocol] = protocols_in(without_sizes(text), [names.get(group, "")]).values()
+        [protocol] = parse_stored_protocols(strip_quorum_sizes(protocol_spec), [service_names.get(group, "")]).values()
         return PROTOCOLS[protocol]
     except ValueError as error:
-        raise CannotRecover(f"nothing says which protocol group {group} ran on ({text})") from error
+        raise RecoveryError(f"cannot determine the protocol of group {group} from {protocol_spec!r}") from error
 
 
-def _address_of(found: Found, node: NodeId) -> str:
-    member = found.members.members.get(node) or found.members.leaving.get(node)
-    address = member.address if member is not None else found.addresses.get(node)
+def _peer_address(source: RecoverySource, node: NodeId) -> str:
+    member = source.members.members.get(node) or source.members.leaving.get(node)
+    address = member.address if member is not None else source.addresses.get(node)
     if address is None:
-        raise CannotRecover(f"nothing here says where other nodes reach node {node}: say it with --peer HOST:PORT")
+        raise RecoveryError(f"the peer address of node {node} is unknown: specify it with --peer HOST:PORT")
     return address
 
 
-def _extra_entries(found: Found, new: NewNode, node: NodeId, peer: str) -> dict[int, list[Entry]]:
-    """What goes to the end of each group's log."""
-    version = found.version() + 1
-    configuration = Configuration.make(version, {node: new.incarnation}).encode()
-    groups = sorted({*found.groups, *found.members.groups})
-    extra: dict[int, list[Entry]] = {}
+def _recovery_entries(
+    source: RecoverySource, options: RecoveryOptions, node: NodeId, peer: str
+) -> dict[int, list[Entry]]:
+    """Return the entries to append to each group's log to make `node` the only member."""
+    version = source.membership_version() + 1
+    configuration = Configuration.make(version, {node: options.incarnation}).encode()
+    groups = sorted({*source.groups, *source.members.groups})
+    new_entries: dict[int, list[Entry]] = {}
     for group_id in groups:
-        group = found.groups.get(group_id)
-        position, generation = (group.last_position, group.next_generation()) if group is not None else (0, 1)
-        extra[group_id] = [Entry(position + 1, generation, configuration)]
-    member = Member(node, peer, "", new.incarnation, voter=True)
-    command = encode(Recover(new.cluster_id, member, groups, version))
+        group = source.groups.get(group_id)
+        index, term = (group.last_index, group.next_term()) if group is not None else (0, 1)
+        new_entries[group_id] = [Entry(index + 1, term, configuration)]
+    member = Member(node, peer, "", options.incarnation, voter=True)
+    command = encode(Recover(options.cluster_id, member, groups, version))
     payload = PayloadCodec().encode(Payload(0, [Batch(node, 0, 0, [command])], format_version.NEWEST))
-    last = extra[CLUSTER_GROUP][-1]
-    extra[CLUSTER_GROUP].append(Entry(last.position + 1, last.generation, payload))
-    return extra
+    last = new_entries[CLUSTER_GROUP][-1]
+    new_entries[CLUSTER_GROUP].append(Entry(last.index + 1, last.term, payload))
+    return new_entries
 
 
-def _taken_over(recovered: Recovered, group: FoundGroup) -> Recovered:
-    """The group's records, the node having promised to follow nobody but the leader that adds to them."""
-    generation = group.next_generation()
-    entries = [*recovered.entries, *(Entry(position, generation, b"") for position in group.holes)]
-    entries.sort(key=lambda entry: entry.position)
-    return Recovered(group.protocol.state_at(generation), recovered.compacted, tuple(entries))
+def _advance_term(recovered: RecoveredState, group: GroupSummary) -> RecoveredState:
+    """Return the group's state with its gaps filled and its hard state moved to the term of the recovery entries."""
+    term = group.next_term()
+    entries = [*recovered.entries, *(Entry(index, term, b"") for index in group.gaps)]
+    entries.sort(key=lambda entry: entry.index)
+    return RecoveredState(group.protocol.hard_state_for_term(term), recovered.compacted, tuple(entries))
 
 
-def _found(group: int, recovered: Recovered, initial: Configuration, protocol: ConsensusProtocol) -> FoundGroup:
+def _summarize_group(
+    group: int, recovered: RecoveredState, initial: Configuration, protocol: ConsensusProtocol
+) -> GroupSummary:
     compacted = recovered.compacted
     configuration = _decode_configuration(group, compacted.configuration, initial)
-    position, generation = compacted.position, compacted.generation
-    holes: list[int] = []
+    index, term = compacted.index, compacted.term
+    gaps: list[int] = []
     for entry in recovered.entries:
-        holes += range(position + 1, entry.position)
-        position, generation = entry.position, max(generation, entry.generation)
+        gaps += range(index + 1, entry.index)
+        index, term = entry.index, max(term, entry.term)
         if is_configuration(entry.payload):
             configuration = _decode_configuration(group, entry.payload, initial)
     try:
-        state_generation = protocol.generation_of(recovered.state)
-    except InvalidState as error:
-        raise format_version.undecodable(f"the hard state of group {group}", error) from error
-    if holes and not protocol.leaves_holes:
-        raise CannotRecover(f"the log of group {group} has no entry at position {holes[0]}")
-    return FoundGroup(protocol, compacted.position, position, generation, state_generation, tuple(holes), configuration)
+        hard_state_term = protocol.term_of(recovered.state)
+    except InvalidStateError as error:
+        raise format_version.undecodable_error(f"the hard state of group {group}", error) from error
+    if gaps and not protocol.allows_gaps:
+        raise RecoveryError(f"the log of group {group} has no entry at index {gaps[0]}")
+    return GroupSummary(protocol, compacted.index, index, term, hard_state_term, tuple(gaps), configuration)
 
 
 def _decode_configuration(group: int, data: bytes, initial: Configuration) -> Configuration:
     try:
         return decode_configuration(data) if data else initial
-    except InvalidConfiguration as error:
-        raise format_version.undecodable(f"a configuration of group {group}", error) from error
+    except InvalidConfigurationError as error:
+        raise format_version.undecodable_error(f"a configuration of group {group}", error) from error
 
 
-def _snapshot_of(snapshots: Snapshots, group: int, recovered: Recovered) -> SnapshotInfo | None:
-    """The snapshot on which the group's log rests.  None where it rests on none."""
-    position = recovered.compacted.position
-    if not position:
+def _base_snapshot(snapshots: SnapshotStore, group: int, recovered: RecoveredState) -> SnapshotInfo | None:
+    """Return the snapshot that the group's log starts from, or None if the log was never compacted."""
+    index = recovered.compacted.index
+    if not index:
         return None
-    for info in snapshots.all(group):
-        if info.position == position:
+    for info in snapshots.list_snapshots(group):
+        if info.index == index:
             return info
-    raise CannotRecover(f"the log of group {group} begins after position {position}, whose snapshot is missing")
+    raise RecoveryError(
+        f"the log of group {group} starts after index {index}, but the snapshot at that index is missing"
+    )
 
 
-def _members(recovered: Recovered, protocol: ConsensusProtocol, snapshots: Snapshots) -> ClusterStore:
-    """The cluster group's store, with every entry that is there applied.  Raises CorruptSnapshot, UnknownFormat."""
+def _load_members(recovered: RecoveredState, protocol: ConsensusProtocol, snapshots: SnapshotStore) -> ClusterStore:
+    """Return the cluster group's store with all entries applied. Raises CorruptSnapshot or UnknownFormat."""
     store = ClusterStore()
     check_log(CLUSTER_SERVICE, recovered, protocol, store)
-    if (info := _snapshot_of(snapshots, CLUSTER_GROUP, recovered)) is not None:
-        with closing(snapshots.open(info)) as slices:
-            load_snapshot(info.path, slices, store)
+    if (info := _base_snapshot(snapshots, CLUSTER_GROUP, recovered)) is not None:
+        with closing(snapshots.open(info)) as chunks:
+            load_snapshot(info.path, chunks, store)
     apply_entries(store, recovered.entries)
     return store

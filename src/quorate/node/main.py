@@ -1,4 +1,4 @@
-"""A node as an operating system process: logging, the event loop, signals, exit codes."""
+"""Runs a node as an operating system process: sets up logging, the event loop, signals and exit codes."""
 
 from __future__ import annotations
 
@@ -15,43 +15,44 @@ from functools import partial
 from quorate.node.config.address import wildcard_mismatch
 from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
 from quorate.node.host.environment import Environment
-from quorate.node.host.fd_limit import fit_connections
-from quorate.node.host.gc_tuning import Collector, tune_collector
+from quorate.node.host.fd_limit import fit_connections_to_fd_limit
+from quorate.node.host.gc_tuning import GcScheduler, tune_collector
 from quorate.node.host.port_check import listener_problems
-from quorate.node.membership.peer_admission import RemovedFromCluster
+from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.node import HostedService, Node
-from quorate.node.rejoin import DAMAGED, can_be_refilled, start_node
-from quorate.node.security.bearer_tokens import Tokens
-from quorate.node.security.context import Guards
+from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
+from quorate.node.security.bearer_tokens import TokenFile
+from quorate.node.security.context import SecurityContext
 from quorate.objects.protocol.messages import ObjectName
-from quorate.runtime.format_version import UnknownFormat
-from quorate.runtime.log_config import set_up_logging
+from quorate.runtime.format_version import UnknownFormatError
+from quorate.runtime.log_config import configure_logging
 from quorate.services.api import RestorableStore, Service
-from quorate.storage.datadir.metadata import IdentityMismatch
+from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.api import Disk
-from quorate.storage.disk.posix import DataFolderInUse, RealDisk
-from quorate.storage.wal.errors import LogSyncFailed
+from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
+from quorate.storage.wal.errors import WalSyncError
 
 _log = logging.getLogger(__name__)
 
 EXIT_OK = 0
 EXIT_FAILED = 1
-EXIT_DAMAGED_DATA = 74
-"""The data folder is damaged (EX_IOERR): starting again will not mend it."""
-EXIT_WRONG_CONFIGURATION = 78
-"""The settings do not fit the data folder or this machine (EX_CONFIG): starting again will not help."""
+EXIT_CORRUPT_DATA = 74
+"""The data directory is corrupt (EX_IOERR). Restarting will not help."""
+EXIT_BAD_CONFIG = 78
+"""The configuration does not match the data directory or this machine (EX_CONFIG). Restarting will not help."""
 
-_MISFIT = (IdentityMismatch, UnknownFormat)
-_REFUSED_BY_SYSTEM = (LogSyncFailed, OSError)
-"""No bug of ours: a full or failing disk, an address in use."""
+_MISMATCH_ERRORS = (IdentityMismatchError, UnknownFormatError)
+_SYSTEM_ERRORS = (WalSyncError, OSError)
+"""Errors from the environment that are not bugs, such as a full or failing disk or an address in use."""
 
 
 def run_node(config: NodeConfig) -> int:
-    """Run a node until SIGTERM, SIGINT or a failure; returns an exit code.  Blocks."""
-    set_up_logging(config.log, config.node)
-    config = fit_connections(config)
+    """Run a node until SIGTERM, SIGINT or a failure, and return the exit code. Blocks."""
+    configure_logging(config.log, config.node)
+    config = fit_connections_to_fd_limit(config)
     tune_collector()
-    # The interpreter's 5 ms would starve the thread that syncs a slow disk (docs/performance.md, "How to sync").
+    # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/performance.md, "How to
+    # sync").
     sys.setswitchinterval(0.0005)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
@@ -64,96 +65,105 @@ def _loop_factory() -> type[asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
     except ImportError:
-        _log.info("uvloop is not installed: the standard event loop is slower")
+        _log.info("uvloop is not installed: using the slower standard event loop")
         return None
     loop_type: type[asyncio.AbstractEventLoop] = uvloop.Loop
     return loop_type
 
 
 async def _run(config: NodeConfig) -> int:
-    stopping, reload = asyncio.Event(), asyncio.Event()
+    stop_event, reload_event = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
-    loop.add_signal_handler(signal.SIGHUP, reload.set)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, stop_event.set)
+    loop.add_signal_handler(signal.SIGHUP, reload_event.set)
     try:
-        disk = RealDisk(config.data)
-    except DataFolderInUse as error:
+        disk = PosixDisk(config.data)
+    except DataDirInUseError as error:
         _log.error("%s", error)
-        return EXIT_WRONG_CONFIGURATION
+        return EXIT_BAD_CONFIG
     except OSError as error:
-        _log.error("the data folder %s cannot be used: %s", config.data, error)
-        return EXIT_WRONG_CONFIGURATION
+        _log.error("cannot use the data directory %s: %s", config.data, error)
+        return EXIT_BAD_CONFIG
     try:
         if problems := listener_problems(config):
             _log.error("cannot start: %s", "; ".join(problems))
             return EXIT_FAILED
-        return await run_on(config, disk, stopping, reload)
+        return await run_until_stopped(config, disk, stop_event, reload_event)
     finally:
         disk.close()
 
 
-async def run_on(config: NodeConfig, disk: Disk, stopping: asyncio.Event, reload: asyncio.Event | None = None) -> int:
-    """Run a node on the running loop until `stopping` is set or it fails; returns an exit code.
+async def run_until_stopped(
+    config: NodeConfig, disk: Disk, stop_event: asyncio.Event, reload_event: asyncio.Event | None = None
+) -> int:
+    """Run a node on the current event loop until `stop_event` is set or the node fails. Return the exit code.
 
-    `reload`: certificates and tokens are to be read again now.
+    Setting `reload_event` reloads certificates and tokens immediately.
     """
     environment = Environment(
         disk, lambda: time.time_ns() // 1_000_000, time.monotonic, random.SystemRandom(), os.getpid(), owns_loop=True
     )
     try:
-        guards = Guards.post(config, environment.wall_ms)
-        services = host_services(config, guards.gate.callers)
+        security = SecurityContext.from_config(config, environment.wall_ms)
+        services = build_services(config, security.authorizer.caller_tokens)
     except OSError as error:
         _log.error("cannot start: %s", error)
-        return EXIT_WRONG_CONFIGURATION
+        return EXIT_BAD_CONFIG
     try:
-        node = await start_node(config, disk, lambda settings: Node(settings, environment, services, guards=guards))
-    except (*DAMAGED, *_MISFIT, *_REFUSED_BY_SYSTEM) as error:
-        return _explain("cannot start", error)
-    collector = Collector(node.prepare_for_pause)
-    collector.collect_all()
-    collecting = asyncio.create_task(collector.run())
-    collecting.add_done_callback(lambda done: done.cancelled() or done.result())
-    # Before it belongs to a cluster, it serves its peers and its operators only, and says so itself.
-    clients = "".join(f"{name} clients on {address}, " for name, address in config.clients().items())
+        node = await start_node(
+            config, disk, lambda node_config: Node(node_config, environment, services, security=security)
+        )
+    except (*CORRUPTION_ERRORS, *_MISMATCH_ERRORS, *_SYSTEM_ERRORS) as error:
+        return _report_failure("cannot start", error)
+    gc_scheduler = GcScheduler(node.prepare_for_pause)
+    gc_scheduler.collect_all()
+    gc_task = asyncio.create_task(gc_scheduler.run())
+    gc_task.add_done_callback(lambda task: task.cancelled() or task.result())
+    # Until the node joins a cluster it has no client listeners, and `Node.start` logs what it is waiting for.
+    clients = "".join(f"{name} clients on {address}, " for name, address in config.client_listeners().items())
     clients = clients if node.groups() else ""
     _log.info("serving %speers on %s, admin on %s", clients, config.listen.peer, config.listen.admin)
-    for name, address in config.clients().items():
+    for name, address in config.client_listeners().items():
         if (mismatch := wildcard_mismatch(address, config.members[config.node])) is not None:
             _log.warning("listen.%s: %s", name, mismatch)
-    node.failed.add_done_callback(lambda _: stopping.set())
-    refreshing = asyncio.create_task(guards.keep_fresh(reload or asyncio.Event()))
-    refreshing.add_done_callback(_log_refresh_failure)
-    await stopping.wait()
-    refreshing.cancel()
-    collecting.cancel()
+    node.failed.add_done_callback(lambda _: stop_event.set())
+    reload_task = asyncio.create_task(security.reload_forever(reload_event or asyncio.Event()))
+    reload_task.add_done_callback(_log_reload_failure)
+    await stop_event.wait()
+    reload_task.cancel()
+    gc_task.cancel()
     failure = node.failed.result() if node.failed.done() else None
-    if isinstance(failure, RemovedFromCluster):
-        _log.warning("this node stops: %s", failure)
-        return await _stop(node)
+    if isinstance(failure, RemovedFromClusterError):
+        _log.warning("stopping this node: %s", failure)
+        return await _stop_node(node)
     if failure is None:
         _log.info("stopping")
-        return await _stop(node)
-    code = _explain("this node stops", failure)
-    await _stop(node)
-    if code == EXIT_DAMAGED_DATA and can_be_refilled(config, disk):
-        _log.error("started again, this node sets the damaged data aside, and the others refill it")
+        return await _stop_node(node)
+    exit_code = _report_failure("stopping this node", failure)
+    await _stop_node(node)
+    if exit_code == EXIT_CORRUPT_DATA and can_resync(config, disk):
+        _log.error("after a restart, this node will quarantine the corrupt data and resync from its peers")
         return EXIT_FAILED
-    return code
+    return exit_code
 
 
-def _log_refresh_failure(task: asyncio.Task[None]) -> None:
-    """The node keeps serving with the certificates that it has: a bad file would otherwise stop every node at once."""
+def _log_reload_failure(task: asyncio.Task[None]) -> None:
+    """Log that the reload task has failed. The node keeps its current certificates, because a bad file could otherwise
+    stop all nodes at the same time.
+    """
     if not task.cancelled():
         _log.error("certificates and tokens are no longer reloaded: restart this node", exc_info=task.exception())
 
 
-def host_services(config: NodeConfig, callers: Tokens | None = None) -> list[HostedService]:
-    """The services of the settings, each with its group and address.  `callers`: who may call objects, if not all."""
+def build_services(config: NodeConfig, caller_tokens: TokenFile | None = None) -> list[HostedService]:
+    """Create the configured services, each with its group ID and listen address.
+
+    `caller_tokens` are the tokens that may call objects. If it is None, calls need no token.
+    """
     return [
-        HostedService(SERVICE_GROUPS[name], _make_service(name, config, callers), address.host, address.port)
-        for name, address in config.clients().items()
+        HostedService(SERVICE_GROUPS[name], _create_service(name, config, caller_tokens), address.host, address.port)
+        for name, address in config.client_listeners().items()
     ]
 
 
@@ -173,26 +183,26 @@ def create_store(service: str) -> RestorableStore:
     return EtcdStore()
 
 
-def stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:
+def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:
     """Return the revision and all objects in the data directory of a stopped node.
 
-    Raises the errors of `recovery.examine`.
+    Raises the errors of `disaster_recovery.inspect_data_dir`.
     """
-    from quorate.node.disaster_recovery import examine
-    from quorate.services.objects.store.commands import object_of
+    from quorate.node.disaster_recovery import inspect_data_dir
+    from quorate.services.objects.store.commands import parse_object_key
     from quorate.services.objects.store.store import Store
 
-    loaded = examine(disk, create_store).stores.get(SERVICE_GROUPS["objects"])
+    loaded = inspect_data_dir(disk, create_store).stores.get(SERVICE_GROUPS["objects"])
     store = Store() if loaded is None else loaded.store
     assert isinstance(store, Store)
     table = store.objects
     return store.revision, (
-        (object_of(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key))
+        (parse_object_key(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key))
     )
 
 
-def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Service:
-    # Imported where they are served only: etcd's messages take a protobuf library, for example.
+def _create_service(name: str, config: NodeConfig, caller_tokens: TokenFile | None) -> Service:
+    # Import a service only if it is enabled, because imports are slow. For example, etcd needs a protobuf library.
     if name == "zookeeper":
         from quorate.services.zookeeper.service import make_service as make_zookeeper
         from quorate.services.zookeeper.store.session import SessionTimeouts
@@ -201,19 +211,19 @@ def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Serv
         return make_zookeeper(SessionTimeouts(zookeeper.min_session_timeout_ms, zookeeper.max_session_timeout_ms))
     if name == "objects":
         from quorate.services.objects.execution.quota import OpaqueKeyLimits
-        from quorate.services.objects.http import HttpFront
+        from quorate.services.objects.http import HttpListener
         from quorate.services.objects.service import make_service as make_objects
         from quorate.services.objects.workers.pool import WorkerPair
         from quorate.services.objects.workers.supervisor import WorkerOptions
 
         objects = config.objects
-        assert objects.code is not None, "the settings were checked"
+        assert objects.code is not None, "validation requires objects.code"
         options = WorkerOptions(
             objects.code, objects.call_timeout_ms / 1000, objects.max_memory_bytes, config.log, config.node
         )
-        holder_of = None if callers is None else callers.holder_of
+        holder_of = None if caller_tokens is None else caller_tokens.authenticate
         key_limits = OpaqueKeyLimits(objects.idempotency_retention_s * 1000, objects.idempotency_cache_bytes)
-        return make_objects(lambda: WorkerPair(options), partial(HttpFront, holder_of=holder_of), key_limits)
+        return make_objects(lambda: WorkerPair(options), partial(HttpListener, authenticate=holder_of), key_limits)
     assert name == "etcd", name
     from quorate.services.etcd.common.config import EtcdOptions
     from quorate.services.etcd.service import make_service
@@ -233,32 +243,32 @@ def _make_service(name: str, config: NodeConfig, callers: Tokens | None) -> Serv
     )
 
 
-async def _stop(node: Node) -> int:
+async def _stop_node(node: Node) -> int:
     try:
         await node.stop()
-    except _REFUSED_BY_SYSTEM as error:
-        return _explain("what was not acknowledged yet could not be written at the end", error)
+    except _SYSTEM_ERRORS as error:
+        return _report_failure("cannot flush unacknowledged writes during shutdown", error)
     return EXIT_OK
 
 
-def _explain(what: str, error: BaseException) -> int:
-    """Log why a node ends, with a trace only where that is a bug of ours; returns the exit code."""
-    if isinstance(error, DAMAGED):
-        return _damaged(error)
-    if isinstance(error, _MISFIT):
-        _log.error("%s: %s", what, error)
-        return EXIT_WRONG_CONFIGURATION
-    if isinstance(error, _REFUSED_BY_SYSTEM):
-        _log.error("%s: %s", what, error)
+def _report_failure(context: str, error: BaseException) -> int:
+    """Log why the node is exiting and return the exit code. Only bugs are logged with a traceback."""
+    if isinstance(error, CORRUPTION_ERRORS):
+        return _report_corruption(error)
+    if isinstance(error, _MISMATCH_ERRORS):
+        _log.error("%s: %s", context, error)
+        return EXIT_BAD_CONFIG
+    if isinstance(error, _SYSTEM_ERRORS):
+        _log.error("%s: %s", context, error)
     else:
-        _log.critical("%s: %s", what, error, exc_info=error)
+        _log.critical("%s: %s", context, error, exc_info=error)
     return EXIT_FAILED
 
 
-def _damaged(error: BaseException) -> int:
+def _report_corruption(error: BaseException) -> int:
     _log.critical(
-        "damaged data: %s; this node neither votes nor serves, so that nothing wrong is spread "
-        "(docs/operations.md says what to do)",
+        "corrupt data: %s; this node will not vote or serve clients, so that the corruption cannot spread (see "
+        "docs/operations.md)",
         error,
     )
-    return EXIT_DAMAGED_DATA
+    return EXIT_CORRUPT_DATA

@@ -1,4 +1,4 @@
-"""A node's eye on itself: it counts, says where disk or loop stall, and lets others lead before they must find out."""
+"""Monitors a node: collects metrics, logs disk and event loop stalls, and transfers leadership if they persist."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.config.config import NodeConfig
-from quorate.node.monitoring.event_log import SAMPLE_INTERVAL_MS, Chronicle, Sample
-from quorate.node.monitoring.loop_lag import LoopWatch
+from quorate.node.monitoring.event_log import SAMPLE_INTERVAL_MS, EventLog, LoadSample
+from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.monitoring.metrics import Metrics
-from quorate.node.monitoring.stall_detector import HandOver, StallDetector
+from quorate.node.monitoring.stall_detector import StallDetector, TransferAdvice
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import HandOvers
+from quorate.node.replication.leader_transfer import LeaderTransfer
 
 _log = logging.getLogger(__name__)
 
 
-class SelfWatch:
-    """Metrics, stalls, and the hand-overs that follow from them."""
+class NodeMonitor:
+    """Owns a node's metrics, event log and stall detector, and moves leadership away from a stalling node."""
 
     def __init__(
         self,
@@ -28,59 +28,65 @@ class SelfWatch:
         wall_ms: Callable[[], int],
     ) -> None:
         self.metrics = Metrics(services)
-        self.chronicle = Chronicle(wall_ms)
-        self.stalls = StallDetector(config.timing.election_timeout_ms, self.metrics)
-        self.loop = LoopWatch(self._loop_stopped)
+        self.event_log = EventLog(wall_ms)
+        self.stall_detector = StallDetector(config.timing.election_timeout_ms, self.metrics)
+        self.loop_lag = LoopLagMonitor(self._on_loop_stall)
         self._node = config.node
         self._now_ms = now_ms
         self._wall_ms = wall_ms
-        self._sample_ms = 0
-        self._handing_over = False
+        self._next_sample_ms = 0
+        self._is_transferring = False
 
     def led(self, service: str, before: Leadership, after: Leadership) -> None:
-        """A group's leadership changed (`GroupHost.led`)."""
-        self.metrics.leadership_changed(service, before, after)
-        self.chronicle.led(service, self._node, after)
+        """Record a change in a group's leadership (see `GroupHost.on_leadership_change`)."""
+        self.metrics.on_leadership_changed(service, before, after)
+        self.event_log.on_leadership_changed(service, self._node, after)
         if after.role is Role.LEADER and before.role is not Role.LEADER:
-            self.stalls.leadership_gained(self._now_ms())
+            self.stall_detector.on_leadership_gained(self._now_ms())
 
-    def _loop_stopped(self, stop_ms: float) -> None:
-        self.stalls.loop_stopped(self._now_ms(), stop_ms)
-        if stop_ms >= self.stalls.dangerous_ms:
-            self.chronicle.note("slow", why="loop", took_ms=int(stop_ms))
+    def _on_loop_stall(self, stall_ms: float) -> None:
+        self.stall_detector.on_loop_stall(self._now_ms(), stall_ms)
+        if stall_ms >= self.stall_detector.dangerous_ms:
+            self.event_log.record("slow", reason="loop", duration_ms=int(stall_ms))
 
-    def tick(self, now_ms: int, led: Sequence[ReplicatedGroup]) -> HandOver | None:
-        """Say what stalls.  Returns why others should lead these groups; None where not, or where they are asked to."""
-        for line in self.stalls.tick(now_ms):
-            _log.warning("%s", line)
-        if not led or self._handing_over:
+    def tick(self, now_ms: int, led_groups: Sequence[ReplicatedGroup]) -> TransferAdvice | None:
+        """Log recent stalls, and return a `TransferAdvice` if this node should give up leadership of `led_groups`.
+
+        Return None while a transfer is in progress. The caller must pass any other result to `transfer_all`.
+        """
+        for message in self.stall_detector.tick(now_ms):
+            _log.warning("%s", message)
+        if not led_groups or self._is_transferring:
             return None
-        wanted = self.stalls.should_hand_over(now_ms, any(group.others_are_ahead() for group in led))
-        self._handing_over = wanted is not None
-        return wanted
+        advice = self.stall_detector.advise_transfer(now_ms, any(group.is_disk_behind_peers() for group in led_groups))
+        self._is_transferring = advice is not None
+        return advice
 
-    def handed_over(self, group: ReplicatedGroup, kind: str) -> None:
-        """This node led the group, and another one does now.  `kind`: one of `metrics.HANDOVER_REASONS`."""
-        self.metrics.handed_over(kind)
+    def on_leadership_transferred(self, group: ReplicatedGroup, reason: str) -> None:
+        """Record that this node transferred a group's leadership. `reason` is one of `TRANSFER_REASONS`."""
+        self.metrics.record_transfer(reason)
         leadership = group.leadership
         if leadership.leader is not None:
-            self.chronicle.note("handed", group.service_name, leadership.leader, leadership.generation, why=kind)
+            self.event_log.record("handed", group.service_name, leadership.leader, leadership.term, reason=reason)
 
-    def sample(self, now_ms: int, groups: Sequence[ReplicatedGroup]) -> None:
-        if now_ms >= self._sample_ms:
-            self._sample_ms = now_ms + SAMPLE_INTERVAL_MS
-            requests = {group.service_name: group.door.summary().get("requests", 0) for group in groups}
-            sync = self.metrics.log_sync
-            self.chronicle.samples.append(Sample(self._wall_ms(), requests, sync.count, sync.sum_s))
-            longest_ms, self.stalls.longest_sync_ms = self.stalls.longest_sync_ms, 0.0
-            if longest_ms >= self.stalls.dangerous_ms:
-                self.chronicle.note("slow", why="disk", took_ms=int(longest_ms))
+    def record_sample(self, now_ms: int, groups: Sequence[ReplicatedGroup]) -> None:
+        """Add a sample to the event log if one is due, and record an event if the disk was dangerously slow."""
+        if now_ms >= self._next_sample_ms:
+            self._next_sample_ms = now_ms + SAMPLE_INTERVAL_MS
+            requests = {group.service_name: group.frontend.stats().get("requests", 0) for group in groups}
+            fsyncs = self.metrics.wal_fsync
+            self.event_log.samples.append(LoadSample(self._wall_ms(), requests, fsyncs.count, fsyncs.sum_s))
+            longest_ms, self.stall_detector.longest_sync_ms = self.stall_detector.longest_sync_ms, 0.0
+            if longest_ms >= self.stall_detector.dangerous_ms:
+                self.event_log.record("slow", reason="disk", duration_ms=int(longest_ms))
 
-    async def hand_all_over(self, wanted: HandOver, led: Sequence[ReplicatedGroup], hand_overs: HandOvers) -> None:
-        """Carry out what `tick` wanted."""
+    async def transfer_all(
+        self, advice: TransferAdvice, led_groups: Sequence[ReplicatedGroup], leader_transfer: LeaderTransfer
+    ) -> None:
+        """Transfer the leadership of each group, as advised by `tick`."""
         try:
-            for group in led:
-                await hand_overs.hand_over(group, wanted.stall.value, wanted.text)
+            for group in led_groups:
+                await leader_transfer.transfer(group, advice.cause.value, advice.message)
         finally:
-            self._handing_over = False
-            self.stalls.handed_over(self._now_ms())
+            self._is_transferring = False
+            self.stall_detector.on_transfer_attempted(self._now_ms())

@@ -1,7 +1,11 @@
-"""One node: its parts, put together, started and stopped in order.
+"""The `Node` class, which assembles a node's components and starts and stops them in the right order.
 
-A node that belongs to no cluster yet has no groups: it only shakes hands, until it has met
-the first members or was let in by one (`roster`), and then starts its groups.
+A node that does not belong to a cluster yet has no groups and only performs peer handshakes. It starts its groups once
+it has met the other initial members or an existing member has admitted it (see `membership.peer_admission`).
+
+A running node is driven by peer messages, client requests and a periodic tick. Consensus events go through the
+`Driver`, which persists, sends and applies their effects. An unexpected exception halts the driver and completes
+`Node.failed`, because a node in an unknown state must not acknowledge anything.
 """
 
 from __future__ import annotations
@@ -15,11 +19,11 @@ from functools import cached_property, partial
 from typing import Any
 
 from quorate._version import __version__
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Message,
-    PeerLost,
+    PeerDisconnected,
     Receive,
     ReplicaConfig,
     Role,
@@ -30,66 +34,66 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake import Handshake, LocalIdentity
 from quorate.net.peer.listener import PeerListener
-from quorate.net.peer.shared_secret_auth import Secret
-from quorate.net.peer.snapshot_transfer import TransferReceiver
-from quorate.net.peer.transport import Links
+from quorate.net.peer.shared_secret_auth import SharedSecret
+from quorate.net.peer.snapshot_transfer import SnapshotTransferHandler
+from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.errors import ContainedError
-from quorate.net.server.input_scheduler import Turns
-from quorate.node.admin.cluster_api import DoorRequests
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.console import Console
-from quorate.node.admin.operations import Operations
-from quorate.node.admin.server import AdminListener, AdminPages, Kept, observing_pages
-from quorate.node.admin.status_stream import Lookout
+from quorate.node.admin.operations import AdminOperations
+from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, read_only_routes
+from quorate.node.admin.status_stream import StatusStream
 from quorate.node.config.address import NO_ADDRESS, Address
-from quorate.node.config.config import NodeConfig, protections, settings_of
-from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, deciding_quorums, quorum_sizes
-from quorate.node.data_dir import OpenFolder, give_up, open_folder
+from quorate.node.config.config import NodeConfig, config_to_dict, listener_protections
+from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums, quorum_sizes
+from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
 from quorate.node.host.environment import Environment
-from quorate.node.membership.peer_admission import Roster, Standing
-from quorate.node.membership.peer_status import Neighbours
-from quorate.node.membership.reconciler import Steering
-from quorate.node.monitor import SelfWatch
-from quorate.node.monitoring.metrics import MetricsPage
+from quorate.node.membership.peer_admission import JoinState, PeerAdmission
+from quorate.node.membership.peer_status import PeerStatus
+from quorate.node.membership.reconciler import MembershipReconciler
+from quorate.node.monitor import NodeMonitor
+from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.decode_check import check_log
-from quorate.node.replication.disk_full import DiskRoom
+from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import HandOvers
+from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import (
     NODE_MESSAGES,
+    AppliedIndexes,
+    BootstrapPeers,
+    DiskStatus,
     FrameReader,
-    Look,
-    Met,
     PayloadCodec,
-    Positions,
-    Report,
-    Room,
+    StatusRequest,
+    StatusResponse,
     Stopping,
-    Yield,
+    TransferRequest,
 )
 from quorate.node.replication.outbox import Outbox
-from quorate.node.replication.snapshotter import DamagedData, Snapshotter
-from quorate.node.security.authorizer import Gate
-from quorate.node.security.context import Guards
-from quorate.services.api import DoorConfig, Group, Service
-from quorate.services.membership.frontend import ClusterDoor
+from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
+from quorate.node.security.authorizer import Authorizer
+from quorate.node.security.context import SecurityContext
+from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
-from quorate.storage.datadir.quarantine import was_set_aside
+from quorate.storage.datadir.quarantine import has_quarantined_member
 from quorate.storage.snapshots import SnapshotInfo
 
 _log = logging.getLogger(__name__)
 
 TICK_INTERVAL_S = 0.05
-LINK_INTERVAL_MS = 250
-MAX_STOP_WAIT_MS = 800
+LINK_UPDATE_INTERVAL_MS = 250
+SHUTDOWN_TRANSFER_TIMEOUT_MS = 800
 FORMAT_RETRY_MS = 5_000
 MAX_PEER_FRAME_BYTES = 256 << 20
-"""Above what one flush may hold for a peer: `limits.max_in_flight_bytes` and one entry more."""
+"""Larger than the most that one flush can send to a peer, which is `limits.max_in_flight_bytes` plus one entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostedService:
-    """A service, the id of the group that replicates it, and where its door listens, if it does."""
+    """A service that a node runs, with the ID of its consensus group and its frontend's listen address, if any."""
 
     group_id: int
     service: Service
@@ -98,7 +102,28 @@ class HostedService:
 
 
 class Node:
-    """A member of a cluster.  `start`, then wait for `failed` or your own reasons, then `stop`."""
+    """One server of a cluster, which hosts the consensus groups, peer connections and admin API.
+
+    Create it inside a running event loop. Call `start`, wait until `failed` completes or you want to shut down, and
+    then call `stop`.
+
+    Args:
+        config: The node's validated configuration.
+        environment: The disk, clocks and random generator, which are either real or simulated.
+        services: The services to host. The node adds the cluster group itself.
+        protocols: The available consensus protocols, by name.
+        security: TLS files, secrets and the audit log. The default only checks access to the admin API.
+
+    Example:
+        ```python
+        node = Node(config, environment, build_services(config))
+        try:
+            await node.start()
+            error = await node.failed
+        finally:
+            await node.stop()
+        ```
+    """
 
     def __init__(
         self,
@@ -107,94 +132,108 @@ class Node:
         services: list[HostedService],
         protocols: Mapping[str, ConsensusProtocol] = PROTOCOLS,
         *,
-        guards: Guards | None = None,
+        security: SecurityContext | None = None,
     ) -> None:
         self.config = config
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._environment = environment
         self._services = services
-        guards = self._guards = guards or Guards(Gate(config))
+        security = self._security = security or SecurityContext(Authorizer(config))
         self._loop = asyncio.get_running_loop()
         self._started_s = self._loop.time()
-        cluster = Service(CLUSTER_SERVICE, lambda: self.members, self._create_cluster_door)
+        cluster = Service(CLUSTER_SERVICE, lambda: self.members, self._create_cluster_frontend)
         self._hosted = [*services, HostedService(CLUSTER_GROUP, cluster)]
         services_by_group = {hosted.group_id: hosted.service.name for hosted in self._hosted}
-        self._watch = SelfWatch(config, [*services_by_group.values()], self._now_ms, environment.wall_ms)
-        self._turns = Turns(environment.clock, self._loop.call_soon)
+        self._monitor = NodeMonitor(config, [*services_by_group.values()], self._now_ms, environment.wall_ms)
+        self._input_scheduler = InputScheduler(environment.clock, self._loop.call_soon)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._opening: list[asyncio.Task[None]] = []
-        self._saving_members: asyncio.Task[None] | None = None
-        self._saving_format: asyncio.Task[None] | None = None
-        self._wanted_format = 0
+        self._open_tasks: list[asyncio.Task[None]] = []
+        self._save_members_task: asyncio.Task[None] | None = None
+        self._save_format_task: asyncio.Task[None] | None = None
+        self._requested_format = 0
         self._format_retry_ms = 0
         self._serving = False
         self._stopping = False
-        self._link_ms = 0
-        folder = self._folder = open_folder(environment.disk, config, services_by_group.values(), self._random_hex)
-        self._identity, self._log, self._snapshots = folder.identity, folder.log, folder.snapshots
+        self._next_link_update_ms = 0
+        data_dir = self._data_dir = open_data_dir(
+            environment.disk, config, services_by_group.values(), self._random_hex
+        )
+        self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
         self._protocols = {
-            group: named_protocol(folder.protocols[of], protocols) for group, of in services_by_group.items()
+            group: resolve_protocol(data_dir.protocols[item], protocols) for group, item in services_by_group.items()
         }
         self.members = ClusterStore()
-        """Who belongs to the cluster, as far as this node has applied it."""
-        self._roster = Roster(
+        """The cluster's membership, as far as this node has applied it."""
+        self._admission = PeerAdmission(
             config,
             self._identity,
             self.members,
             [hosted.service.name for hosted in services],
             __version__,
-            was_set_aside(environment.disk),
+            has_quarantined_member(environment.disk),
             self._now_ms,
-            self._became_member,
+            self._on_became_member,
             self._fail,
-            lambda: self.cluster_door.leadership.leader if self.cluster_door is not None else None,
+            lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
         )
-        proof = Secret(guards.secret, environment.random) if guards.secret is not None else None
-        handshake = self.handshake = Handshake(self._roster, proof, guards.tls.get("peer"))
-        self._links = Links(handshake, self, MAX_PEER_FRAME_BYTES)
+        secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
+        handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
+        self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
         outbox = Outbox(self._links)
-        self._driver = Driver(self._log, outbox, self._watch.stalls, environment.clock, self._send_snapshot, self._fail)
-        self._groups: dict[int, ReplicatedGroup] = {}
-        self._room = DiskRoom(self._log, self._links, self._driver.schedule)
-        self._host = _Host(self, folder, self._driver, outbox, self._room, self._watch, environment)
-        self.cluster_door: ClusterDoor | None = None
-        """Where changes of the members are asked for; None while this node belongs to no cluster."""
-        self._steering: Steering | None = None
-        longest_ms = config.timing.longest_election_timeout_ms
-        self.hand_overs = HandOvers(self._host, self._links, self._watch.handed_over, longest_ms)
-        self.snapshotter = self._build_snapshotter()
-        transfers = TransferReceiver(self._snapshots, services_by_group, self.snapshotter.arrived, self._roster.knows)
-        reader = FrameReader(self._protocols, self._host.payloads)
-        self._listener = PeerListener(handshake, self, transfers, reader.read, MAX_PEER_FRAME_BYTES, self._turns)
-        chronicle = self.chronicle = self._watch.chronicle
-        self.neighbours = Neighbours(
-            self._roster, self._links, self._listener, self._groups, self._host, chronicle.stops
+        self._driver = Driver(
+            self._wal, outbox, self._monitor.stall_detector, environment.clock, self._send_snapshot, self._fail
         )
-        self.lookout = Lookout(config.node, self._report, chronicle, self._links, self._driver.schedule)
-        self.admin_pages = self._pages()
-        self._admin = AdminListener(self.admin_pages, self._turns)
+        self._groups: dict[int, ReplicatedGroup] = {}
+        self._disk_tracker = DiskFullTracker(self._wal, self._links, self._driver.schedule)
+        self._host = _NodeGroupHost(
+            self, data_dir, self._driver, outbox, self._disk_tracker, self._monitor, environment
+        )
+        self.cluster_frontend: ClusterFrontend | None = None
+        """Accepts membership changes. None until this node belongs to a cluster."""
+        self._reconciler: MembershipReconciler | None = None
+        max_ms = config.timing.longest_election_timeout_ms
+        self.leader_transfer = LeaderTransfer(self._host, self._links, self._monitor.on_leadership_transferred, max_ms)
+        self.snapshotter = self._build_snapshotter()
+        transfers = SnapshotTransferHandler(
+            self._snapshots, services_by_group, self.snapshotter.on_snapshot_received, self._admission.is_member
+        )
+        reader = FrameReader(self._protocols, self._host.payload_codec)
+        self._listener = PeerListener(
+            handshake, self, transfers, reader.read, MAX_PEER_FRAME_BYTES, self._input_scheduler
+        )
+        event_log = self.event_log = self._monitor.event_log
+        self.peer_status = PeerStatus(
+            self._admission, self._links, self._listener, self._groups, self._host, event_log.on_peer_stopping
+        )
+        self.status_stream = StatusStream(
+            config.node, self._console_status, event_log, self._links, self._driver.schedule
+        )
+        self.admin_router = self._build_admin_router()
+        self._admin = AdminListener(self.admin_router, self._input_scheduler)
 
-    def _pages(self) -> AdminPages:
-        gate, audit = self._guards.gate, self._guards.audit
+    def _build_admin_router(self) -> AdminRouter:
+        authorizer, audit = self._security.authorizer, self._security.audit
         if self.config.listen.admin == NO_ADDRESS:
-            return AdminPages({}, gate)  # metrics take long to import
-        # A simulated node has no process to tell of.
-        metrics = MetricsPage(self.status, self._watch.metrics, of_process=self._environment.process_id != 0)
-        hello = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
-        console = Console(gate, self.lookout, self.groups, hello, self._now_ms, audit)
-        pages = {
-            **observing_pages(self.status, Kept(metrics.render, self._now_ms)),
-            **self.operations.pages(),
+            return AdminRouter({}, authorizer)  # avoids the slow import of prometheus-client
+        # A simulated node has no process metrics.
+        metrics = PrometheusExporter(
+            self.status, self._monitor.metrics, include_process_metrics=self._environment.process_id != 0
+        )
+        node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
+        console = Console(authorizer, self.status_stream, self.groups, node_info, self._now_ms, audit)
+        routes = {
+            **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
+            **self.operations.routes(),
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }
-        return AdminPages(pages, gate, audit, console)
+        return AdminRouter(routes, authorizer, audit, console)
 
     @property
-    def operations(self) -> Operations:
-        """What people may ask, whichever listener they ask at."""
-        return Operations(self)
+    def operations(self) -> AdminOperations:
+        """The administrative operations, which the admin listener and the client ports share."""
+        return AdminOperations(self)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
@@ -202,37 +241,37 @@ class Node:
     def _random_hex(self) -> str:
         return f"{self._environment.random.getrandbits(128):032x}"
 
-    # --- building ----------------------------------------------------------------------------
+    # --- construction ------------------------------------------------------------------------
 
     def _replica_config(self) -> ReplicaConfig:
         timing, limits = self.config.timing, self.config.limits
         return ReplicaConfig(
             node_id=self.config.node,
-            initial=self._roster.initial(),
+            initial_configuration=self._admission.initial_configuration(),
             incarnation=self._identity.incarnation,
             election_timeout_ms=timing.election_timeout_ms,
             max_election_timeout_ms=timing.longest_election_timeout_ms,
             heartbeat_interval_ms=timing.heartbeat_interval_ms,
-            max_bytes_in_flight=limits.max_in_flight_bytes,
+            max_in_flight_bytes=limits.max_in_flight_bytes,
             max_message_bytes=limits.max_message_bytes,
             max_uncommitted_bytes=limits.max_uncommitted_bytes,
-            max_tail_bytes=limits.max_log_cache_bytes,
+            max_log_cache_bytes=limits.max_log_cache_bytes,
         )
 
     def _build_snapshotter(self) -> Snapshotter:
         return Snapshotter(
             self._groups,
             self._snapshots,
-            self._log,
+            self._wal,
             self._host,
             self._links,
             self.handshake,
-            self._watch.metrics,
+            self._monitor.metrics,
             self.config.storage.snapshot_threshold_bytes,
             self._fail,
         )
 
-    def _build_group(self, hosted: HostedService, recovered: Recovered, store: Any) -> ReplicatedGroup:
+    def _build_group(self, hosted: HostedService, recovered: RecoveredState, store: Any) -> ReplicatedGroup:
         group = ReplicatedGroup(
             hosted.group_id,
             hosted.service.name,
@@ -244,175 +283,188 @@ class Node:
             self._environment,
             self.config.limits.leader_wait_timeout_ms,
         )
-        group.attach(hosted.service.create_door(store, group, self._door_config(hosted)))
+        group.attach(hosted.service.create_frontend(store, group, self._frontend_config(hosted)))
         return group
 
-    def _build_steering(self) -> Steering:
-        assert self.cluster_door is not None
-        return Steering(
+    def _build_reconciler(self) -> MembershipReconciler:
+        assert self.cluster_frontend is not None
+        return MembershipReconciler(
             self.config,
             self._identity,
-            self._roster,
+            self._admission,
             self.members,
-            self.cluster_door,
+            self.cluster_frontend,
             self._groups,
             self._host,
             self._listener.incarnation_of,
-            lambda: self.neighbours.newest_members,
-            self._watch.metrics,
+            lambda: self.peer_status.newest_membership_version,
+            self._monitor.metrics,
         )
 
-    def _create_cluster_door(self, store: ClusterStore, group: Group, config: DoorConfig) -> ClusterDoor:
-        door = self.cluster_door = ClusterDoor(store, group, config)
-        door.changed.append(self._members_changed)
-        return door
+    def _create_cluster_frontend(self, store: ClusterStore, group: Group, config: FrontendConfig) -> ClusterFrontend:
+        frontend = self.cluster_frontend = ClusterFrontend(store, group, config)
+        frontend.change_listeners.append(self._on_members_changed)
+        return frontend
 
-    def _door_config(self, hosted: HostedService) -> DoorConfig:
+    def _frontend_config(self, hosted: HostedService) -> FrontendConfig:
         config = self.config
-        return DoorConfig(
+        return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
-            admin=str(config.listen.admin),
-            max_frame_bytes=config.limits.max_request_bytes,
+            admin_address=str(config.listen.admin),
+            max_request_bytes=config.limits.max_request_bytes,
             max_connections=config.limits.max_connections,
             max_requests_in_flight=config.limits.max_requests_in_flight,
-            max_unread_bytes=config.limits.max_output_buffer_bytes,
+            max_output_buffer_bytes=config.limits.max_output_buffer_bytes,
             quota_bytes=config.limits.quota_bytes,
-            margin_ms=2 * config.timing.election_timeout_ms,
+            lease_margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,
-            cluster=DoorRequests(self, hosted.service.name, self._guards.gate),
-            figures=self._watch.metrics,
-            turns=self._turns,
-            credentials=self._guards.credentials(hosted.service.name),
-            audit=self._guards.audit,
+            cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
+            metrics=self._monitor.metrics,
+            input_scheduler=self._input_scheduler,
+            credentials=self._security.credentials(hosted.service.name),
+            audit=self._security.audit,
         )
 
-    # --- life --------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Load, join the cluster, serve.  Raises OSError, UnknownFormat, DamagedData, CorruptSnapshot.
+        """Load the data, open the listeners and start serving.
 
-        Where this node belongs to no cluster yet, it serves as soon as it does.
+        A node that does not belong to a cluster yet returns without waiting, and starts serving clients once it has
+        joined.
+
+        Raises:
+            OSError: A listener could not be opened, or disk I/O failed.
+            IdentityMismatch: The configured services differ from the cluster's.
+            UnknownFormat: This release cannot read the data.
+            DamagedData: Data is missing.
+            CorruptSnapshot: A snapshot is corrupt.
         """
         if self._environment.owns_loop:
             self._loop.set_exception_handler(self._handle_loop_exception)
-        self._roster.tick(self._now_ms())
-        member = self._roster.standing is Standing.MEMBER
-        if member:
+        self._admission.tick(self._now_ms())
+        is_member = self._admission.state is JoinState.MEMBER
+        if is_member:
             await self._start_groups()
         listen = self.config.listen
-        if self._guards.audit is not None:
-            self._listener.turned_away = partial(self._guards.audit.turn_away, "peer")
+        if self._security.audit is not None:
+            self._listener.on_rejected = partial(self._security.audit.record_rejected_connection, "peer")
         if listen.peer != NO_ADDRESS:
             await self._listener.start(listen.peer.host, listen.peer.port)
         if listen.admin != NO_ADDRESS:
-            await self._admin.start(listen.admin.host, listen.admin.port, self._guards.credentials("admin"))
-        if member:
-            await self._open_doors()
+            await self._admin.start(listen.admin.host, listen.admin.port, self._security.credentials("admin"))
+        if is_member:
+            await self._open_frontends()
         else:
-            _log.info("%s: %s", self._roster.standing.value, self._roster.waiting_for())
+            _log.info("%s: %s", self._admission.state.value, self._admission.waiting_for())
         self._links.start()
-        self.neighbours.link()
+        self.peer_status.update_links()
         if self.handshake.tls is not None:
-            self.handshake.tls.credentials.heard_by[self._links.renew] = None
-        if self._environment.watch_loop:
-            self._watch.loop.start()
+            self.handshake.tls.credentials.change_callbacks[self._links.reconnect_all] = None
+        if self._environment.monitor_loop_lag:
+            self._monitor.loop_lag.start()
         self._tick()
-        if self._roster.standing is Standing.MEMBER and not member:
-            # It became one while the listeners opened.
-            await self._start_late()
+        if self._admission.state is JoinState.MEMBER and not is_member:
+            # The node became a member while the listeners were opening.
+            await self._start_after_join()
 
     async def _start_groups(self) -> None:
+        """Load each group's snapshot and log, create the groups and start the driver."""
         loaded = []
         for hosted in self._hosted:
             store = hosted.service.create_store()
-            recovered = self._folder.recovered.get(hosted.group_id, Recovered())
+            recovered = self._data_dir.recovered.get(hosted.group_id, RecoveredState())
             check_log(hosted.service.name, recovered, self._protocols[hosted.group_id], store)
-            position = recovered.compacted.position
-            snapshot = await self.snapshotter.restore(hosted.group_id, store, position) if position else None
+            index = recovered.compacted.index
+            snapshot = await self.snapshotter.restore(hosted.group_id, store, index) if index else None
             loaded.append((hosted, recovered, store, snapshot))
-        self._folder.check_services(self.members, {served.group_id: served.service.name for served in self._services})
-        # All of it could be read: only now is anything changed.
-        self._folder.begin_to_write()
+        self._data_dir.check_services(
+            self.members, {service.group_id: service.service.name for service in self._services}
+        )
+        # Modify the data directory only after everything has loaded successfully.
+        self._data_dir.enable_writes()
         for hosted, recovered, store, snapshot in loaded:
             group = self._groups[hosted.group_id] = self._build_group(hosted, recovered, store)
             if snapshot is not None:
-                group.restored(*snapshot)
-        self._steering = self._build_steering()
-        self._folder.recovered = {}
-        self._members_changed()
-        # Before any listener: a peer may speak as soon as it can connect.
+                group.on_snapshot_loaded(*snapshot)
+        self._reconciler = self._build_reconciler()
+        self._data_dir.recovered = {}
+        self._on_members_changed()
+        # Start the driver before any listener, because a peer may send messages as soon as it connects.
         self._driver.start(self._groups)
         self._serving = True
 
-    async def _open_doors(self) -> None:
-        """Take their addresses now, and serve clients as soon as each group has caught up."""
+    async def _open_frontends(self) -> None:
+        """Bind the client ports now, and start serving each one when its group has caught up."""
         for group in self._groups.values():
-            await group.door.start()
-        patience_ms = self.config.timing.longest_election_timeout_ms
-        self._opening = [
-            self._spawn(group.open(patience_ms), f"open-{group.service_name}") for group in self._groups.values()
+            await group.frontend.start()
+        timeout_ms = self.config.timing.longest_election_timeout_ms
+        self._open_tasks = [
+            self._spawn(group.open(timeout_ms), f"open-{group.service_name}") for group in self._groups.values()
         ]
 
-    def _became_member(self) -> None:
-        """The roster's, from a handshake or a tick."""
+    def _on_became_member(self) -> None:
+        """Start the groups after joining a cluster. `PeerAdmission` calls this from a handshake or a tick."""
         if self._tick_handle is not None:
-            # No message can come before this task's first turn: it has nothing to load.
-            self._spawn(self._start_late(), "start-groups")
+            # A new member has nothing to load, so the task creates the groups in its first step, before any message can
+            # arrive.
+            self._spawn(self._start_after_join(), "start-groups")
 
-    async def _start_late(self) -> None:
+    async def _start_after_join(self) -> None:
         if self._groups:
             return
         await self._start_groups()
-        self.neighbours.have_dial_again()
-        await self._open_doors()
+        self.peer_status.force_reconnect()
+        await self._open_frontends()
         _log.info(
-            "a member now: serving %s", ", ".join(f"{at.service.name} on {at.host}:{at.port}" for at in self._services)
+            "joined the cluster: serving %s",
+            ", ".join(f"{hosted.service.name} on {hosted.host}:{hosted.port}" for hosted in self._services),
         )
 
     async def stop(self) -> None:
-        """Leave in order: leaderships first, then clients, then peers, then the disk."""
+        """Shut down gracefully: transfer leadership, then close client connections, peer connections and the WAL."""
         self._stopping = True
         if self._serving and not self.failed.done():
-            for link in self._links.by_peer.values():
-                link.queue((CLUSTER_GROUP, Stopping()))
-            # At once: a node that leads nothing is gone in a moment.
+            for link in self._links.links.values():
+                link.enqueue((CLUSTER_GROUP, Stopping()))
+            # Flush immediately, because a node that leads no group closes its links right away.
             self._links.flush()
-            await self._give_up_leaderships("stop", "this node stops")
+            await self._transfer_leaderships("stop", "this node is shutting down")
         if self._tick_handle is not None:
             self._tick_handle.cancel()
-        self._watch.loop.stop()
+        self._monitor.loop_lag.stop()
         await self.snapshotter.stop()
-        for opening in self._opening:
-            opening.cancel()
+        for open_task in self._open_tasks:
+            open_task.cancel()
         if self._serving:
             for group in self._groups.values():
                 group.stop()
-                await group.door.stop()
+                await group.frontend.stop()
         await self._driver.stop()
-        for saving in (self._saving_members, self._saving_format):
-            if saving is not None:
-                await asyncio.wait([saving])
+        for save_task in (self._save_members_task, self._save_format_task):
+            if save_task is not None:
+                await asyncio.wait([save_task])
         if self.handshake.tls is not None:
-            self.handshake.tls.credentials.heard_by.pop(self._links.renew, None)
+            self.handshake.tls.credentials.change_callbacks.pop(self._links.reconnect_all, None)
         for task in list(self._tasks):
             task.cancel()
         await self._links.stop()
         await self._listener.stop()
-        self.lookout.stop()
+        self.status_stream.stop()
         await self._admin.stop()
-        if self._guards.audit is not None:
-            await self._guards.audit.close()
-        self._log.close()
+        if self._security.audit is not None:
+            await self._security.audit.close()
+        self._wal.close()
 
-    async def _give_up_leaderships(self, kind: str, reason: str) -> None:
-        led = [group for group in self._groups.values() if len(group.replica.configuration().voters) > 1]
-        # Where all nodes stop at once there is nobody to hand over to, and none of them should wait for that.
+    async def _transfer_leaderships(self, reason_label: str, reason: str) -> None:
+        multi_voter_groups = [group for group in self._groups.values() if len(group.replica.configuration().voters) > 1]
+        # The timeout is short because no successor is available when all nodes stop at the same time.
         await asyncio.gather(
             *(
-                self.hand_overs.hand_over(group, kind, reason, most_ms=MAX_STOP_WAIT_MS)
-                for group in led
-                if group.leads()
+                self.leader_transfer.transfer(group, reason_label, reason, timeout_ms=SHUTDOWN_TRANSFER_TIMEOUT_MS)
+                for group in multi_voter_groups
+                if group.is_ready_leader()
             )
         )
 
@@ -422,32 +474,32 @@ class Node:
         try:
             for group in self._groups.values():
                 group.tick(now_ms)
-            if now_ms >= self._link_ms:
-                self._link_ms = now_ms + LINK_INTERVAL_MS
-                self.neighbours.link()
-                self.neighbours.tell_met()
-            if self._steering is None:
-                self._roster.tick(now_ms)
+            if now_ms >= self._next_link_update_ms:
+                self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
+                self.peer_status.update_links()
+                self.peer_status.send_bootstrap_peers()
+            if self._reconciler is None:
+                self._admission.tick(now_ms)
             else:
-                self._steering.tick(now_ms)
-                self.neighbours.tick(now_ms)
-                self._watch_itself(now_ms)
-                self._watch.sample(now_ms, self.groups())
+                self._reconciler.tick(now_ms)
+                self.peer_status.tick(now_ms)
+                self._check_stalls(now_ms)
+                self._monitor.record_sample(now_ms, self.groups())
             self.snapshotter.tick(now_ms)
-            if self._room.tick(now_ms):
+            if self._disk_tracker.tick(now_ms):
                 for group in self._groups.values():
-                    group.disk_filled()
+                    group.on_disk_full()
         except Exception as error:
             self._fail(error)
 
-    def _watch_itself(self, now_ms: int) -> None:
-        led = [group for group in self._groups.values() if group.leads()]
-        wanted = self._watch.tick(now_ms, led)
-        if wanted is not None:
-            self._spawn(self._watch.hand_all_over(wanted, led, self.hand_overs), "hand-over")
+    def _check_stalls(self, now_ms: int) -> None:
+        led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
+        advice = self._monitor.tick(now_ms, led_groups)
+        if advice is not None:
+            self._spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "hand-over")
 
     def _fail(self, error: BaseException) -> None:
-        """Stop acting at once: after a bug or a failed disk no further step may vouch for anything."""
+        """Halt the node immediately. After a bug or a disk failure, it must not acknowledge anything else."""
         self._driver.halt()
         if not self.failed.done():
             self.failed.set_result(error)
@@ -467,63 +519,71 @@ class Node:
 
     async def prepare_for_pause(self, pause_s: float) -> None:
         """Transfer leadership if blocking the event loop for this long could cause an election."""
-        if pause_s * 1000 >= self._watch.stalls.dangerous_ms and not self._stopping:
-            await self._give_up_leaderships("gc", "a long garbage collection is due")
+        if pause_s * 1000 >= self._monitor.stall_detector.dangerous_ms and not self._stopping:
+            await self._transfer_leaderships("gc", "a long garbage collection is due")
 
-    # --- members -----------------------------------------------------------------------------
+    # --- membership --------------------------------------------------------------------------
 
-    def _members_changed(self) -> None:
-        """What is known of the members is another."""
-        self._roster.store_changed()
-        if self._saving_members is None or self._saving_members.done():
-            self._saving_members = self._spawn(self._roster.save_members(), "save-members")
+    def _on_members_changed(self) -> None:
+        """Persist the new membership and update the components that depend on it."""
+        self._admission.on_membership_change()
+        if self._save_members_task is None or self._save_members_task.done():
+            self._save_members_task = self._spawn(self._admission.save_members(), "save-members")
         voters = tuple(self.members.voters)
-        self._watch.chronicle.members_changed({node: each.voter for node, each in self.members.members.items()})
-        self._room.ask_voters(voters, deciding_quorums([of.name for of in self._protocols.values()], voters))
-        self.neighbours.link()
+        self._monitor.event_log.on_members_changed(
+            {node: member.voter for node, member in self.members.members.items()}
+        )
+        self._disk_tracker.set_voters(voters, commit_quorums([item.name for item in self._protocols.values()], voters))
+        self.peer_status.update_links()
 
-    def request_format(self, new: int) -> None:
-        """See `GroupHost`. `Neighbours.tick` calls this periodically, which retries a write that failed."""
-        self._wanted_format = max(self._wanted_format, new)
-        if self._wanted_format <= self._folder.format() or self._stopping or self._now_ms() < self._format_retry_ms:
+    def request_format(self, version: int) -> None:
+        """See `GroupHost`. `PeerStatus.tick` calls this periodically, which retries a write that failed."""
+        self._requested_format = max(self._requested_format, version)
+        if (
+            self._requested_format <= self._data_dir.format()
+            or self._stopping
+            or self._now_ms() < self._format_retry_ms
+        ):
             return
-        if self._saving_format is None or self._saving_format.done():
-            self._saving_format = self._spawn(self._save_format(), "save-format")
+        if self._save_format_task is None or self._save_format_task.done():
+            self._save_format_task = self._spawn(self._save_format(), "save-format")
 
     async def _save_format(self) -> None:
         try:
-            await self._folder.raise_format(self._wanted_format)
+            await self._data_dir.raise_format(self._requested_format)
         except OSError as error:
             self._format_retry_ms = self._now_ms() + FORMAT_RETRY_MS
-            _log.warning("cannot record format %d in the data directory, will retry: %s", self._wanted_format, error)
+            _log.warning("cannot record format %d in the data directory, will retry: %s", self._requested_format, error)
         self._driver.schedule()
 
-    def hand_over(self, group_id: int, why: str) -> None:
-        """GroupHost's."""
+    def hand_over(self, group_id: int, reason: str) -> None:
+        """Start a leadership transfer that a service has requested (see `GroupHost.transfer_leadership`)."""
 
-        async def hand_over() -> None:
-            await self.hand_overs.hand_over(self._groups[group_id], "code", why)
+        async def transfer() -> None:
+            await self.leader_transfer.transfer(self._groups[group_id], "code", reason)
 
-        self._spawn(hand_over(), "hand-over")
+        self._spawn(transfer(), "hand-over")
 
-    async def _hand_to(self, group: ReplicatedGroup, target: int) -> None:
+    async def _handle_transfer_request(self, group: ReplicatedGroup, target: int) -> None:
         if target in group.replica.configuration().voters:
-            await self.hand_overs.hand_over(group, "request", "it was asked for", target)
+            await self.leader_transfer.transfer(group, "request", "a transfer was requested", target)
 
-    def ask_leader(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
-        """Have another node hand its leadership over.  False where it is not connected."""
-        sent = self._host.send(group.group_id, leader, Yield(target))
+    def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
+        """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
+        sent = self._host.send(group.group_id, leader, TransferRequest(target))
         self._driver.schedule()
         return sent
 
-    def give_up_data(self, why: str) -> None:
-        """GroupHost's `outvoted`."""
-        if give_up(self._environment.disk, self._identity.protocol, why):
-            self._fail(DamagedData(why))
+    def quarantine_data(self, reason: str) -> None:
+        """Fail the node and schedule a quarantine, if possible, because its data diverges (see
+        `GroupHost.on_diverged`).
+        """
+        if schedule_quarantine(self._environment.disk, self._identity.protocol, reason):
+            self._fail(CorruptDataError(reason))
 
     # --- LinkEvents --------------------------------------------------------------------------
 
-    def received(self, peer: int, items: list[tuple[int, Message]]) -> None:
+    def on_messages(self, peer: int, items: list[tuple[int, Message]]) -> None:
         incarnation = self._listener.incarnation_of(peer) or ""
         try:
             for group_id, message in items:
@@ -534,86 +594,90 @@ class Node:
     def _receive(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
         group = self._groups.get(group_id)
         if type(message) in NODE_MESSAGES:
-            self._hear(peer, incarnation, group, message)
+            self._handle_node_message(peer, incarnation, group, message)
         elif group is None or not self._serving:
-            self._leave_aside(peer, group_id)
-        elif self._log.full and not self._room.takes(message.payload_bytes()):
-            # As if lost on the way.  Small messages go on, so that votes and heartbeats survive a full disk.
-            group.disk_filled()
-        elif self._stopping and message.asks_to_lead():
-            return  # the leader has been told, and finds another
+            self._log_unknown_group(peer, group_id)
+        elif self._wal.is_full and not self._disk_tracker.has_space_for(message.payload_bytes()):
+            # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
+            # survive a full disk.
+            group.on_disk_full()
+        elif self._stopping and message.is_leadership_transfer():
+            return  # the leader knows that this node is stopping and picks another successor
         else:
             self._driver.step(group_id, Receive(peer, message, incarnation))
 
-    def _hear(self, peer: int, incarnation: str, group: ReplicatedGroup | None, message: Message) -> None:
-        """What nodes say to each other beside consensus."""
-        if isinstance(message, Room):
-            self._room.hear(peer, message.full)
-        elif isinstance(message, Met):
-            self._roster.hear_met(peer, incarnation, message.met)
+    def _handle_node_message(
+        self, peer: int, incarnation: str, group: ReplicatedGroup | None, message: Message
+    ) -> None:
+        """Dispatch a peer message that is not part of a consensus protocol."""
+        if isinstance(message, DiskStatus):
+            self._disk_tracker.on_disk_status(peer, message.full)
+        elif isinstance(message, BootstrapPeers):
+            self._admission.on_bootstrap_peers(peer, incarnation, message.incarnations)
         elif isinstance(message, Stopping):
-            self.neighbours.hear_stopping(peer)
-        elif isinstance(message, Positions):
-            self.neighbours.hear_positions(peer, incarnation, message)
-        elif isinstance(message, Look | Report):
-            self.lookout.hear(peer, message)
+            self.peer_status.on_peer_stopping(peer)
+        elif isinstance(message, AppliedIndexes):
+            self.peer_status.on_applied_indexes(peer, incarnation, message)
+        elif isinstance(message, StatusRequest | StatusResponse):
+            self.status_stream.on_message(peer, message)
         elif group is None or not self._serving:
-            self._leave_aside(peer, None if group is None else group.group_id)
-        elif isinstance(message, Yield):
-            self._spawn(self._hand_to(group, message.to), "hand-over")
+            self._log_unknown_group(peer, None if group is None else group.group_id)
+        elif isinstance(message, TransferRequest):
+            self._spawn(self._handle_transfer_request(group, message.target), "hand-over")
         else:
             group.receive(peer, incarnation, message)
 
-    def _leave_aside(self, peer: int, group_id: int | None) -> None:
+    def _log_unknown_group(self, peer: int, group_id: int | None) -> None:
         if self._groups:
-            _log.warning("node %d sent a message for group %s, which is not here", peer, group_id)
+            _log.warning("node %d sent a message for group %s, which this node does not host", peer, group_id)
 
-    def burst_ended(self, peer: int) -> None:
+    def on_batch_end(self, peer: int) -> None:
         self._driver.flush_now()
 
-    def connected(self, peer: int) -> None:
-        self._watch.chronicle.found(peer)
+    def on_connected(self, peer: int) -> None:
+        self._monitor.event_log.on_peer_connected(peer)
         self._driver.schedule()
 
-    def accepted(self, peer: int) -> None:
-        """A peer dialled us, and was let in."""
-        self.neighbours.link()
+    def on_accepted(self, peer: int) -> None:
+        """Update the outgoing links after an incoming peer connection has been admitted."""
+        self.peer_status.update_links()
 
-    def lost(self, peer: int, direction: Direction) -> None:
-        self._lost(peer, direction, is_there=False)
+    def on_disconnected(self, peer: int, direction: Direction) -> None:
+        self._on_connection_closed(peer, direction, is_renewal=False)
 
-    def renewed(self, peer: int, direction: Direction) -> None:
-        self._lost(peer, direction, is_there=True)
+    def on_connection_replaced(self, peer: int, direction: Direction) -> None:
+        self._on_connection_closed(peer, direction, is_renewal=True)
 
-    def _lost(self, peer: int, direction: Direction, *, is_there: bool) -> None:
+    def _on_connection_closed(self, peer: int, direction: Direction, *, is_renewal: bool) -> None:
         try:
-            self._room.hear(peer, False)
-            self.neighbours.lost(peer)
-            if not is_there and direction is Direction.OUTGOING:
-                self._watch.chronicle.lost(peer)
+            self._disk_tracker.on_disk_status(peer, False)
+            self.peer_status.on_peer_lost(peer)
+            if not is_renewal and direction is Direction.OUTGOING:
+                self._monitor.event_log.on_peer_lost(peer)
             for group_id, group in self._groups.items():
-                group.peer_lost(peer, direction)
-                # A leader sends again what may have been lost on the way.  A follower has not lost its leader.
-                if not is_there or group.leadership.role is Role.LEADER:
-                    self._driver.step(group_id, PeerLost(peer))
+                group.on_peer_lost(peer, direction)
+                # After a renewal, a leader must resend messages that may have been dropped, but a follower has not lost
+                # its leader.
+                if not is_renewal or group.leadership.role is Role.LEADER:
+                    self._driver.step(group_id, PeerDisconnected(peer))
         except Exception as error:
             self._fail(error)
 
-    def troubled(self, peer: int) -> None:
-        self._watch.metrics.peer_troubles["link"] += 1
+    def on_peer_error(self, peer: int) -> None:
+        self._monitor.metrics.peer_failures["link"] += 1
 
     # --- tasks -------------------------------------------------------------------------------
 
-    def _send_snapshot(self, group_id: int, wanted: SendSnapshot) -> None:
-        self._spawn(self.snapshotter.send(group_id, wanted), f"snapshot-to-{wanted.to}")
+    def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
+        self._spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        task = self._loop.create_task(work, name=name)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        task = self._loop.create_task(coroutine, name=name)
         self._tasks[task] = None
-        task.add_done_callback(self._task_ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None:
@@ -622,77 +686,79 @@ class Node:
     # --- admin -------------------------------------------------------------------------------
 
     def groups(self) -> list[ReplicatedGroup]:
-        """None before this node belongs to a cluster."""
+        """Return the consensus groups. The list is empty until this node belongs to a cluster."""
         return [*self._groups.values()]
 
     def start_snapshots(self) -> dict[str, Any]:
-        """Of each group that has changed since its last one."""
-        return {"started": self.snapshotter.ask()}
+        """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
+        return {"started": self.snapshotter.request_all()}
 
     def newest_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo | None:
-        """Shared cases ask for it by this name."""
+        """Return the group's latest snapshot, or None. Shared test cases rely on this method."""
         return self.snapshotter.newest(group.group_id)
 
-    def remember_addresses(self, others: Mapping[int, str]) -> None:
-        """Where other members are, as an earlier folder of this node knew it."""
+    def remember_addresses(self, addresses: Mapping[int, str]) -> None:
+        """Store the peer addresses from a quarantined data directory, unless the new directory already has some."""
         if not self._identity.addresses:
-            self._identity.remember_members(others, [])
+            self._identity.save_members(addresses, [])
 
     def local_identity(self) -> LocalIdentity:
-        return self._roster.local()
+        return self._admission.local_identity()
 
-    def admin_of(self, node: int) -> str:
-        return str(self.config.listen.admin) if node == self.config.node else self._roster.admin(node)
+    def admin_address(self, node: int) -> str:
+        return str(self.config.listen.admin) if node == self.config.node else self._admission.admin_address(node)
 
     def wall_ms(self) -> int:
         return self._environment.wall_ms()
 
-    def reset_longest_stop(self) -> dict[str, Any]:
-        longest_ms = self._watch.loop.longest_stop_ms
-        self._watch.loop.reset()
-        return {"event_loop_max_stall_ms": longest_ms}
+    def reset_max_stall(self) -> dict[str, Any]:
+        max_ms = self._monitor.loop_lag.max_stall_ms
+        self._monitor.loop_lag.reset()
+        return {"event_loop_max_stall_ms": max_ms}
 
-    def _report(self) -> dict[str, Any]:
-        """For the console."""
-        sync = self._watch.metrics.log_sync
-        took_ms = sorted(ms for group in self._groups.values() for ms in group.proposals.durations_ms())
+    def _console_status(self) -> dict[str, Any]:
+        """Return the status document, extended with the latency and CPU statistics that the console shows."""
+        fsyncs = self._monitor.metrics.wal_fsync
+        latencies_ms = sorted(ms for group in self._groups.values() for ms in group.proposals.take_latencies_ms())
         return {
             **self.status(),
             "at_ms": self.wall_ms(),
-            "syncs": sync.count,
-            "sync_s": sync.sum_s,
-            "writes_ms": [took_ms[len(took_ms) // 2], took_ms[len(took_ms) * 99 // 100]] if took_ms else None,
+            "syncs": fsyncs.count,
+            "sync_s": fsyncs.sum_s,
+            "writes_ms": [latencies_ms[len(latencies_ms) // 2], latencies_ms[len(latencies_ms) * 99 // 100]]
+            if latencies_ms
+            else None,
             "cpu_s": time.process_time() if self._environment.process_id else 0.0,
         }
 
     @cached_property
-    def _configuration(self) -> dict[str, Any]:
+    def _config_status(self) -> dict[str, Any]:
         """The part of the status that describes the configuration.  It holds paths of secrets, never secrets."""
-        return {"settings": settings_of(self.config), "protections": protections(self.config)}
+        return {"settings": config_to_dict(self.config), "protections": listener_protections(self.config)}
 
     def status(self) -> dict[str, Any]:
-        """All that this node knows of itself, for people and programs (docs/operations.md)."""
+        """Return the status document that `GET /status` serves (see docs/operations.md)."""
         config = self.config
         groups = [group.describe() for group in self._groups.values()]
-        # The first service's group speaks for the node where only one can.
-        first: Mapping[str, Any] = groups[0] if groups else {}
+        # The top-level role, leader and term are those of the first service's group.
+        first_group: Mapping[str, Any] = groups[0] if groups else {}
         return {
-            **self._roster.describe(),
+            **self._admission.describe(),
             "failure": str(self.failed.result()) if self.failed.done() else None,
             "pid": self._environment.process_id,
             "uptime_s": round(self._loop.time() - self._started_s, 3),
-            "role": first.get("role", self._roster.standing.value),
-            "leader": first.get("leader"),
-            "term": first.get("term", 0),
-            "ready": first.get("ready", False),
-            "protocol_state": first.get("protocol_state", {}),
-            "members": self._roster.describe_members(self.neighbours.alive()),
+            "role": first_group.get("role", self._admission.state.value),
+            "leader": first_group.get("leader"),
+            "term": first_group.get("term", 0),
+            "ready": first_group.get("ready", False),
+            "protocol_state": first_group.get("protocol_state", {}),
+            "members": self._admission.describe_members(self.peer_status.connected_nodes()),
             "groups": groups,
             **self._driver.describe(),
-            **self._configuration,
-            "trusted_cas": {listener: files.trusted_cas for listener, files in self._guards.tls.items()},
-            "certificate_expiry_s": {listener: files.end_s for listener, files in self._guards.tls.items()},
-            "event_loop_max_stall_ms": round(self._watch.loop.longest_stop_ms, 3),
+            **self._config_status,
+            "trusted_cas": {listener: files.trusted_cas for listener, files in self._security.tls.items()},
+            "certificate_expiry_s": {listener: files.expiry_s for listener, files in self._security.tls.items()},
+            "event_loop_max_stall_ms": round(self._monitor.loop_lag.max_stall_ms, 3),
             "endpoints": {
                 "peer": str(config.listen.peer),
                 "admin": str(config.listen.admin),
@@ -701,43 +767,43 @@ class Node:
         }
 
 
-def named_protocol(name: str, protocols: Mapping[str, ConsensusProtocol]) -> ConsensusProtocol:
-    """One of these, or Multi-Paxos with quorums of the sizes that the name tells."""
+def resolve_protocol(name: str, protocols: Mapping[str, ConsensusProtocol]) -> ConsensusProtocol:
+    """Return the protocol called `name`. A name with quorum sizes, such as `paxos:4+2`, selects Flexible Paxos."""
     sizes = quorum_sizes(name)
     return protocols[name] if sizes is None or name in protocols else replace(flexible(*sizes), name=name)
 
 
-class _Host:
-    """The node as its groups see it (`node.ports.GroupHost`)."""
+class _NodeGroupHost:
+    """Implements `GroupHost`, the interface through which groups use their node, by delegating to its components."""
 
     def __init__(
         self,
         node: Node,
-        folder: OpenFolder,
+        data_dir: DataDirectory,
         driver: Driver,
         outbox: Outbox,
-        room: DiskRoom,
-        watch: SelfWatch,
+        disk_tracker: DiskFullTracker,
+        monitor: NodeMonitor,
         environment: Environment,
     ) -> None:
-        self.payloads = PayloadCodec()
+        self.payload_codec = PayloadCodec()
         self.now_ms = driver.now_ms
         self.wall_ms = environment.wall_ms
         self.clock = environment.clock
         self.step = driver.step
         self.schedule = driver.schedule
         self.schedule_in = driver.schedule_in
-        self.hurry = outbox.hurry
+        self.expedite_commit_notifications = outbox.expedite_commit_notifications
         self.when_durable = driver.when_durable
         self.send = outbox.send
-        self.tell_applied = lambda to: node.neighbours.tell_applied(to)
-        self.have_applied = lambda *asked: node.neighbours.have_applied(*asked)
-        self.install_snapshot = lambda group_id, position: node.snapshotter.install(group_id, position)
-        self.led = watch.led
-        self.hand_over = node.hand_over
-        self.outvoted = node.give_up_data
-        self.format = folder.format
+        self.send_applied_indexes = lambda to: node.peer_status.send_applied_indexes(to)
+        self.have_applied = lambda *args: node.peer_status.have_applied(*args)
+        self.install_snapshot = lambda group_id, index: node.snapshotter.install(group_id, index)
+        self.on_leadership_change = monitor.led
+        self.transfer_leadership = node.hand_over
+        self.on_diverged = node.quarantine_data
+        self.format = data_dir.format
         self.request_format = node.request_format
-        self.use_format = folder.use_format
-        self.own_disk_full = room.own_full
-        self.refuses_writes = room.refuses_writes
+        self.record_format = data_dir.use_format
+        self.is_disk_full = disk_tracker.is_local_full
+        self.rejects_writes = disk_tracker.rejects_writes

@@ -1,8 +1,8 @@
-"""A node whose data folder is damaged begins anew, as one that has to be let in and refilled.
+"""Starts a node and, if its data is corrupt, quarantines the data and rejoins the cluster with an empty directory.
 
-What is damaged may be what this node vouched for, so nothing of the folder is used again.
-It is set aside, not deleted; the others see another incarnation come, make it a learner,
-fill it, and let it vote again (docs/membership.md).
+The corrupt data may include votes or entries that this node acknowledged, so nothing in the directory is reused. It is
+quarantined, not deleted. The other members see a new incarnation, admit it as a learner, resync it, and then promote it
+to a voter again (docs/membership.md).
 """
 
 from __future__ import annotations
@@ -12,53 +12,54 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.protocols import why_members_stay
+from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.node import Node
-from quorate.node.replication.snapshotter import DamagedData
-from quorate.runtime.format_version import UnknownFormat
-from quorate.storage.datadir.metadata import FILE_NAME, DamagedIdentity, Identity, read_identity
-from quorate.storage.datadir.quarantine import set_aside
+from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.runtime.format_version import UnknownFormatError
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, CorruptIdentityError, Identity, read_identity
+from quorate.storage.datadir.quarantine import quarantine
 from quorate.storage.disk.api import Disk
-from quorate.storage.snapshots import CorruptSnapshot
-from quorate.storage.wal.errors import CorruptLog
+from quorate.storage.snapshots import CorruptSnapshotError
+from quorate.storage.wal.errors import CorruptWalError
 
 _log = logging.getLogger(__name__)
 
-DAMAGED = (CorruptLog, CorruptSnapshot, DamagedData, DamagedIdentity)
+CORRUPTION_ERRORS = (CorruptWalError, CorruptSnapshotError, CorruptDataError, CorruptIdentityError)
 """Errors for data that is missing or fails a checksum. Intact data that does not decode raises UnknownFormat."""
 
 
-async def start_node(config: NodeConfig, disk: Disk, make: Callable[[NodeConfig], Node]) -> Node:
-    """Make a node and start it; where its folder is damaged, set that aside and do so with an empty one.
+async def start_node(config: NodeConfig, disk: Disk, create_node: Callable[[NodeConfig], Node]) -> Node:
+    """Create and start a node. If its data is corrupt, quarantine the data and retry with an empty directory.
 
-    `make` gets the settings; where they leave the protocol out, that of the folder that was set aside stays.
-    Raises what is damaged where this is the only voter, which nobody could refill; and
-    whatever else `Node` and `Node.start` raise.
+    If `config` does not specify a protocol, the retry uses that of the quarantined directory.
+
+    Raises one of `CORRUPTION_ERRORS` if the node cannot be resynced (see `can_resync`), and any other error of `Node`
+    or `Node.start`.
     """
-    others = other_members(config, disk)
-    refillable, begins_anew = can_be_refilled(config, disk), False
-    identity = _identity(disk)
+    peer_addresses = known_peer_addresses(config, disk)
+    can_rejoin, is_rejoining = can_resync(config, disk), False
+    identity = _try_read_identity(disk)
     while True:
         node: Node | None = None
         try:
-            node = make(config)
-            if begins_anew:
-                node.remember_addresses(others)
+            node = create_node(config)
+            if is_rejoining:
+                node.remember_addresses(peer_addresses)
             await node.start()
             return node
-        except DAMAGED as error:
+        except CORRUPTION_ERRORS as error:
             if node is not None:
                 await node.stop()
-            if not refillable:
+            if not can_rejoin:
                 raise
-            folder, begins_anew = set_aside(disk, str(error)), True
+            quarantine_dir, is_rejoining = quarantine(disk, str(error)), True
             if identity is not None and config.protocol is None:
                 config = replace(config, protocol=identity.protocol)
             _log.error(
-                "damaged data: %s; it was set aside in %s, and this node begins anew: the others let it in as a "
-                "learner, fill it, and have it vote again (docs/operations.md)",
+                "corrupt data: %s; it was quarantined in %s, and this node restarts empty: it will rejoin as a "
+                "learner, resync from its peers and become a voter again (see docs/operations.md)",
                 error,
-                folder,
+                quarantine_dir,
             )
         except BaseException:
             if node is not None:
@@ -66,30 +67,33 @@ async def start_node(config: NodeConfig, disk: Disk, make: Callable[[NodeConfig]
             raise
 
 
-def other_members(config: NodeConfig, disk: Disk) -> dict[int, str]:
-    """Where the other members are: those that the folder last knew of, else those of the settings."""
-    identity = _identity(disk)
+def known_peer_addresses(config: NodeConfig, disk: Disk) -> dict[int, str]:
+    """Return the addresses of the other members, from the data directory if it has any, otherwise from `config`."""
+    identity = _try_read_identity(disk)
     if identity is not None and identity.addresses:
-        known = dict(identity.addresses)
+        addresses = dict(identity.addresses)
     else:
-        known = {node: str(address) for node, address in config.members.items()}
-    known.pop(config.node, None)
-    return known
+        addresses = {node: str(address) for node, address in config.members.items()}
+    addresses.pop(config.node, None)
+    return addresses
 
 
-def can_be_refilled(config: NodeConfig, disk: Disk) -> bool:
-    """Whether other nodes vote, as far as the folder knows, else as the settings say, and may change the members."""
-    identity = _identity(disk)
+def can_resync(config: NodeConfig, disk: Disk) -> bool:
+    """Return whether the cluster has other voters and allows membership changes, so that this node can rejoin it.
+
+    The identity file takes precedence over the configuration.
+    """
+    identity = _try_read_identity(disk)
     voters = set(identity.voters) if identity is not None else set()
     protocol = identity.protocol if identity is not None and identity.cluster_id else config.protocol
-    if protocol is not None and why_members_stay(protocol) is not None:
+    if protocol is not None and fixed_membership_reason(protocol) is not None:
         return False
     return bool((voters or set(config.members)) - {config.node})
 
 
-def _identity(disk: Disk) -> Identity | None:
-    """Also that of a folder which is about to be set aside."""
+def _try_read_identity(disk: Disk) -> Identity | None:
+    """Return the stored identity, even if the directory is marked for quarantine, or None if it is unreadable."""
     try:
-        return read_identity(disk, FILE_NAME)
-    except (OSError, DamagedIdentity, UnknownFormat):
+        return read_identity(disk, IDENTITY_FILE_NAME)
+    except (OSError, CorruptIdentityError, UnknownFormatError):
         return None

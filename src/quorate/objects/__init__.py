@@ -1,13 +1,12 @@
-"""Objects: instances of a user's classes, each known by class and key, replicated and transactional.
+"""The programming model and the worker process for replicated objects.
 
-A node never runs user code.  A *worker*, a process beside it, does; the two speak by `messages`.
+An object is an instance of a user-defined class. It is identified by its class and a key, replicated across the
+cluster, and can take part in transactions. A node never runs user code itself. It sends calls to a *worker*, a separate
+process on the same machine, and replicates the resulting state.
 
-object        `quorate.Object`, what a user derives classes from
-transaction   `quorate.transaction` and `quorate.Transaction`
-asking        what a method asks for at a later time; how a call becomes a path and JSON, for clients too
-kinds         what there is to know of a class: its state as bytes, its methods, its versions
-code          all classes and transactions of a file
-openapi       their description
-runner        carries out what a node asks for
-process       the runner as a process; `inline` is one in the node's own loop, for tests
+- `model` defines the API that user code is written against. Start with `model.object`.
+- `protocol` defines the messages between a node and its worker.
+- `worker` is the process that loads and runs user code.
+
+The node's side is in `quorate.services.objects`. See section 11 of docs/internals/design.md.
 """

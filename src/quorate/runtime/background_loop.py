@@ -43,12 +43,12 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
         from gevent.selectors import GeventSelector
 
         selector = GeventSelector()
-        select, process = selector.select, os.getpid()
+        select, creator_pid = selector.select, os.getpid()
 
         def select_unless_forked(timeout: float | None = None) -> Any:
-            if os.getpid() == process:
+            if os.getpid() == creator_pid:
                 events = select(timeout)
-                if os.getpid() == process:
+                if os.getpid() == creator_pid:
                     return events
             # Sleep forever instead of exiting: the cleanup of tasks and transports would write to the parent's sockets.
             return threading.Event().wait()
@@ -64,14 +64,14 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
             tracer = _SwitchTracer(tracer)
             greenlet.settrace(tracer)
         current = greenlet.getcurrent()
-        tracer.outside = tracer.loops[current] = _AsyncioState.capture()
+        tracer.app_state = tracer.loop_states[current] = _AsyncioState.capture()
         _AsyncioState(None, (None, None)).restore()  # the application may run a loop of its own in another greenlet
         try:
             super().run_forever()
         finally:
-            del tracer.loops[current]
-            tracer.outside.restore()
-            if not tracer.loops and greenlet.gettrace() is tracer:
+            del tracer.loop_states[current]
+            tracer.app_state.restore()
+            if not tracer.loop_states and greenlet.gettrace() is tracer:
                 greenlet.settrace(tracer.previous)
 
 
@@ -98,18 +98,18 @@ class _SwitchTracer:
 
     def __init__(self, previous: Callable[[str, Any], object] | None) -> None:
         self.previous = previous
-        self.loops: dict[object, _AsyncioState] = {}
+        self.loop_states: dict[object, _AsyncioState] = {}
         """The saved state of each greenlet that runs a loop."""
-        self.outside = _AsyncioState.capture()
+        self.app_state = _AsyncioState.capture()
         """The saved state that all other greenlets share."""
 
     def __call__(self, event: str, greenlets: Any) -> None:
         origin, target = greenlets
-        if origin in self.loops:
-            self.loops[origin] = _AsyncioState.capture()
-            self.loops.get(target, self.outside).restore()
-        elif target in self.loops:
-            self.outside = _AsyncioState.capture()
-            self.loops[target].restore()
+        if origin in self.loop_states:
+            self.loop_states[origin] = _AsyncioState.capture()
+            self.loop_states.get(target, self.app_state).restore()
+        elif target in self.loop_states:
+            self.app_state = _AsyncioState.capture()
+            self.loop_states[target].restore()
         if self.previous is not None:
             self.previous(event, greenlets)

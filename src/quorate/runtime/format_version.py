@@ -1,10 +1,11 @@
-"""Which formats this release reads and writes, and how it refuses another one.
+"""Defines the format versions that this release reads and writes, and rejects data in any other format.
 
-A *format* is one number for all that nodes write to their folders, put into the replicated logs, and say to each other.
-A release that changes any of it has a new newest format, and still reads and writes the one before: so two neighbouring
-releases can run together.  They use the older format until every member reads the newer one (docs/upgrades.md).
+A *format* is a single version number that covers everything nodes write to their data directories, append to the
+replicated logs, and send to each other. A release that changes any of these introduces a new newest format, and still
+reads and writes the previous one. Two consecutive releases can therefore run in the same cluster. They use the older
+format until every member can read the newer one (see docs/upgrades.md).
 
-What lies in a folder has numbers of its own beside it, file by file, which say how to read it.
+In addition, each file in a data directory has its own version number, which says how to read that file.
 """
 
 from __future__ import annotations
@@ -17,44 +18,61 @@ from quorate._version import __version__
 
 OLDEST: Final = 3
 NEWEST: Final = 4
-"""docs/upgrades.md lists what each format adds."""
+"""The newest supported format. docs/upgrades.md lists what each format adds."""
 
-FIRST: Final = 3
-"""Of entries, snapshots and peers that do not say it."""
-
-
-class UnknownFormat(Exception):
-    """Something intact has a format that this release does not read.  It is no damage: nothing may be changed."""
+UNVERSIONED: Final = 3
+"""The format that is assumed for entries, snapshots and peers that do not state one."""
 
 
-def check(what: str, found: int, *known: int) -> None:
-    """Raises UnknownFormat that says what to do, unless the format of `what` is a known one."""
-    if found not in known:
-        listed = (
-            f"format {known[0]}" if len(known) == 1 else f"formats {', '.join(map(str, known[:-1]))} and {known[-1]}"
+class UnknownFormatError(Exception):
+    """Intact data has a format that this release cannot read.
+
+    This is not corruption, so the caller must not modify or quarantine the data.
+    """
+
+
+def check(subject: str, version: int, *supported: int) -> None:
+    """Check that `version` is one of the `supported` format versions.
+
+    Args:
+        subject: Names the data in the error message, for example by its path.
+        version: The version found in the data.
+        *supported: The versions that this release can read.
+
+    Raises:
+        UnknownFormatError: The version is not supported. The message tells the operator what to do.
+    """
+    if version not in supported:
+        supported_text = (
+            f"format {supported[0]}"
+            if len(supported) == 1
+            else f"formats {', '.join(map(str, supported[:-1]))} and {supported[-1]}"
         )
-        raise UnknownFormat(
-            f"{what} has format {found}, and Quorate {__version__} reads {listed}. Nothing was changed: use "
-            f"{'the newer release again' if found > max(known) else 'an older release first'} (docs/upgrades.md)"
+        raise UnknownFormatError(
+            f"{subject} has format {version}, but Quorate {__version__} reads {supported_text}. Nothing was changed: "
+            f"use {'the newer release again' if version > max(supported) else 'an older release first'} "
+            "(docs/upgrades.md)"
         )
 
 
-def undecodable(what: str, why: object) -> UnknownFormat:
+def undecodable_error(subject: str, reason: object) -> UnknownFormatError:
     """Return the error for data that has valid checksums but does not decode."""
-    return UnknownFormat(
-        f"{what} has valid checksums, but Quorate {__version__} cannot decode it ({why}). It was probably written by "
+    return UnknownFormatError(
+        f"{subject} has valid checksums, but Quorate {__version__} cannot decode it ({reason}). It was probably "
+        "written by "
         "another release. Nothing was changed: use the release that wrote it (docs/upgrades.md)"
     )
 
 
-def check_item(what: str, data: bytes, place: int, *known: int) -> None:
-    """`check` the number at a place of a MessagePack array, whatever else the array holds in another format.
+def check_array_item(subject: str, data: bytes, index: int, *supported: int) -> None:
+    """Check the format version at `index` of a MessagePack array, without interpreting the other items.
 
-    Bytes that have no number there are left to whoever reads all of them.
+    The other items may differ between formats. If `data` has no integer at that index, this function does nothing and
+    leaves the error to the code that decodes the whole array.
     """
     try:
-        found = msgspec.msgpack.decode(data, type=list[Any])[place]
+        version = msgspec.msgpack.decode(data, type=list[Any])[index]
     except (msgspec.DecodeError, UnicodeDecodeError, IndexError):
         return
-    if type(found) is int:
-        check(what, found, *known)
+    if type(version) is int:
+        check(subject, version, *supported)

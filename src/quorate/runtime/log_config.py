@@ -1,4 +1,4 @@
-"""What a node, and the processes beside it, log to standard error."""
+"""Configures the logging to standard error of a node and its helper processes."""
 
 from __future__ import annotations
 
@@ -10,36 +10,40 @@ from datetime import UTC, datetime
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """The section `[log]` of the settings."""
+    """The `[log]` section of a node's configuration file."""
 
     level: str = "info"
-    """Lines that matter less are left out."""
+    """The minimum severity of the messages to log."""
     format: str = "text"
-    """"json": each line is an object."""
+    """Either "text", or "json" for one JSON object per line."""
 
 
-def set_up_logging(log: LogConfig, node: int) -> None:
-    """Of this process.  `node`: who says it."""
-    text = f"%(asctime)s.%(msecs)03d %(levelname)-7s node-{node} %(name)s: %(message)s"
+def configure_logging(config: LogConfig, node_id: int) -> None:
+    """Configure the root logger of this process, labeling every line with `node_id`."""
+    text_format = f"%(asctime)s.%(msecs)03d %(levelname)-7s node-{node_id} %(name)s: %(message)s"
     handler = logging.StreamHandler()
-    handler.setFormatter(_JsonLines(node) if log.format == "json" else logging.Formatter(text, "%Y-%m-%d %H:%M:%S"))
-    logging.basicConfig(level=log.level.upper(), handlers=[handler])
+    handler.setFormatter(
+        _JsonFormatter(node_id) if config.format == "json" else logging.Formatter(text_format, "%Y-%m-%d %H:%M:%S")
+    )
+    logging.basicConfig(level=config.level.upper(), handlers=[handler])
 
 
-class _JsonLines(logging.Formatter):
-    def __init__(self, node: int) -> None:
+class _JsonFormatter(logging.Formatter):
+    """Formats each log record as a JSON object on one line."""
+
+    def __init__(self, node_id: int) -> None:
         super().__init__()
-        self._node = node
+        self._node_id = node_id
 
     def format(self, record: logging.LogRecord) -> str:
-        time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
-        line = {
-            "time": time.replace("+00:00", "Z"),
+        timestamp = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        fields = {
+            "time": timestamp.replace("+00:00", "Z"),
             "level": record.levelname.lower(),
-            "node": self._node,
+            "node": self._node_id,
             "logger": record.name,
             "message": record.getMessage(),
         }
         if record.exc_info:
-            line["stacktrace"] = self.formatException(record.exc_info)
-        return json.dumps(line)
+            fields["stacktrace"] = self.formatException(record.exc_info)
+        return json.dumps(fields)

@@ -1,24 +1,32 @@
-"""At most so many log lines of one kind in one interval, so that a bad client cannot fill a disk with them."""
+"""Rate-limits log messages so that a misbehaving client cannot fill the disk with them."""
 
 from __future__ import annotations
 
 
 class LogLimiter:
-    """Counts lines by kind; kinds are constants of the program, never text of a client.  Times in milliseconds."""
+    """Limits how many log lines of each category are written per time interval.
 
-    __slots__ = ("_interval_ms", "_lines", "_windows")
+    Categories are never evicted, so they must be constants in the code and never text supplied by a client.
+    """
 
-    def __init__(self, interval_ms: int = 1_000, lines: int = 10) -> None:
+    __slots__ = ("_interval_ms", "_max_lines", "_windows")
+
+    def __init__(self, interval_ms: int = 1_000, max_lines: int = 10) -> None:
         self._interval_ms = interval_ms
-        self._lines = lines
+        self._max_lines = max_lines
         self._windows: dict[str, tuple[int, int]] = {}
-        """Kind -> (start of its interval, lines asked for since)."""
+        """Maps each category to the start of its current interval and the number of attempts since then."""
 
-    def allow(self, kind: str, now_ms: int) -> int | None:
-        """None where the line must not be written, else how many of its kind were dropped before it."""
-        start_ms, asked = self._windows.get(kind, (now_ms, 0))
+    def allow(self, category: str, now_ms: int) -> int | None:
+        """Count an attempt to log a line of `category`, and decide whether it may be written.
+
+        Returns:
+            `None` if the line must be dropped. Otherwise, the number of lines of this category that were dropped since
+            the last one was written.
+        """
+        start_ms, attempts = self._windows.get(category, (now_ms, 0))
         if now_ms - start_ms >= self._interval_ms:
-            self._windows[kind] = (now_ms, 1)
-            return max(0, asked - self._lines)
-        self._windows[kind] = (start_ms, asked + 1)
-        return 0 if asked < self._lines else None
+            self._windows[category] = (now_ms, 1)
+            return max(0, attempts - self._max_lines)
+        self._windows[category] = (start_ms, attempts + 1)
+        return 0 if attempts < self._max_lines else None

@@ -1,7 +1,8 @@
-"""Long work as a generator, which its caller drives a bit at a time, so that others are served in between.
+"""Helpers for splitting a long computation into steps, so that other work can run between them.
 
-What it yields is how much it did since it last did so.  Work is counted and never timed: inside of `Store.apply` every
-replica stops at the same places.
+A computation is written as a generator that its caller advances. Each yielded value is the amount of work done since
+the previous yield. Work is counted and never timed, so that inside `Store.apply` every replica pauses at the same
+points.
 """
 
 from __future__ import annotations
@@ -12,46 +13,51 @@ from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
-SORTED_AT_ONCE: Final = 2_000
+SORT_CHUNK_SIZE: Final = 2_000
 
 Steps: TypeAlias = Generator[int, None, T]
-"""Returns a T in the end."""
+"""An incremental computation that yields units of work done and finally returns a `T`."""
 
 
-def finish(steps: Steps[T]) -> T:
-    """All of it at once."""
+def run_to_completion(steps: Steps[T]) -> T:
+    """Run all remaining steps without pausing, and return the result."""
     while True:
         try:
             next(steps)
-        except StopIteration as end:
-            result: T = end.value
+        except StopIteration as stop:
+            result: T = stop.value
             return result
 
 
 def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
-    rest = iter(items)
-    while batch := list(islice(rest, size)):
+    """Yield `items` in lists of `size` elements. The last list may be shorter."""
+    iterator = iter(items)
+    while batch := list(islice(iterator, size)):
         yield batch
 
 
-def sort_keys(keys: Iterable[bytes], cost: int) -> Steps[list[bytes]]:
-    """Sorted.  SORTED_AT_ONCE of them count as `cost`; two sorted halves are joined at once: 20 ms for a million."""
+def sort_keys(keys: Iterable[bytes], chunk_cost: int) -> Steps[list[bytes]]:
+    """Sort `keys` incrementally with a merge sort, and return the sorted list.
+
+    Sorting `SORT_CHUNK_SIZE` keys counts as `chunk_cost` units of work. Each merge of two sorted runs is a single step,
+    which takes 20 ms for a million keys.
+    """
     runs = []
-    for run in batches(keys, SORTED_AT_ONCE):
+    for run in batches(keys, SORT_CHUNK_SIZE):
         run.sort()
         runs.append(run)
-        if len(run) == SORTED_AT_ONCE:
-            yield cost
+        if len(run) == SORT_CHUNK_SIZE:
+            yield chunk_cost
     while len(runs) > 1:
-        joined = []
-        for place in range(0, len(runs), 2):
-            run = runs[place]
-            if place + 1 < len(runs):
-                is_sorted = run[-1] <= runs[place + 1][0]
-                run = [*run, *runs[place + 1]]
+        merged = []
+        for i in range(0, len(runs), 2):
+            run = runs[i]
+            if i + 1 < len(runs):
+                is_sorted = run[-1] <= runs[i + 1][0]
+                run = [*run, *runs[i + 1]]
                 if not is_sorted:
                     run.sort()
-            joined.append(run)
-            yield len(run) * cost // (4 * SORTED_AT_ONCE)
-        runs = joined
+            merged.append(run)
+            yield len(run) * chunk_cost // (4 * SORT_CHUNK_SIZE)
+        runs = merged
     return runs[0] if runs else []

@@ -1,1 +1,4 @@
-"""Certificates and the identities of clients and peers."""
+"""Issues TLS certificates and identifies the clients and peers that present them.
+
+Start with `ca`, the cluster's certificate authority. `certificate_identity` defines how a certificate names its holder.
+"""

@@ -1,9 +1,10 @@
-"""A cluster's own certificates: an authority, and what it signs for nodes, clients and operators.
+"""A certificate authority (CA) that issues a cluster's TLS certificates for nodes, clients and operators.
 
-A certificate says whom it is for in a URI among its names (`quorate.security.certificate_identity`).  A node's also has
-its hosts, and serves there.  The common name of a client's is the client's, which etcd takes for the user.
+Each certificate identifies its holder with a URI among its subject alternative names (see
+`quorate.security.certificate_identity`). A node's certificate also lists its hosts, and is valid as a server
+certificate for them. The common name of a client's certificate is the client's name, which etcd uses as the user name.
 
-Keys are on the curve P-256: a handshake takes a tenth of a millisecond, and every client knows it.
+Keys use the P-256 curve, which every client supports and with which a handshake takes a tenth of a millisecond.
 """
 
 from __future__ import annotations
@@ -22,138 +23,158 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from quorate.security.certificate_identity import Holder, Kind
+from quorate.security.certificate_identity import CertificateIdentity, IdentityKind
 
-AUTHORITY: Final = "ca"
-"""Its files are ca.pem and ca.key."""
-CLOCKS_APART: Final = datetime.timedelta(hours=1)
-"""Certificates hold from so long before they are made: other machines' clocks may be behind."""
+CA_FILE_STEM: Final = "ca"
+"""The CA's files are `ca.pem` and `ca.key`."""
+MAX_CLOCK_SKEW: Final = datetime.timedelta(hours=1)
+"""Certificates are backdated by this much, because the clocks of other machines may be behind."""
 
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}", re.ASCII)
-_USAGES: Final = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH)
+_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}", re.ASCII)
+_NODE_KEY_USAGES: Final = (ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH)
 
 
 class CertificateError(Exception):
-    """What was asked for cannot be made, or a file is not what it should be.  The message says what to do."""
+    """A certificate cannot be issued, or a certificate or key file is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
-class Issued:
-    """A certificate in a folder, as it is listed."""
+class CertificateInfo:
+    """Summarizes one certificate file in a directory listing."""
 
     path: Path
-    holder: Holder | None
-    """None of the authority itself, and of certificates from elsewhere."""
+    identity: CertificateIdentity | None
+    """`None` for the CA's own certificate and for certificates that Quorate did not issue."""
     hosts: tuple[str, ...]
     not_after: datetime.datetime
 
 
-class Authority:
-    """The certificate authority in a folder: `ca.pem`, which everybody may have, and `ca.key`, which nobody may."""
+class CertificateAuthority:
+    """Issues a cluster's certificates, using the public `ca.pem` and the secret `ca.key` in a directory."""
 
-    def __init__(self, folder: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+        self.directory = directory
         self.cluster = _common_name(certificate)
         self._certificate = certificate
         self._key = key
 
     @classmethod
-    def create(cls, folder: Path, cluster: str, days: int) -> Authority:
-        """Raises CertificateError where there is one already, or the name is none; OSError."""
-        check_name("the cluster's name", cluster)
-        if _pem(folder, AUTHORITY).exists():
-            raise CertificateError(f"{_pem(folder, AUTHORITY)} is there already: each cluster needs one authority only")
-        folder.mkdir(
+    def create(cls, directory: Path, cluster: str, days: int) -> CertificateAuthority:
+        """Create a new CA in `directory` that is valid for `days` days.
+
+        Raises:
+            CertificateError: The directory already contains a CA, or the cluster name is invalid.
+            OSError: The files could not be written.
+        """
+        check_name("the cluster name", cluster)
+        if _pem_path(directory, CA_FILE_STEM).exists():
+            raise CertificateError(
+                f"{_pem_path(directory, CA_FILE_STEM)} already exists: a cluster needs only one certificate authority"
+            )
+        directory.mkdir(
             0o755, parents=True, exist_ok=True
-        )  # others may read certificates, whatever the umask, not change them
+        )  # other users may read the certificates, but must not change them, regardless of the umask
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, cluster)])
         certificate = (
-            _begin(name, name, key.public_key(), days)
+            _new_builder(name, name, key.public_key(), days)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs_certificates=True), critical=True)
             .sign(key, hashes.SHA256())
         )
-        _write(folder, AUTHORITY, certificate, key)
-        return cls(folder, certificate, key)
+        _write_key_pair(directory, CA_FILE_STEM, certificate, key)
+        return cls(directory, certificate, key)
 
     @classmethod
-    def open(cls, folder: Path) -> Authority:
-        """Raises CertificateError, OSError."""
-        certificate = load(_pem(folder, AUTHORITY))
-        path = folder / f"{AUTHORITY}.key"
+    def open(cls, directory: Path) -> CertificateAuthority:
+        """Load the CA from `directory`. Raises `CertificateError` or `OSError`."""
+        certificate = load_certificate(_pem_path(directory, CA_FILE_STEM))
+        path = directory / f"{CA_FILE_STEM}.key"
         try:
             key = serialization.load_pem_private_key(path.read_bytes(), None)
         except (ValueError, TypeError) as error:
-            raise CertificateError(f"{path} holds no private key that can be read: {error}") from error
+            raise CertificateError(f"{path} does not contain a readable private key: {error}") from error
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-            raise CertificateError(f"{path} is not the key of {_pem(folder, AUTHORITY)}")
-        return cls(folder, certificate, key)
+            raise CertificateError(f"{path} does not match the certificate {_pem_path(directory, CA_FILE_STEM)}")
+        return cls(directory, certificate, key)
 
-    def issue(self, kind: Kind, name: str, hosts: Sequence[str], days: int) -> Path:
-        """Make key and certificate, in the place of older ones of the same name; returns the certificate's path.
+    def issue(self, kind: IdentityKind, name: str, hosts: Sequence[str], days: int) -> Path:
+        """Generate a key and a certificate, replacing any with the same name, and return the certificate's path.
 
-        `hosts`: names and addresses at which a node is reached.  It ends with the authority's own at the latest.
-        Raises CertificateError, OSError.
+        Args:
+            kind: The role of the holder.
+            name: The holder's name. For a node, this is its ID.
+            hosts: The host names and IP addresses at which a node is reached.
+            days: The validity period. The certificate expires no later than the CA's own certificate.
+
+        Raises:
+            CertificateError: The name or one of the hosts is invalid.
+            OSError: The files could not be written.
         """
-        check_name(f"the {kind}'s name", name)
-        holder = Holder(self.cluster, kind, name)
+        check_name(f"the {kind} name", name)
+        identity = CertificateIdentity(self.cluster, kind, name)
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"node-{name}" if kind == "node" else name)])
-        names = [x509.UniformResourceIdentifier(holder.uri), *map(_host, hosts)]
+        alternative_names = [x509.UniformResourceIdentifier(identity.uri), *map(_parse_host, hosts)]
         issuer = self._certificate
         certificate = (
-            _begin(subject, issuer.subject, key.public_key(), days, issuer.not_valid_after_utc)
+            _new_builder(subject, issuer.subject, key.public_key(), days, issuer.not_valid_after_utc)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
-            .add_extension(x509.ExtendedKeyUsage(_USAGES if kind == "node" else _USAGES[:1]), critical=False)
-            .add_extension(x509.SubjectAlternativeName(names), critical=False)
-            .add_extension(_issued_by(issuer), critical=False)
+            .add_extension(
+                x509.ExtendedKeyUsage(_NODE_KEY_USAGES if kind == "node" else _NODE_KEY_USAGES[:1]), critical=False
+            )
+            .add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
+            .add_extension(_authority_key_identifier(issuer), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        _write(self.folder, holder.file, certificate, key)
-        return _pem(self.folder, holder.file)
+        _write_key_pair(self.directory, identity.file_stem, certificate, key)
+        return _pem_path(self.directory, identity.file_stem)
 
 
-def check_name(what: str, name: str) -> None:
-    """Raises CertificateError unless the name can stand in a URI, a file's name and a common name."""
-    if not _NAME.fullmatch(name):
-        raise CertificateError(f"{what} {name!r} cannot stand in a certificate: use letters, digits and . _ @ -")
+def check_name(description: str, name: str) -> None:
+    """Raise `CertificateError` unless `name` is safe to use in a URI, a file name and a common name."""
+    if not _NAME_PATTERN.fullmatch(name):
+        raise CertificateError(f"{description} {name!r} is not valid in a certificate: use letters, digits and . _ @ -")
 
 
-def load(path: Path) -> x509.Certificate:
-    """The first certificate of a PEM file.  Raises CertificateError, OSError."""
+def load_certificate(path: Path) -> x509.Certificate:
+    """Return the first certificate in a PEM file. Raises `CertificateError` or `OSError`."""
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except ValueError as error:
-        raise CertificateError(f"{path} holds no certificate: {error}") from error
+        raise CertificateError(f"{path} does not contain a certificate: {error}") from error
 
 
-def holder_of(certificate: x509.Certificate) -> Holder | None:
-    """None of a certificate that no authority of ours made."""
-    return Holder.among(name.value for name in _names(certificate) if isinstance(name, x509.UniformResourceIdentifier))
+def identity_of(certificate: x509.Certificate) -> CertificateIdentity | None:
+    """Return the identity in a certificate, or `None` if it has no Quorate identity URI."""
+    return CertificateIdentity.from_uris(
+        name.value for name in _alternative_names(certificate) if isinstance(name, x509.UniformResourceIdentifier)
+    )
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """Names and addresses of the server that it is for."""
-    names = (name for name in _names(certificate) if isinstance(name, x509.DNSName | x509.IPAddress))
+    """Return the host names and IP addresses for which a server certificate is valid."""
+    names = (name for name in _alternative_names(certificate) if isinstance(name, x509.DNSName | x509.IPAddress))
     return tuple(str(name.value) for name in names)
 
 
-def listed(folder: Path) -> list[Issued]:
-    """All certificates of a folder, by name.  Raises CertificateError, OSError."""
-    found = []
-    for path in sorted(folder.glob("*.pem")):
-        certificate = load(path)
-        found.append(Issued(path, holder_of(certificate), hosts_of(certificate), certificate.not_valid_after_utc))
-    return found
+def list_certificates(directory: Path) -> list[CertificateInfo]:
+    """Describe all certificates in `directory`, sorted by file name. Raises `CertificateError` or `OSError`."""
+    certificates = []
+    for path in sorted(directory.glob("*.pem")):
+        certificate = load_certificate(path)
+        certificates.append(
+            CertificateInfo(path, identity_of(certificate), hosts_of(certificate), certificate.not_valid_after_utc)
+        )
+    return certificates
 
 
-# --- inside ----------------------------------------------------------------------------------
+# --- internals -----------------------------------------------------------------------------------------
 
 
-def _pem(folder: Path, name: str) -> Path:
-    return folder / f"{name}.pem"
+def _pem_path(directory: Path, name: str) -> Path:
+    return directory / f"{name}.pem"
 
 
 def _common_name(certificate: x509.Certificate) -> str:
@@ -161,14 +182,14 @@ def _common_name(certificate: x509.Certificate) -> str:
     return str(attributes[0].value) if attributes else ""
 
 
-def _names(certificate: x509.Certificate) -> Sequence[x509.GeneralName]:
+def _alternative_names(certificate: x509.Certificate) -> Sequence[x509.GeneralName]:
     try:
         return list(certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
     except x509.ExtensionNotFound:
         return ()
 
 
-def _host(host: str) -> x509.GeneralName:
+def _parse_host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -176,31 +197,31 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.DNSName(host.encode("idna").decode("ascii"))
     except UnicodeError as error:
-        raise CertificateError(f"there can be no host of the name {host!r} ({error})") from error
+        raise CertificateError(f"invalid host name {host!r} ({error})") from error
 
 
-def _begin(
+def _new_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
     days: int,
-    latest: datetime.datetime | None = None,
+    max_expiry: datetime.datetime | None = None,
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
-    end = now + datetime.timedelta(days=days)
+    expiry = now + datetime.timedelta(days=days)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_APART)
-        .not_valid_after(end if latest is None else min(end, latest))
+        .not_valid_before(now - MAX_CLOCK_SKEW)
+        .not_valid_after(expiry if max_expiry is None else min(expiry, max_expiry))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
-def _issued_by(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
+def _authority_key_identifier(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
     identifier = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
@@ -219,16 +240,20 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _write(folder: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-    """Both files in one step each, the key for its owner only."""
-    pem, pkcs8, open_ = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+def _write_key_pair(directory: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+    """Write the key and the certificate, replacing each file atomically. Only the owner can read the key."""
+    pem, pkcs8, no_encryption = (
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    )
     for suffix, mode, content in (
-        ("key", 0o600, key.private_bytes(pem, pkcs8, open_)),
+        ("key", 0o600, key.private_bytes(pem, pkcs8, no_encryption)),
         ("pem", 0o644, certificate.public_bytes(pem)),
     ):
-        path = folder / f"{name}.{suffix}"
-        new = path.with_name(f".{path.name}.new")
-        new.unlink(missing_ok=True)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode), "wb") as file:
+        path = directory / f"{name}.{suffix}"
+        temp_path = path.with_name(f".{path.name}.new")
+        temp_path.unlink(missing_ok=True)
+        with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode), "wb") as file:
             file.write(content)
-        new.replace(path)
+        temp_path.replace(path)

@@ -1,9 +1,11 @@
-"""Whom a certificate is for: a URI among its names says it, as SPIFFE does it.
+"""Identifies the holder of a certificate by a SPIFFE-style URI among its subject alternative names.
 
-quorate://production/node/1         node 1 of the cluster `production`
-quorate://production/client/ann     a client
-quorate://production/operator/ann   may change the cluster
-quorate://production/observer/ann   may look at it
+```text
+quorate://production/node/1         Node 1 of the cluster `production`.
+quorate://production/client/ann     A client.
+quorate://production/operator/ann   An operator, who may change the cluster.
+quorate://production/observer/ann   An observer, who may only monitor it.
+```
 """
 
 from __future__ import annotations
@@ -13,27 +15,27 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias, get_args
 
-Kind: TypeAlias = Literal["node", "client", "operator", "observer"]
-KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+IdentityKind: TypeAlias = Literal["node", "client", "operator", "observer"]
+IDENTITY_KINDS: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
 
-RENEWAL_S: Final = 30 * 24 * 3600
-"""So long before the end of a certificate people hear of it."""
+EXPIRY_WARNING_S: Final = 30 * 24 * 3600
+"""Warnings about a certificate's expiry start this many seconds in advance."""
 
 _SCHEME: Final = "quorate"
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
-    """Whom a certificate is for."""
+class CertificateIdentity:
+    """The cluster, role and name of the holder of a certificate."""
 
     cluster: str
-    kind: Kind
+    kind: IdentityKind
     name: str
-    """Of a node its id."""
+    """The holder's name. For a node, this is its ID."""
 
     @property
     def node(self) -> int | None:
-        """Its id; None of somebody else's certificate."""
+        """The node ID, or `None` if the holder is not a node."""
         return int(self.name) if self.kind == "node" and re.fullmatch(r"0|[1-9][0-9]{0,8}", self.name) else None
 
     @property
@@ -41,16 +43,16 @@ class Holder:
         return f"{_SCHEME}://{self.cluster}/{self.kind}/{self.name}"
 
     @property
-    def file(self) -> str:
-        """What its files are called, without .pem and .key."""
+    def file_stem(self) -> str:
+        """The name of the certificate and key files, without the `.pem` or `.key` extension."""
         return f"{self.kind}-{self.name}"
 
     @classmethod
-    def among(cls, uris: Iterable[str]) -> Holder | None:
-        """Out of the URIs of a certificate.  None of one that no authority of ours made."""
+    def from_uris(cls, uris: Iterable[str]) -> CertificateIdentity | None:
+        """Parse the first Quorate identity among a certificate's URIs, or return `None` if there is none."""
         for uri in uris:
-            scheme, separator, rest = uri.partition("://")
-            match rest.split("/"):
-                case [cluster, kind, name] if separator and scheme == _SCHEME and kind in KINDS:
+            scheme, separator, path = uri.partition("://")
+            match path.split("/"):
+                case [cluster, kind, name] if separator and scheme == _SCHEME and kind in IDENTITY_KINDS:
                     return cls(cluster, kind, name)
         return None

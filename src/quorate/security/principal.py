@@ -1,4 +1,4 @@
-"""Who is at the other end of a connection."""
+"""Represents the identity of the client or peer at the other end of a connection."""
 
 from __future__ import annotations
 
@@ -6,57 +6,62 @@ import enum
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from quorate.security.certificate_identity import Holder
+from quorate.security.certificate_identity import CertificateIdentity
 
 
-class Proof(enum.StrEnum):
-    """How a principal's name was established."""
+class AuthMethod(enum.StrEnum):
+    """The method by which a principal was authenticated."""
 
     NONE = "none"
     CERTIFICATE = "certificate"
     TOKEN = "token"
     PASSWORD = "password"
     SECRET = "secret"
-    """Of the cluster."""
+    """The cluster's shared secret."""
 
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A connection has one from its first byte on."""
+    """The identity of a client or peer, and how it was authenticated. Every connection has one from the start."""
 
     name: str
-    """Empty for somebody unknown."""
-    proof: Proof
-    holder: Holder | None = None
-    """What a certificate of ours says."""
+    """Empty for an anonymous client."""
+    auth_method: AuthMethod
+    identity: CertificateIdentity | None = None
+    """The identity in the certificate, if it has a Quorate identity URI."""
 
     @property
     def is_observer(self) -> bool:
-        """Whether the certificate is for monitoring only.  Every frontend must deny such a client access to data."""
-        return self.holder is not None and self.holder.kind == "observer"
+        """Whether the certificate is for monitoring only. Every frontend must deny such a client access to data."""
+        return self.identity is not None and self.identity.kind == "observer"
 
 
-OBSERVER_DENIED: Final = (
+OBSERVER_DENIED_MESSAGE: Final = (
     "an observer certificate is for monitoring and gives no access to data; use a client certificate "
     "(`quorate certs client NAME`)"
 )
 
-ANYBODY: Final = Principal("", Proof.NONE)
+ANONYMOUS: Final = Principal("", AuthMethod.NONE)
 
 
 class Transport(Protocol):
-    """What matters here of asyncio's."""
+    """The subset of an asyncio transport that is needed to read the peer's certificate."""
 
     def get_extra_info(self, name: str, default: Any = None) -> Any: ...
 
 
 def principal_of(transport: Transport) -> Principal:
-    """As far as TLS tells: a certificate of ours names its holder, another one has a common name."""
+    """Return the principal that the connection's TLS client certificate identifies, or `ANONYMOUS` without one.
+
+    The name comes from the certificate's Quorate identity URI if it has one, and otherwise from its common name.
+    """
     certificate = transport.get_extra_info("peercert")
     if not certificate:
-        return ANYBODY
-    holder = Holder.among(name for kind, name in certificate.get("subjectAltName", ()) if kind == "URI")
-    if holder is not None:
-        return Principal(holder.name, Proof.CERTIFICATE, holder)
-    common_names = [value for part in certificate.get("subject", ()) for name, value in part if name == "commonName"]
-    return Principal(common_names[0] if common_names else "", Proof.CERTIFICATE)
+        return ANONYMOUS
+    identity = CertificateIdentity.from_uris(
+        name for kind, name in certificate.get("subjectAltName", ()) if kind == "URI"
+    )
+    if identity is not None:
+        return Principal(identity.name, AuthMethod.CERTIFICATE, identity)
+    common_names = [value for rdn in certificate.get("subject", ()) for name, value in rdn if name == "commonName"]
+    return Principal(common_names[0] if common_names else "", AuthMethod.CERTIFICATE)

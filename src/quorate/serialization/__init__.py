@@ -1,27 +1,28 @@
-"""Python values as bytes, by their declared types: what is written is what is read back.
+"""Serializes users' Python values according to their type annotations, so that they round-trip exactly.
 
-    codec          the state of a class and the arguments of a call, as bytes and back
-    declarations   from an annotation to its form
-    forms          how the values of one declaration are written and read
-    plain          a state as plain values, for migrations
-    records        the same for dataclasses, `msgspec.Struct` and typed dicts
+Start with `codec`, which encodes the state of a class and the arguments of a call. The other modules support it:
 
-For every value that a declaration allows, reading gives an equal value with equal types all the way down, objects that
-were shared are shared again, and no code of a class runs (no `__init__`, no `__post_init__`).  Every other value is
-refused when it is written, with its place.  Equal values give equal bytes on every node.
+- `schema` builds a `TypeCodec` from an annotation.
+- `type_codecs` has the codecs for scalars, containers and unions.
+- `struct_codecs` has the codecs for dataclasses and `msgspec.Struct`.
+- `plain_values` presents encoded state as plain values, for migrations.
 
-The bytes are msgpack.  A value whose class is exactly the declared one looks as msgspec itself writes it, so snapshots
-and logs of Quorate 0.1 can be read.  What msgpack has no form for is a *mark*: an extension of type 1 with a word and
-what belongs to it.
+For every value that an annotation allows, decoding returns an equal value with the same types at every level. Objects
+that were shared are shared again, and no `__init__` or `__post_init__` runs. Any other value is rejected during
+encoding, with an error that gives its path. Equal values produce equal bytes on every node.
 
-    same          an object that came before: its number among the changeable objects, in the order of writing
-    class         an object of another class than its place suggests: the class's name, and the object
-    int           an integer of more than 64 bits
-    fold          the second of two equal times, when clocks were put back
-    pairs         a dict whose keys msgpack cannot have: all keys, then all values
-    Counter, OrderedDict, defaultdict
-                  such a dict, written as a plain one; the last with the name of its default factory
+The encoding is MessagePack. A value whose class is exactly the declared one is encoded as msgspec would encode it, so
+the snapshots and logs of Quorate 0.1 remain readable. Anything that MessagePack cannot represent becomes a *marker*,
+which is an extension of type 1 that holds a name and arguments:
 
-Classes are looked up by name, but only among those that the declaration names and the ones derived from them.  So bytes
-from a disk or a peer never import or call anything.
+- `same`: a reference to an earlier object, by its number among the mutable objects in encoding order.
+- `class`: an object whose class is not the one implied by the annotation. It holds the class name and the object.
+- `int`: an integer of more than 64 bits.
+- `fold`: the second of two equal local times, after the clocks were set back.
+- `pairs`: a dict whose keys MessagePack cannot represent. It holds all keys, then all values.
+- `Counter`, `OrderedDict`, `defaultdict`: such a dict, encoded as a plain one. `defaultdict` also holds the name of its
+  default factory.
+
+Classes are looked up by name, but only among the annotated classes and their subclasses. Bytes from a disk or a peer
+therefore never cause an import or an arbitrary call.
 """

@@ -1,4 +1,4 @@
-"""Values as bytes, and back."""
+"""Converts the arguments of a call and the state of a class to bytes and back, using their annotations."""
 
 from __future__ import annotations
 
@@ -9,175 +9,200 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from quorate.serialization.plain_values import PlainState, shared_positions
-from quorate.serialization.schema import Declarations
-from quorate.serialization.struct_codecs import Fields
-from quorate.serialization.type_codecs import SAME_BYTES, Container, Form, Made, Plain, Unfit, again
+from quorate.serialization.schema import CodecBuilder
+from quorate.serialization.struct_codecs import FieldCodecs
+from quorate.serialization.type_codecs import (
+    REFERENCE_MARKER_BYTES,
+    ContainerCodec,
+    DecodedObjects,
+    Plain,
+    SerializationError,
+    TypeCodec,
+    back_reference,
+)
 
 T = TypeVar("T")
 
-PART_ITEMS: Final = 1000
-"""So many items of a long dict or list are read again at a time."""
+VERIFY_BATCH_SIZE: Final = 1000
+"""The number of items of a large dict or list that are verified per step."""
 
-_READ_ERRORS: Final = (TypeError, ValueError, LookupError, AttributeError, RecursionError)
+_DECODE_ERRORS: Final = (TypeError, ValueError, LookupError, AttributeError, RecursionError)
 
 
-def forms_of(hints: Mapping[str, Any], what: str, declarations: Declarations) -> dict[str, Form]:
-    """Raises TypeError where a declaration is not one that every node would understand alike.
+def build_codecs(hints: Mapping[str, Any], error_prefix: str, builder: CodecBuilder) -> dict[str, TypeCodec]:
+    """Return a codec for each annotation in `hints`.
 
-    The message begins with `what` and the name.
+    Raises:
+        TypeError: A type cannot be serialized identically on every node. The message starts with `error_prefix` and the
+            name.
     """
-    forms: dict[str, Form] = {}
+    codecs: dict[str, TypeCodec] = {}
     for name, hint in hints.items():
         try:
-            forms[name] = declarations.form_of(hint)
+            codecs[name] = builder.codec_for(hint)
         except TypeError as error:
-            raise TypeError(f"{what}{name}: {error}") from error
-    return forms
+            raise TypeError(f"{error_prefix}{name}: {error}") from error
+    return codecs
 
 
-class Row:
-    """Arguments of calls: the bytes have no names, so later declarations may only add some at the end.
+class ArgumentsCodec:
+    """Serializes the arguments of a call by position.
 
-    An object that is given twice becomes two.
+    The encoding has no names, so a later version of the signature may only add parameters at the end. An object that is
+    passed twice is decoded as two separate objects.
     """
 
-    def __init__(self, hints: Mapping[str, Any], what: str) -> None:
-        """Raises TypeError, as `forms_of`."""
-        forms = forms_of(hints, what, Declarations())
-        self._names = [*forms]
-        self._forms = [*forms.values()]
+    def __init__(self, hints: Mapping[str, Any], error_prefix: str) -> None:
+        """Build the codecs of the parameters. Raises `TypeError` like `build_codecs`."""
+        codecs = build_codecs(hints, error_prefix, CodecBuilder())
+        self._names = [*codecs]
+        self._codecs = [*codecs.values()]
 
     def encode(self, values: Sequence[Any]) -> bytes:
-        """One value for each name.  Raises Unfit."""
-        plains: list[Plain] = []
+        """Encode one value for each parameter. Raises `SerializationError`."""
+        plain_values: list[Plain] = []
         try:
-            for form, value in zip(self._forms, values, strict=True):
-                plains.append(form.write(value, None))
-        except Unfit as error:
-            raise error.within(self._names[len(plains)]) from None
+            for codec, value in zip(self._codecs, values, strict=True):
+                plain_values.append(codec.encode(value, None))
+        except SerializationError as error:
+            raise error.prepend_path(self._names[len(plain_values)]) from None
         except RecursionError as error:
-            raise Unfit("it is nested too deeply") from error
-        return _pack(plains)
+            raise SerializationError("the value is nested too deeply") from error
+        return _pack(plain_values)
 
     def decode(self, data: bytes | msgspec.Raw) -> list[Any]:
-        """The first ones: an older declaration may have had fewer.  Raises Unfit."""
-        return _read(self._read, data, [])
+        """Decode the arguments, of which there may be fewer if an older signature encoded them.
 
-    def _read(self, plains: Plain, made: Made) -> list[Any]:
-        if len(plains) > len(self._forms):
-            raise Unfit(f"Expected at most {len(self._forms)} values, got {len(plains)}")
-        return [form.read(plain, made) for form, plain in zip(self._forms, plains, strict=False)]
+        Raises `SerializationError`.
+        """
+        return _unpack(self._decode_values, data, [])
+
+    def _decode_values(self, plain_values: Plain, decoded: DecodedObjects) -> list[Any]:
+        if len(plain_values) > len(self._codecs):
+            raise SerializationError(f"Expected at most {len(self._codecs)} values, got {len(plain_values)}")
+        return [codec.decode(plain, decoded) for codec, plain in zip(self._codecs, plain_values, strict=False)]
 
 
-class Codec:
-    """Values with names: the state of a class."""
+class AttributesCodec:
+    """Serializes the annotated attributes of a class, which make up its state, by name."""
 
-    def __init__(self, hints: Mapping[str, Any], what: str) -> None:
-        """Raises TypeError, as `forms_of`."""
-        declarations = Declarations()
-        self._forms = forms_of(hints, what, declarations)
-        self.declared = f"{hints} {declarations.fields()}"
-        """All names and types: the same where the same was declared."""
-        self.is_flat = all(form.is_flat for form in self._forms.values())
+    def __init__(self, hints: Mapping[str, Any], error_prefix: str) -> None:
+        """Build the codecs of the attributes. Raises `TypeError` like `build_codecs`."""
+        builder = CodecBuilder()
+        self._codecs = build_codecs(hints, error_prefix, builder)
+        self.schema_text = f"{hints} {builder.record_fields()}"
+        """A description of all names and types, which is equal for equal declarations."""
+        self.is_immutable = all(codec.is_immutable for codec in self._codecs.values())
         """Whether all values are immutable."""
-        self._fields = Fields(self._forms)
+        self._fields = FieldCodecs(self._codecs)
 
     def encode(self, values: Mapping[str, Any]) -> bytes:
-        """Equal values give equal bytes.  Raises Unfit."""
-        return _pack(self._write(values, {}))
+        """Encode the attributes. Equal values produce equal bytes. Raises `SerializationError`."""
+        return _pack(self._to_plain(values, {}))
 
-    def encode_to_migrate(self, values: Mapping[str, Any]) -> tuple[bytes, list[int]]:
-        """Return the same bytes as `encode`, and the `shared_positions` that `PlainState` needs. Raises Unfit."""
+    def encode_for_migration(self, values: Mapping[str, Any]) -> tuple[bytes, list[int]]:
+        """Return the same bytes as `encode`, and the `shared_positions` that `PlainState` needs.
+
+        Raises `SerializationError`.
+        """
         seen: dict[int, int] = {}
-        data = _pack(self._write(values, seen))
-        return data, shared_positions([values[name] for name in self._forms], seen) if SAME_BYTES in data else []
+        data = _pack(self._to_plain(values, seen))
+        return data, shared_positions(
+            [values[name] for name in self._codecs], seen
+        ) if REFERENCE_MARKER_BYTES in data else []
 
     def decode_migrated(self, state: PlainState) -> dict[str, Any]:
-        """Convert the plain fields of a migrated state to the declared types. Raises Unfit."""
+        """Convert the plain fields of a migrated state to the declared types. Raises `SerializationError`."""
         try:
-            return dict(self._fields.read(state.untyped_fields(), []))
-        except Unfit:
+            return dict(self._fields.decode(state.untyped_fields(), []))
+        except SerializationError:
             raise
-        except _READ_ERRORS as error:
-            raise Unfit(f"{type(error).__name__}: {error}") from error
+        except _DECODE_ERRORS as error:
+            raise SerializationError(f"{type(error).__name__}: {error}") from error
 
     def decode(self, data: bytes) -> dict[str, Any]:
-        """Those that the bytes have: an older declaration may have had fewer.  Raises Unfit."""
-        return dict(_read(lambda plain, made: [*self._fields.read(plain, made)], data, []))
+        """Decode the attributes in `data`, of which there may be fewer if an older class encoded them.
 
-    def encode_to_keep(self, values: Mapping[str, Any]) -> tuple[bytes, Iterator[int]]:
-        """The same bytes, and an iterator that reads them again in short steps.
-
-        Each step gives how many bytes have proved right by now.  It raises Unfit where what is read would be written as
-        something else.
+        Raises `SerializationError`.
         """
-        plain = self._write(values, {})
+        return dict(_unpack(lambda plain, decoded: [*self._fields.decode(plain, decoded)], data, []))
+
+    def encode_and_verify(self, values: Mapping[str, Any]) -> tuple[bytes, Iterator[int]]:
+        """Return the same bytes as `encode`, and an iterator that verifies them in short steps.
+
+        Each step decodes and re-encodes some of the data, and yields the number of bytes verified so far. The iterator
+        raises `SerializationError` if the round trip produces different bytes.
+        """
+        plain = self._to_plain(values, {})
         data = _pack(plain)
-        return data, self._read_again(plain, data)
+        return data, self._verify_round_trip(plain, data)
 
-    def _write(self, values: Mapping[str, Any], seen: dict[int, int]) -> dict[str, Plain]:
+    def _to_plain(self, values: Mapping[str, Any], seen: dict[int, int]) -> dict[str, Plain]:
         try:
-            return self._fields.write(values, seen)
+            return self._fields.encode(values, seen)
         except RecursionError as error:
-            raise Unfit("it is nested too deeply") from error
+            raise SerializationError("the value is nested too deeply") from error
 
-    def _read_again(self, plain: dict[str, Plain], data: bytes) -> Iterator[int]:
-        made: Made = []
+    def _verify_round_trip(self, plain: dict[str, Plain], data: bytes) -> Iterator[int]:
+        decoded: DecodedObjects = []
         seen: dict[int, int] = {}
-        is_shared = SAME_BYTES in data
-        end = _head_bytes(plain)
-        for name, whole in plain.items():
-            end += len(_pack(name))
-            form = self._forms[name]
-            read, write = form.read, form.write
-            in_parts = False
-            if isinstance(form, Container) and form.has_parts and type(whole) in (dict, list):
-                in_parts = True
-                read, write = form.read_items, form.write_items
-                # Stands for the whole dict or list, which has a number too.
-                made.append(type(whole)())
-                again(made[-1], seen)
-                end += _head_bytes(whole)
-            for part in _cut(whole) if in_parts else [whole]:
-                packed = _pack(part)
-                own = packed[_head_bytes(part) :] if in_parts else packed
-                if not data.startswith(own, end) or _pack(write(_read(read, packed, made), seen)) != packed:
-                    raise Unfit(f"`{name}` would come back as something else")
-                if not is_shared:
-                    made.clear()
+        has_references = REFERENCE_MARKER_BYTES in data
+        verified_bytes = _header_bytes(plain)
+        for name, field_value in plain.items():
+            verified_bytes += len(_pack(name))
+            codec = self._codecs[name]
+            decode, encode = codec.decode, codec.encode
+            is_batched = False
+            if isinstance(codec, ContainerCodec) and codec.supports_batches and type(field_value) in (dict, list):
+                is_batched = True
+                decode, encode = codec.decode_items, codec.encode_items
+                # Add a placeholder for the dict or list itself, which also has a reference number.
+                decoded.append(type(field_value)())
+                back_reference(decoded[-1], seen)
+                verified_bytes += _header_bytes(field_value)
+            for batch in _split_batches(field_value) if is_batched else [field_value]:
+                packed = _pack(batch)
+                expected = packed[_header_bytes(batch) :] if is_batched else packed
+                if (
+                    not data.startswith(expected, verified_bytes)
+                    or _pack(encode(_unpack(decode, packed, decoded), seen)) != packed
+                ):
+                    raise SerializationError(f"`{name}` would be decoded as a different value")
+                if not has_references:
+                    decoded.clear()
                     seen.clear()
-                end += len(own)
-                yield end
+                verified_bytes += len(expected)
+                yield verified_bytes
 
 
-def _read(read: Callable[[Plain, Made], T], data: bytes | msgspec.Raw, made: Made) -> T:
-    """Raises Unfit."""
+def _unpack(decode: Callable[[Plain, DecodedObjects], T], data: bytes | msgspec.Raw, decoded: DecodedObjects) -> T:
+    """Parse MessagePack `data` and pass it to `decode`, converting decoding errors to `SerializationError`."""
     try:
-        return read(msgspec.msgpack.decode(data), made)
-    except Unfit:
+        return decode(msgspec.msgpack.decode(data), decoded)
+    except SerializationError:
         raise
-    except _READ_ERRORS as error:
-        raise Unfit(f"{type(error).__name__}: {error}") from error
+    except _DECODE_ERRORS as error:
+        raise SerializationError(f"{type(error).__name__}: {error}") from error
 
 
-def _cut(whole: dict[Plain, Plain] | list[Plain]) -> Iterator[dict[Plain, Plain] | list[Plain]]:
-    if isinstance(whole, list):
-        for begin in range(0, len(whole), PART_ITEMS):
-            yield whole[begin : begin + PART_ITEMS]
+def _split_batches(container: dict[Plain, Plain] | list[Plain]) -> Iterator[dict[Plain, Plain] | list[Plain]]:
+    if isinstance(container, list):
+        for start in range(0, len(container), VERIFY_BATCH_SIZE):
+            yield container[start : start + VERIFY_BATCH_SIZE]
     else:
-        items = iter(whole.items())
-        while part := dict(islice(items, PART_ITEMS)):
-            yield part
+        items = iter(container.items())
+        while batch := dict(islice(items, VERIFY_BATCH_SIZE)):
+            yield batch
 
 
-def _head_bytes(whole: Collection[Plain]) -> int:
-    """What msgpack writes before the items of a dict or list."""
-    return 1 if len(whole) < 16 else 3 if len(whole) < 1 << 16 else 5
+def _header_bytes(container: Collection[Plain]) -> int:
+    """Return the size of the MessagePack header that precedes the items of a dict or list."""
+    return 1 if len(container) < 16 else 3 if len(container) < 1 << 16 else 5
 
 
 def _pack(plain: Plain) -> bytes:
-    """Raises Unfit."""
+    """Encode a plain value as MessagePack. Raises `SerializationError`."""
     try:
         return msgspec.msgpack.encode(plain)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise Unfit(str(error)) from error
+        raise SerializationError(str(error)) from error

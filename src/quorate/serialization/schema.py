@@ -1,7 +1,7 @@
-"""From annotations to forms.
+"""Builds codecs from type annotations, and rejects the types that cannot be replicated safely.
 
-Types are refused that could make replicas differ: a set has no order of its own, and what is declared as anything would
-have to be looked up by name among all classes.
+A set is rejected because its iteration order can differ between replicas. `Any` and unparameterized containers are
+rejected because decoding would have to look up a name among all classes.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get
 import msgspec
 
 from quorate.serialization import type_codecs
-from quorate.serialization.struct_codecs import Record, fields_of
-from quorate.serialization.type_codecs import Form
+from quorate.serialization.struct_codecs import RecordCodec, fields_of
+from quorate.serialization.type_codecs import TypeCodec
 
-_SCALARS: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
+_SCALAR_TYPES: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
     {
         type(None): (type(None),),
         bool: (bool,),
@@ -32,18 +32,18 @@ _SCALARS: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
         bytes: (bytes,),
     }
 )
-"""Declared class -> the classes that a value may have, as type checkers see it."""
+"""Maps each declared class to the classes that type checkers allow for its values."""
 
-_TEXTS: Final = frozenset(
+_TEXT_TYPES: Final = frozenset(
     {
         *(("datetime", "datetime"), ("datetime", "date"), ("datetime", "time"), ("datetime", "timedelta")),
         *(("decimal", "Decimal"), ("uuid", "UUID")),
     }
 )
-"""By module and name: some of these modules have clocks and random sources, which a pure module does not import."""
+"""Listed by module and name, because deterministic code must not import modules that offer clocks or randomness."""
 
-_SEQUENCES: Final = frozenset({abc.Sequence, abc.Collection, abc.Iterable})
-_DICTS: Final = types.MappingProxyType(
+_SEQUENCE_TYPES: Final = frozenset({abc.Sequence, abc.Collection, abc.Iterable})
+_DICT_TYPES: Final = types.MappingProxyType(
     {
         **dict.fromkeys(
             (dict, abc.Mapping, abc.MutableMapping),
@@ -54,146 +54,180 @@ _DICTS: Final = types.MappingProxyType(
         collections.Counter: (collections.Counter,),
     }
 )
-_BOUNDS: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length")
-_OF_BUILTINS: Final = (int, float, str, bytes, list, tuple, dict, set, frozenset, BaseException)
+_CONSTRAINT_NAMES: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length")
+_UNSUPPORTED_BASES: Final = (int, float, str, bytes, list, tuple, dict, set, frozenset, BaseException)
 
 
-def hints_of(of: Any, what: str, inner: dict[str, Any] | None = None) -> dict[str, Any]:
-    """The annotations of a class or function, resolved.  Raises TypeError that begins with `what`.
+def resolve_hints(target: Any, error_prefix: str, local_namespace: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the resolved annotations of a class or function.
 
-    `inner`: of a method, the types in the body of its class.
+    Args:
+        target: The class or function.
+        error_prefix: The text with which an error message starts.
+        local_namespace: For a method, the types that are defined in the body of its class.
+
+    Raises:
+        TypeError: An annotation cannot be resolved.
     """
     try:
-        return typing.get_type_hints(of, None, inner, include_extras=True)
+        return typing.get_type_hints(target, None, local_namespace, include_extras=True)
     except NameError as error:
-        raise TypeError(f"{what}: its annotations name something that is not known in its module: {error}") from error
+        raise TypeError(
+            f"{error_prefix}: an annotation uses a name that is not defined in its module: {error}"
+        ) from error
     except TypeError as error:
-        raise TypeError(f"{what}: an annotation is no type, as where a method is called `list`: {error}") from error
+        raise TypeError(
+            f"{error_prefix}: an annotation is not a type (a method named `list`, for example, hides the builtin): "
+            f"{error}"
+        ) from error
 
 
-class Declarations:
-    """Annotation -> form; one for each class."""
+class CodecBuilder:
+    """Builds a `TypeCodec` for a type annotation, reusing one codec per record type to support recursive types."""
 
     def __init__(self) -> None:
-        self._records: dict[Any, Record] = {}
+        self._record_codecs: dict[Any, RecordCodec] = {}
 
-    def form_of(self, annotation: Any) -> Form:
-        """Raises TypeError, with what to write instead."""
-        origin, inner = get_origin(annotation), get_args(annotation)
+    def codec_for(self, annotation: Any) -> TypeCodec:
+        """Return the codec for `annotation`. If it is unsupported, raise a `TypeError` that suggests an alternative."""
+        origin, type_args = get_origin(annotation), get_args(annotation)
         if origin is Annotated:
-            return self._limited(inner[0], inner[1:])
+            return self._annotated_codec(type_args[0], type_args[1:])
         if origin is Literal:
-            return self._choice(inner)
+            return self._literal_codec(type_args)
         if origin in (Union, types.UnionType):
-            return self._union(inner)
+            return self._union_codec(type_args)
         if isinstance(annotation, typing.NewType):
-            return self.form_of(annotation.__supertype__)
+            return self.codec_for(annotation.__supertype__)
         if annotation is None:
-            return self.form_of(type(None))
-        kind = origin or annotation
-        if kind in (set, frozenset, abc.Set, abc.MutableSet):
-            raise TypeError("a set has no order that is the same on every node; use dict[..., None]")
-        if annotation in (Any, object, *_DICTS, *_SEQUENCES, list, tuple):
-            raise TypeError("say what it holds (as dict[str, int] does): nobody knows what Any would come back as")
-        if not isinstance(kind, type):
-            raise TypeError(f"{annotation} has no plain form")
-        return self._of_class(kind, annotation, inner)
+            return self.codec_for(type(None))
+        declared_type = origin or annotation
+        if declared_type in (set, frozenset, abc.Set, abc.MutableSet):
+            raise TypeError("a set's iteration order can differ between nodes; use dict[..., None]")
+        if annotation in (Any, object, *_DICT_TYPES, *_SEQUENCE_TYPES, list, tuple):
+            raise TypeError(
+                "the type is not specific enough to decode: avoid Any, and give item types, as in dict[str, int]"
+            )
+        if not isinstance(declared_type, type):
+            raise TypeError(f"{annotation} cannot be serialized")
+        return self._class_codec(declared_type, annotation, type_args)
 
-    def fields(self) -> dict[str, list[str]]:
-        """Names of the fields of each dataclass and Struct that was found."""
-        return {str(kind): [field.name for field in fields_of(get_origin(kind) or kind)] for kind in self._records}
+    def record_fields(self) -> dict[str, list[str]]:
+        """Return the field names of each dataclass and Struct that has been encountered."""
+        return {
+            str(declared_type): [field.name for field in fields_of(get_origin(declared_type) or declared_type)]
+            for declared_type in self._record_codecs
+        }
 
-    def _of_class(self, kind: type, annotation: Any, inner: Sequence[Any]) -> Form:
-        if kind in _SCALARS:
-            return type_codecs.Scalar(_SCALARS[kind], self.form_of)
-        if (kind.__module__, kind.__qualname__) in _TEXTS:
-            return type_codecs.Text(kind, self.form_of)
-        if issubclass(kind, enum.Enum):
-            return type_codecs.Member(kind, self.form_of)
-        if kind in (list, abc.MutableSequence):
-            return type_codecs.List(self.form_of(inner[0]), self.form_of)
-        if kind in _SEQUENCES:
-            return self._union((list[inner[0]], tuple[inner[0], ...]))  # type: ignore[valid-type]
-        if kind is tuple:
-            if inner[1:] == (Ellipsis,):
-                return type_codecs.LongTuple(self.form_of(inner[0]), self.form_of)
-            return type_codecs.Tuple([*map(self.form_of, inner)], self.form_of)
-        if kind in _DICTS:
-            key, item = (inner[0], int) if kind is collections.Counter else inner
-            return type_codecs.Dict(self.form_of(key), self.form_of(item), _DICTS[kind], self.form_of)
-        if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-            hints = self._hints(annotation)
-            untyped = next((name for name in kind._fields if name not in hints), None)
+    def _class_codec(self, declared_type: type, annotation: Any, type_args: Sequence[Any]) -> TypeCodec:
+        if declared_type in _SCALAR_TYPES:
+            return type_codecs.ScalarCodec(_SCALAR_TYPES[declared_type], self.codec_for)
+        if (declared_type.__module__, declared_type.__qualname__) in _TEXT_TYPES:
+            return type_codecs.TextCodec(declared_type, self.codec_for)
+        if issubclass(declared_type, enum.Enum):
+            return type_codecs.EnumCodec(declared_type, self.codec_for)
+        if declared_type in (list, abc.MutableSequence):
+            return type_codecs.ListCodec(self.codec_for(type_args[0]), self.codec_for)
+        if declared_type in _SEQUENCE_TYPES:
+            return self._union_codec((list[type_args[0]], tuple[type_args[0], ...]))  # type: ignore[valid-type]
+        if declared_type is tuple:
+            if type_args[1:] == (Ellipsis,):
+                return type_codecs.VariadicTupleCodec(self.codec_for(type_args[0]), self.codec_for)
+            return type_codecs.FixedTupleCodec([*map(self.codec_for, type_args)], self.codec_for)
+        if declared_type in _DICT_TYPES:
+            key, item = (type_args[0], int) if declared_type is collections.Counter else type_args
+            return type_codecs.DictCodec(
+                self.codec_for(key), self.codec_for(item), _DICT_TYPES[declared_type], self.codec_for
+            )
+        if issubclass(declared_type, tuple) and hasattr(declared_type, "_fields"):
+            hints = self._field_hints(annotation)
+            untyped = next((name for name in declared_type._fields if name not in hints), None)
             if untyped is not None:
-                raise TypeError(f"{kind.__qualname__}.{untyped} has no type; derive it from typing.NamedTuple")
-            return type_codecs.Tuple([self.form_of(hints[name]) for name in kind._fields], self.form_of, kind)
-        if issubclass(kind, msgspec.Struct) or (dataclasses.is_dataclass(kind) and not issubclass(kind, _OF_BUILTINS)):
-            return self._record(kind, annotation)
-        raise TypeError(f"{kind.__qualname__} has no plain form; use a dataclass")
+                raise TypeError(
+                    f"{declared_type.__qualname__}.{untyped} has no type annotation; derive the class from "
+                    "typing.NamedTuple"
+                )
+            return type_codecs.FixedTupleCodec(
+                [self.codec_for(hints[name]) for name in declared_type._fields], self.codec_for, declared_type
+            )
+        if issubclass(declared_type, msgspec.Struct) or (
+            dataclasses.is_dataclass(declared_type) and not issubclass(declared_type, _UNSUPPORTED_BASES)
+        ):
+            return self._record_codec(declared_type, annotation)
+        raise TypeError(f"{declared_type.__qualname__} cannot be serialized; use a dataclass")
 
-    def _record(self, kind: type, annotation: Any) -> Form:
-        if annotation not in self._records:
-            record = self._records[annotation] = Record(kind, self.form_of)
+    def _record_codec(self, declared_type: type, annotation: Any) -> TypeCodec:
+        if annotation not in self._record_codecs:
+            record = self._record_codecs[annotation] = RecordCodec(declared_type, self.codec_for)
             try:
-                hints = self._hints(annotation)
-                record.complete({field.name: self.form_of(hints[field.name]) for field in fields_of(kind)})
+                hints = self._field_hints(annotation)
+                record.set_field_codecs(
+                    {field.name: self.codec_for(hints[field.name]) for field in fields_of(declared_type)}
+                )
             except BaseException:
-                del self._records[annotation]
+                del self._record_codecs[annotation]
                 raise
-        return self._records[annotation]
+        return self._record_codecs[annotation]
 
-    def _hints(self, annotation: Any) -> dict[str, Any]:
-        """Those of a class, with the types that stand for its variables.  Raises TypeError."""
-        kind = get_origin(annotation) or annotation
+    def _field_hints(self, annotation: Any) -> dict[str, Any]:
+        """Return the annotations of a class and its bases, with type variables substituted. Raises `TypeError`."""
+        declared_type = get_origin(annotation) or annotation
         hints: dict[str, Any] = {}
-        for base, given in _bases(kind, get_args(annotation)):
-            own = hints_of(base, base.__qualname__)
+        for base, bindings in _bases_with_bindings(declared_type, get_args(annotation)):
+            base_hints = resolve_hints(base, base.__qualname__)
             for name in inspect.get_annotations(base):
-                hints[name] = _filled_in(own[name], given)
+                hints[name] = _substitute(base_hints[name], bindings)
         return hints
 
-    def _choice(self, values: Sequence[Any]) -> Form:
+    def _literal_codec(self, values: Sequence[Any]) -> TypeCodec:
         if not {*map(type, values)} <= {type(None), bool, int, str, bytes}:
-            raise TypeError("a Literal may hold None, truth values, integers, text and bytes")
-        return type_codecs.Choice(values, self.form_of)
+            raise TypeError("a Literal may contain only None, booleans, integers, strings and bytes")
+        return type_codecs.LiteralCodec(values, self.codec_for)
 
-    def _union(self, inner: Sequence[Any]) -> Form:
-        scalars = [kind for each in inner if each in _SCALARS for kind in _SCALARS[each]]
-        members = [self.form_of(each) for each in inner if each not in _SCALARS]
+    def _union_codec(self, type_args: Sequence[Any]) -> TypeCodec:
+        scalars = [
+            declared_type
+            for type_arg in type_args
+            if type_arg in _SCALAR_TYPES
+            for declared_type in _SCALAR_TYPES[type_arg]
+        ]
+        members = [self.codec_for(type_arg) for type_arg in type_args if type_arg not in _SCALAR_TYPES]
         if scalars:
-            members.insert(0, type_codecs.Scalar(tuple(dict.fromkeys(scalars)), self.form_of))
-        return members[0] if len(members) == 1 else type_codecs.Union(members, self.form_of)
+            members.insert(0, type_codecs.ScalarCodec(tuple(dict.fromkeys(scalars)), self.codec_for))
+        return members[0] if len(members) == 1 else type_codecs.UnionCodec(members, self.codec_for)
 
-    def _limited(self, annotation: Any, extras: Sequence[Any]) -> Form:
-        form = self.form_of(annotation)
-        bounds = [
+    def _annotated_codec(self, annotation: Any, extras: Sequence[Any]) -> TypeCodec:
+        codec = self.codec_for(annotation)
+        constraints = [
             extra
             for extra in extras
-            if isinstance(extra, msgspec.Meta) and any(getattr(extra, bound) is not None for bound in _BOUNDS)
+            if isinstance(extra, msgspec.Meta) and any(getattr(extra, name) is not None for name in _CONSTRAINT_NAMES)
         ]
-        if not bounds:
-            return form
-        # Without what is in it: that has a form of its own.
+        if not constraints:
+            return codec
+        # Omit the item types, because the items are checked by their own codecs.
         outer = get_origin(annotation) if get_origin(annotation) in (list, tuple, dict) else annotation
-        return type_codecs.Limited(form, Annotated[(outer, *bounds)], self.form_of)
+        return type_codecs.ConstrainedCodec(codec, Annotated[(outer, *constraints)], self.codec_for)
 
 
-def _bases(kind: type, given: Sequence[Any]) -> Iterator[tuple[type, Mapping[Any, Any]]]:
-    """The class and those that it is derived from, the farthest first, each with what its type variables stand for."""
-    known = {kind: dict(zip(getattr(kind, "__parameters__", ()), given, strict=False))}
-    for derived in kind.__mro__:
+def _bases_with_bindings(declared_type: type, type_args: Sequence[Any]) -> Iterator[tuple[type, Mapping[Any, Any]]]:
+    """Yield each class in the MRO, starting with the most basic, together with the bindings of its type variables."""
+    bindings_by_class = {
+        declared_type: dict(zip(getattr(declared_type, "__parameters__", ()), type_args, strict=False))
+    }
+    for derived in declared_type.__mro__:
         for base in vars(derived).get("__orig_bases__", ()):
             origin = get_origin(base)
             if isinstance(origin, type):
-                inner = [_filled_in(each, known.get(derived, {})) for each in get_args(base)]
-                known[origin] = dict(zip(getattr(origin, "__parameters__", ()), inner, strict=False))
-    for base in reversed(kind.__mro__):
-        yield base, known.get(base, {})
+                base_args = [_substitute(type_arg, bindings_by_class.get(derived, {})) for type_arg in get_args(base)]
+                bindings_by_class[origin] = dict(zip(getattr(origin, "__parameters__", ()), base_args, strict=False))
+    for base in reversed(declared_type.__mro__):
+        yield base, bindings_by_class.get(base, {})
 
 
-def _filled_in(hint: Any, given: Mapping[Any, Any]) -> Any:
-    """With what its type variables stand for, where that is known."""
+def _substitute(hint: Any, bindings: Mapping[Any, Any]) -> Any:
+    """Replace the type variables in `hint` that have a binding."""
     if isinstance(hint, TypeVar):
-        return given.get(hint, hint)
+        return bindings.get(hint, hint)
     variables = () if isinstance(hint, type) else getattr(hint, "__parameters__", ())
-    return hint[tuple(given.get(variable, variable) for variable in variables)] if variables else hint
+    return hint[tuple(bindings.get(variable, variable) for variable in variables)] if variables else hint

@@ -1,4 +1,4 @@
-"""How named values are written and read: fields of an object, attributes of a state, arguments of a call."""
+"""Codecs for values with named fields: dataclasses, `msgspec.Struct` types and the state of a class."""
 
 from __future__ import annotations
 
@@ -12,186 +12,222 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.serialization.type_codecs import Form, Made, Plain, Seen, Unfit, again, all_new
+from quorate.serialization.type_codecs import (
+    DecodedObjects,
+    Plain,
+    SeenObjects,
+    SerializationError,
+    TypeCodec,
+    back_reference,
+    register_if_all_new,
+)
 
 _set_class: Final = vars(object)["__class__"].__set__
-"""Also of a frozen object."""
+"""Sets `__class__`, even on a frozen object."""
 
 
-class Fields:
-    """Names and the forms of their values."""
+class FieldCodecs:
+    """Encodes and decodes a fixed set of named fields, each with its own codec."""
 
-    def __init__(self, forms: Mapping[str, Form], written: Mapping[str, str] | None = None) -> None:
-        """`written` has the names that stand in the bytes, where they are others."""
-        self._forms = {(written or {}).get(name, name): (name, form) for name, form in forms.items()}
+    def __init__(self, codecs: Mapping[str, TypeCodec], encoded_names: Mapping[str, str] | None = None) -> None:
+        """Store the codecs by field name. `encoded_names` gives the fields that have a different name when encoded."""
+        self._codecs = {(encoded_names or {}).get(name, name): (name, codec) for name, codec in codecs.items()}
 
-    def columns(self, rows: Collection[Mapping[str, Any]]) -> Iterator[tuple[str, Form, list[Any]]]:
-        """Each field with its form and its values in many objects: one after the other, that is much faster."""
-        for written, (_, form) in self._forms.items():
-            yield written, form, [*map(itemgetter(written), rows)]
+    def columns(self, rows: Collection[Mapping[str, Any]]) -> Iterator[tuple[str, TypeCodec, list[Any]]]:
+        """Yield each field's encoded name, its codec and its values in all `rows`. Converting by column is much
+        faster.
+        """
+        for encoded_name, (_, codec) in self._codecs.items():
+            yield encoded_name, codec, [*map(itemgetter(encoded_name), rows)]
 
-    def write(self, values: Mapping[str, Any], seen: Seen) -> dict[str, Plain]:
-        """All of them, in the order of the declaration.  Raises Unfit."""
+    def encode(self, values: Mapping[str, Any], seen: SeenObjects) -> dict[str, Plain]:
+        """Encode all fields in declaration order. Raises `SerializationError`."""
         plain: dict[str, Plain] = {}
         name = ""
         try:
-            for written, (name, form) in self._forms.items():
-                plain[written] = form.write(values[name], seen)
-        except Unfit as error:
-            raise error.within(f".{name}") from None
+            for encoded_name, (name, codec) in self._codecs.items():
+                plain[encoded_name] = codec.encode(values[name], seen)
+        except SerializationError as error:
+            raise error.prepend_path(f".{name}") from None
         except KeyError:
-            raise Unfit(f"`{name}` is declared, but not set") from None
+            raise SerializationError(f"`{name}` is declared, but not set") from None
         return plain
 
-    def read(self, plain: Plain, made: Made) -> Iterator[tuple[str, Any]]:
-        """Those that are there, in the order of the bytes.  A list has the first ones, without names.  Raises Unfit."""
+    def decode(self, plain: Plain, decoded: DecodedObjects) -> Iterator[tuple[str, Any]]:
+        """Yield the name and value of each field that is present, in encoded order.
+
+        If `plain` is a list, it holds the leading fields by position. Raises `SerializationError`.
+        """
         if type(plain) is not dict:
-            if len(plain) > len(self._forms):
-                raise Unfit(f"Expected at most {len(self._forms)} values, got {len(plain)}")
-            plain = dict(zip(self._forms, plain, strict=False))
-        for written, item in plain.items():
-            if written not in self._forms:
-                raise Unfit(f"Object contains unknown field `{written}`")
-            name, form = self._forms[written]
+            if len(plain) > len(self._codecs):
+                raise SerializationError(f"Expected at most {len(self._codecs)} values, got {len(plain)}")
+            plain = dict(zip(self._codecs, plain, strict=False))
+        for encoded_name, item in plain.items():
+            if encoded_name not in self._codecs:
+                raise SerializationError(f"Object contains unknown field `{encoded_name}`")
+            name, codec = self._codecs[encoded_name]
             try:
-                value = form.read(item, made)
-            except Unfit as error:
-                raise error.within(f".{name}") from None
+                value = codec.decode(item, decoded)
+            except SerializationError as error:
+                raise error.prepend_path(f".{name}") from None
             yield name, value
 
 
-def fields_of(kind: Any) -> Sequence[Any]:
-    """Those of a dataclass or a Struct, as their libraries describe them."""
-    return msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else dataclasses.fields(kind)
+def fields_of(record_type: Any) -> Sequence[Any]:
+    """Return the field descriptors of a dataclass or a `msgspec.Struct`."""
+    return (
+        msgspec.structs.fields(record_type)
+        if issubclass(record_type, msgspec.Struct)
+        else dataclasses.fields(record_type)
+    )
 
 
-class Record(Form):
-    """A dataclass or a Struct.  Reading runs none of the class's code, but default factories of fields that are new."""
+class RecordCodec(TypeCodec):
+    """Encodes a dataclass or a `msgspec.Struct` field by field.
 
-    def __init__(self, kind: type, find: Callable[[type], Form]) -> None:
-        self._kind = kind
-        self._in_row = False
+    Decoding runs none of the class's code, except the default factories of fields that are missing from the data.
+    """
+
+    def __init__(self, record_type: type, build_codec: Callable[[type], TypeCodec]) -> None:
+        self._record_type = record_type
+        self._is_array_like = False
         self._tag: tuple[str, Any] | None = None
-        if issubclass(kind, msgspec.Struct):
-            config = kind.__struct_config__
-            self._in_row = config.array_like
+        if issubclass(record_type, msgspec.Struct):
+            config = record_type.__struct_config__
+            self._is_array_like = config.array_like
             if config.tag is not None:
                 self._tag = (config.tag_field or "", config.tag)
-            self._create: Callable[[], Any] = _blank_struct(kind).__copy__
-            self._set: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
-            is_value = config.frozen and config.eq
+            self._new_instance: Callable[[], Any] = _blank_struct(record_type).__copy__
+            self._set_field: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
+            has_value_semantics = config.frozen and config.eq
             self._to_dicts: Callable[[Iterable[Any]], Iterable[dict[str, Any]]] | None = partial(
                 map, msgspec.structs.asdict
             )
-            """For records without anything in them that needs a look at each: their attributes, copied."""
-            if self._in_row or self._tag or _has_dict(kind):
+            """Copies the attributes of many records for the column-wise fast path. `None` if each record must be
+            encoded individually.
+            """
+            if self._is_array_like or self._tag or _has_dict(record_type):
                 self._to_dicts = None
         else:
-            self._create = partial(object.__new__, kind)
-            self._set = object.__setattr__
-            frozen = kind.__dataclass_params__.frozen  # type: ignore[attr-defined]
-            is_value = frozen and kind.__hash__ is not object.__hash__
-            self._to_dicts = _copied_attributes if _has_dict(kind) else None
-        self._is_value = is_value
-        """Two that are equal are as good as one."""
-        self._names: tuple[str, ...] = ()
+            self._new_instance = partial(object.__new__, record_type)
+            self._set_field = object.__setattr__
+            frozen = record_type.__dataclass_params__.frozen  # type: ignore[attr-defined]
+            has_value_semantics = frozen and record_type.__hash__ is not object.__hash__
+            self._to_dicts = _copy_attributes if _has_dict(record_type) else None
+        self._has_value_semantics = has_value_semantics
+        """Whether equal instances are interchangeable, so that sharing does not need to be preserved."""
+        self._field_names: tuple[str, ...] = ()
         self._defaults: dict[str, Callable[[], Any]] = {}
-        self._fields = Fields({})
-        super().__init__((kind,), (list, tuple) if self._in_row else (dict,), find)
+        self._fields = FieldCodecs({})
+        super().__init__((record_type,), (list, tuple) if self._is_array_like else (dict,), build_codec)
 
-    def complete(self, forms: Mapping[str, Form]) -> None:
-        """Give it the forms of its fields, which may hold such records themselves."""
-        self._names = tuple(forms)
-        written = {}
-        for info in fields_of(self._kind):
-            written[info.name] = getattr(info, "encode_name", info.name)
-            if info.default_factory not in (dataclasses.MISSING, msgspec.NODEFAULT):
-                self._defaults[info.name] = info.default_factory
-            elif info.default not in (dataclasses.MISSING, msgspec.NODEFAULT):
-                self._defaults[info.name] = partial(lambda value: value, info.default)
-        self._fields = Fields(forms, written)
-        if not all(form.is_flat for form in forms.values()) or [*written.values()] != [*forms]:
+    def set_field_codecs(self, codecs: Mapping[str, TypeCodec]) -> None:
+        """Set the codecs of the fields. This is separate from the constructor because the type may be recursive."""
+        self._field_names = tuple(codecs)
+        encoded_names = {}
+        for field in fields_of(self._record_type):
+            encoded_names[field.name] = getattr(field, "encode_name", field.name)
+            if field.default_factory not in (dataclasses.MISSING, msgspec.NODEFAULT):
+                self._defaults[field.name] = field.default_factory
+            elif field.default not in (dataclasses.MISSING, msgspec.NODEFAULT):
+                self._defaults[field.name] = partial(lambda value: value, field.default)
+        self._fields = FieldCodecs(codecs, encoded_names)
+        if not all(codec.is_immutable for codec in codecs.values()) or [*encoded_names.values()] != [*codecs]:
             self._to_dicts = None
 
-    def reads(self, plain: Plain) -> bool:
-        if not super().reads(plain) or self._tag is None:
-            return super().reads(plain)
+    def accepts(self, plain: Plain) -> bool:
+        if not super().accepts(plain) or self._tag is None:
+            return super().accepts(plain)
         field, tag = self._tag
-        return bool((plain[0] if plain else None) == tag if self._in_row else plain.get(field) == tag)
+        return bool((plain[0] if plain else None) == tag if self._is_array_like else plain.get(field) == tag)
 
-    def write_each(self, values: Collection[Any], seen: Seen, places: Iterable[Any] | None = None) -> Collection[Plain]:
-        if self._to_dicts is None or {*map(type, values)} != {self._kind}:
-            return super().write_each(values, seen, places)
-        plains = [*self._to_dicts(values)]
-        if {*map(tuple, plains)} != {self._names} or not (self._is_value or all_new(values, seen)):
-            return super().write_each(values, seen, places)
+    def encode_many(
+        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
+    ) -> Collection[Plain]:
+        if self._to_dicts is None or {*map(type, values)} != {self._record_type}:
+            return super().encode_many(values, seen, labels)
+        plain_values = [*self._to_dicts(values)]
+        if {*map(tuple, plain_values)} != {self._field_names} or not (
+            self._has_value_semantics or register_if_all_new(values, seen)
+        ):
+            return super().encode_many(values, seen, labels)
         try:
-            for name, form, column in self._fields.columns(plains):
-                found = form.write_each(column, seen)
-                if found is not column:
-                    _do(map(dict.__setitem__, plains, repeat(name), found))
-        except Unfit:
-            return super().write_each(values, {}, places)  # which names the place
-        return plains
+            for name, codec, column in self._fields.columns(plain_values):
+                encoded_column = codec.encode_many(column, seen)
+                if encoded_column is not column:
+                    _exhaust(map(dict.__setitem__, plain_values, repeat(name), encoded_column))
+        except SerializationError:
+            return super().encode_many(values, {}, labels)  # encode again to report the error's path
+        return plain_values
 
-    def read_each(self, plains: Collection[Plain], made: Made) -> Collection[Any]:
-        if self._to_dicts is None or {*map(type, plains)} != {dict} or {*map(tuple, plains)} != {self._names}:
-            return super().read_each(plains, made)
-        found = [self._create() for _ in plains]
-        if not self._is_value:
-            made += found
-        for name, form, column in self._fields.columns(plains):
-            _do(map(self._set, found, repeat(name), form.read_each(column, made)))
-        return found
+    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
+        if (
+            self._to_dicts is None
+            or {*map(type, plain_values)} != {dict}
+            or {*map(tuple, plain_values)} != {self._field_names}
+        ):
+            return super().decode_many(plain_values, decoded)
+        instances = [self._new_instance() for _ in plain_values]
+        if not self._has_value_semantics:
+            decoded += instances
+        for name, codec, column in self._fields.columns(plain_values):
+            _exhaust(map(self._set_field, instances, repeat(name), codec.decode_many(column, decoded)))
+        return instances
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        repeated = None if self._is_value else again(value, seen)
-        if repeated is not None:
-            return repeated
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        reference = None if self._has_value_semantics else back_reference(value, seen)
+        if reference is not None:
+            return reference
         values = getattr(value, "__dict__", {})
-        if (*values,) != self._names:
-            more = values.keys() - {*self._names}
-            if more:
-                raise Unfit(f"`{self}` has an attribute `{min(more)}` that is no field, so it would be lost")
-            values = {name: getattr(value, name) for name in self._names if hasattr(value, name)}
-        plain = self._fields.write(values, seen)
-        if self._in_row:
+        if (*values,) != self._field_names:
+            undeclared = values.keys() - {*self._field_names}
+            if undeclared:
+                raise SerializationError(
+                    f"`{self}` has an attribute `{min(undeclared)}` that is not a field, so it would be lost"
+                )
+            values = {name: getattr(value, name) for name in self._field_names if hasattr(value, name)}
+        plain = self._fields.encode(values, seen)
+        if self._is_array_like:
             return [*([self._tag[1]] if self._tag else []), *plain.values()]
         return {self._tag[0]: self._tag[1], **plain} if self._tag else plain
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        found = self._create()
-        if not self._is_value:
-            made.append(found)
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        instance = self._new_instance()
+        if not self._has_value_semantics:
+            decoded.append(instance)
         if self._tag is not None:
-            plain = plain[1:] if self._in_row else {name: item for name, item in plain.items() if name != self._tag[0]}
-        missing = set(self._names)
-        for name, value in self._fields.read(plain, made):
-            self._set(found, name, value)
+            plain = (
+                plain[1:]
+                if self._is_array_like
+                else {name: item for name, item in plain.items() if name != self._tag[0]}
+            )
+        missing = set(self._field_names)
+        for name, value in self._fields.decode(plain, decoded):
+            self._set_field(instance, name, value)
             missing.discard(name)
         for name in sorted(missing):
             if name not in self._defaults:
-                raise Unfit(f"Object missing required field `{name}`")
-            self._set(found, name, self._defaults[name]())
-        return found
+                raise SerializationError(f"Object missing required field `{name}`")
+            self._set_field(instance, name, self._defaults[name]())
+        return instance
 
 
-def _do(calls: Iterable[None]) -> None:
+def _exhaust(calls: Iterable[None]) -> None:
     deque(calls, maxlen=0)
 
 
-def _has_dict(kind: type) -> bool:
-    return any("__dict__" in vars(base) for base in kind.__mro__)
+def _has_dict(record_type: type) -> bool:
+    return any("__dict__" in vars(base) for base in record_type.__mro__)
 
 
-def _copied_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
+def _copy_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
     return (vars(value).copy() for value in values)
 
 
-def _blank_struct(kind: type[msgspec.Struct]) -> Any:
-    """One whose `__post_init__` did not run.  Its copies' does not run either."""
+def _blank_struct(record_type: type[msgspec.Struct]) -> Any:
+    """Return an instance to copy from. `__post_init__` runs neither for it nor for its copies."""
     namespace = {"__post_init__": lambda self: None}
-    quiet = msgspec.defstruct("_Blank", [], bases=(kind,), namespace=namespace)
-    found = quiet(**dict.fromkeys(kind.__struct_fields__))
-    _set_class(found, kind)
-    return found
+    blank_type = msgspec.defstruct("_Blank", [], bases=(record_type,), namespace=namespace)
+    instance = blank_type(**dict.fromkeys(record_type.__struct_fields__))
+    _set_class(instance, record_type)
+    return instance

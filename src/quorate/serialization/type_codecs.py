@@ -1,4 +1,8 @@
-"""How the values of one declaration are written and read."""
+"""Codecs that convert scalars, containers and unions to and from values that MessagePack can represent.
+
+Each `TypeCodec` handles one type annotation, and delegates to the codecs of its item types. The package docstring
+describes the markers that represent everything MessagePack lacks.
+"""
 
 from __future__ import annotations
 
@@ -12,568 +16,627 @@ import msgspec
 from msgspec.msgpack import Ext
 
 Plain: TypeAlias = Any
-"""What msgpack has a form for, or a mark."""
+"""A value that MessagePack can represent, including a marker."""
 
-Seen: TypeAlias = dict[int, int] | None
-"""Identity -> number, of each changeable object that was written.  None where nobody asks which ones are the same."""
+SeenObjects: TypeAlias = dict[int, int] | None
+"""Maps the `id` of each mutable object encoded so far to its number. `None` disables the tracking of shared objects."""
 
-Made: TypeAlias = list[Any]
-"""Each changeable object that was read, by its number."""
+DecodedObjects: TypeAlias = list[Any]
+"""The mutable objects decoded so far, indexed by their number."""
 
-MARK: Final = 1
-"""The type of our msgpack extension."""
+MARKER_EXT_TYPE: Final = 1
+"""The MessagePack extension type of markers."""
 
-LEAST_INT: Final = -(1 << 63)
-MOST_INT: Final = (1 << 64) - 1
-"""The integers that msgpack has."""
+MIN_INT: Final = -(1 << 63)
+MAX_INT: Final = (1 << 64) - 1
+"""`MIN_INT` and `MAX_INT` bound the integers that MessagePack can represent."""
 
-identity: Final = id
-"""Compared within one value only and never written: identities differ from process to process."""
+object_id: Final = id
+"""Object IDs differ between processes, so they are compared only within one value and are never encoded."""
 
 
-class Unfit(ValueError):
-    """A value that its declaration does not allow, or bytes that hold no such value.  Names the place."""
+class SerializationError(ValueError):
+    """A value does not match its annotation, or bytes do not decode to the annotated type.
 
-    def __init__(self, why: str) -> None:
-        super().__init__(why)
-        self._place = ""
+    The message includes the path to the offending value.
+    """
 
-    def within(self, step: str) -> Unfit:
-        self._place = step + self._place
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self._path = ""
+
+    def prepend_path(self, segment: str) -> SerializationError:
+        self._path = segment + self._path
         return self
 
     def __str__(self) -> str:
-        return f"{self.args[0]} - at `{self._place.lstrip('.')}`" if self._place else str(self.args[0])
+        return f"{self.args[0]} - at `{self._path.lstrip('.')}`" if self._path else str(self.args[0])
 
 
-SAME: Final = "same"
-SAME_BYTES: Final = msgspec.msgpack.encode(SAME)
-"""Where these are not in some bytes, no object in them is shared."""
+REFERENCE_MARKER: Final = "same"
+REFERENCE_MARKER_BYTES: Final = msgspec.msgpack.encode(REFERENCE_MARKER)
+"""Encoded data that does not contain these bytes has no shared objects."""
 
 
-def mark(word: str, *what: Plain) -> Ext:
-    return Ext(MARK, msgspec.msgpack.encode((word, *what)))
+def encode_marker(marker: str, *args: Plain) -> Ext:
+    return Ext(MARKER_EXT_TYPE, msgspec.msgpack.encode((marker, *args)))
 
 
-def again(value: object, seen: Seen) -> Ext | None:
-    """The mark of an object that was written before.  None for a new one, which gets its number."""
+def back_reference(value: object, seen: SeenObjects) -> Ext | None:
+    """Return a reference marker if `value` was already encoded. Otherwise, assign it a number and return `None`."""
     if seen is None:
         return None
-    new = len(seen)
-    number = seen.setdefault(identity(value), new)
-    return None if number == new else mark(SAME, number)
+    next_number = len(seen)
+    number = seen.setdefault(object_id(value), next_number)
+    return None if number == next_number else encode_marker(REFERENCE_MARKER, number)
 
 
-def all_new(values: Collection[object], seen: Seen) -> bool:
-    """None of them was written before, nor is any there twice; then each has got its number."""
+def register_if_all_new(values: Collection[object], seen: SeenObjects) -> bool:
+    """If all `values` are distinct objects that were not encoded before, number them and return `True`."""
     if seen is None:
         return True
-    numbers = dict(zip(map(identity, values), count(len(seen)), strict=False))
+    numbers = dict(zip(map(object_id, values), count(len(seen)), strict=False))
     if len(numbers) < len(values) or not numbers.keys().isdisjoint(seen):
         return False
     seen.update(numbers)
     return True
 
 
-ITEM_FACTORY: Final = "?"
-"""Prefix of a default factory's name in a migration: if the items have no such class, their first class is used."""
+FACTORY_FALLBACK_PREFIX: Final = "?"
+"""Prefixes a default factory's name during a migration. If no item class has that name, the first item class is
+used.
+"""
 
 
-class Untyped:
-    """A value from a migration, which converts itself once its form is known (`quorate.serialization.plain_values`)."""
+class UntypedValue:
+    """A value from a migration, which converts itself once its codec is known.
 
-    def read_as(self, form: Form, made: Made) -> Any:
-        raise NotImplementedError
-
-
-class Form:
-    """The values of one declaration.
-
-    `write` and `read` are each other's inverse, or raise Unfit.  What is written shares nothing with the value that may
-    change; what is read takes the place of what was written.
+    `quorate.serialization.plain_values` has the implementation.
     """
 
-    words: frozenset[str] = frozenset()
-    """Of the marks that only this kind of form writes."""
+    def decode_as(self, codec: TypeCodec, decoded: DecodedObjects) -> Any:
+        raise NotImplementedError
 
-    is_flat = False
-    """There is nothing changeable in the values, so none of them gets a number."""
 
-    def __init__(self, classes: Sequence[type], plains: Collection[type], find: Callable[[type], Form]) -> None:
-        """`find` gives the form of a derived class; it raises TypeError where there is none."""
+class TypeCodec:
+    """The base class of codecs, each of which converts the values of one type annotation to and from plain values.
+
+    `encode` and `decode` are inverses, and both raise `SerializationError` for input that does not match. The result of
+    `encode` shares no mutable object with its input. `decode` takes ownership of its input, and may modify it in place.
+    """
+
+    markers: frozenset[str] = frozenset()
+    """The names of the markers that only this kind of codec produces."""
+
+    is_immutable = False
+    """Whether the values are deeply immutable, in which case none of them is numbered for references."""
+
+    def __init__(
+        self, classes: Sequence[type], plain_types: Collection[type], build_codec: Callable[[type], TypeCodec]
+    ) -> None:
+        """Initialize the codec.
+
+        Args:
+            classes: The classes that a value may have.
+            plain_types: The types of the plain values that this codec decodes.
+            build_codec: Returns the codec for a subclass, or raises `TypeError` if it is not supported.
+        """
         self.classes = tuple(classes)
-        """Exactly these a value may have; or one derived from them, which is marked."""
-        self._plains = frozenset(plains)
-        self._find = find
-        self._derived: dict[type, Form] = {}
+        """The classes that a value may have. An instance of a subclass is allowed too, and gets a `class` marker."""
+        self._plain_types = frozenset(plain_types)
+        self._build_codec = build_codec
+        self._subclass_codecs: dict[type, TypeCodec] = {}
 
-    def write(self, value: Any, seen: Seen) -> Plain:
-        kind = type(value)
-        if kind in self.classes:
-            return self._write(value, seen)
-        return mark("class", kind.__qualname__, self.form_of(kind)._write(value, seen))
+    def encode(self, value: Any, seen: SeenObjects) -> Plain:
+        value_type = type(value)
+        if value_type in self.classes:
+            return self._encode(value, seen)
+        return encode_marker("class", value_type.__qualname__, self.codec_for(value_type)._encode(value, seen))
 
-    def read(self, plain: Plain, made: Made) -> Any:
+    def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         if type(plain) is Ext:
-            word, *what = read_mark(plain)
-            return self.read_marked(word, what, made)
-        if not self.reads(plain):
-            if isinstance(plain, Untyped):
-                return plain.read_as(self, made)
-            raise self._expected(type(plain))
-        return self._read(plain, made)
+            marker, *args = decode_marker(plain)
+            return self.decode_marked(marker, args, decoded)
+        if not self.accepts(plain):
+            if isinstance(plain, UntypedValue):
+                return plain.decode_as(self, decoded)
+            raise self._type_error(type(plain))
+        return self._decode(plain, decoded)
 
-    def reads(self, plain: Plain) -> bool:
-        """This may be a value of such a class.  Not asked of marks."""
-        return type(plain) in self._plains
+    def accepts(self, plain: Plain) -> bool:
+        """Return whether `plain`, which is not a marker, could be the encoding of one of this codec's values."""
+        return type(plain) in self._plain_types
 
-    def write_each(self, values: Collection[Any], seen: Seen, places: Iterable[Any] | None = None) -> Collection[Plain]:
-        """`write` of each, or `values` itself where they all are written as they are.  `places` are for errors."""
-        plains: list[Plain] = []
+    def encode_many(
+        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
+    ) -> Collection[Plain]:
+        """Encode each value. An override may return `values` itself if none of them needs conversion.
+
+        `labels` identifies the values in error paths, and defaults to their indexes.
+        """
+        plain_values: list[Plain] = []
         try:
             for value in values:
-                plains.append(self.write(value, seen))  # noqa: PERF401 - its length is the place of an error
-        except Unfit as error:
-            place = next(islice(range(len(values)) if places is None else places, len(plains), None))
-            raise error.within(f"[{place!r}]") from None
-        return plains
+                plain_values.append(self.encode(value, seen))  # noqa: PERF401 - its length is the place of an error
+        except SerializationError as error:
+            label = next(islice(range(len(values)) if labels is None else labels, len(plain_values), None))
+            raise error.prepend_path(f"[{label!r}]") from None
+        return plain_values
 
-    def read_each(self, plains: Collection[Plain], made: Made) -> Collection[Any]:
-        """`read` of each, or `plains` itself where they all are what was written."""
-        return [self.read(plain, made) for plain in plains]
+    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
+        """Decode each value. An override may return `plain_values` itself if none of them needs conversion."""
+        return [self.decode(plain, decoded) for plain in plain_values]
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        """Of a value that has one of the classes."""
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        """Encode a value whose type is exactly one of `classes`."""
         raise NotImplementedError
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        """Of what `reads` took."""
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        """Decode a plain value for which `accepts` returned true."""
         raise NotImplementedError
 
-    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
-        if word == SAME:
-            value = made[what[0]]
+    def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
+        """Decode a marker, given its name and arguments. Subclasses handle their own `markers`."""
+        if marker == REFERENCE_MARKER:
+            value = decoded[args[0]]
             if isinstance(value, self.classes):
                 return value
-            raise self._expected(type(value))
-        if word == "class":
-            kind = newest_class(self.classes, what[0])
-            if kind is None:
-                raise Unfit(f"Expected `{self}`, got `{what[0]}`, which no class is called that is derived from it")
-            return self.form_of(kind).read(what[1], made)
-        raise Unfit(f"Expected `{self}`, got the mark `{word}`")
+            raise self._type_error(type(value))
+        if marker == "class":
+            value_type = find_subclass(self.classes, args[0])
+            if value_type is None:
+                raise SerializationError(
+                    f"Expected `{self}`, got `{args[0]}`, which is not the name of any of its subclasses"
+                )
+            return self.codec_for(value_type).decode(args[1], decoded)
+        raise SerializationError(f"Expected `{self}`, got the marker `{marker}`")
 
-    def form_of(self, kind: type) -> Form:
-        """Of one of the classes, or of one that is derived from them.  Raises Unfit."""
-        if kind in self.classes:
+    def codec_for(self, value_type: type) -> TypeCodec:
+        """Return the codec for one of `classes` or for a subclass of one. Raises `SerializationError`."""
+        if value_type in self.classes:
             return self
-        if kind not in self._derived:
-            if not issubclass(kind, self.classes):
-                raise self._expected(kind)
-            if newest_class(self.classes, kind.__qualname__) is not kind:
-                raise Unfit(f"there is another, newer class `{kind.__qualname__}`: they could not be told apart")
+        if value_type not in self._subclass_codecs:
+            if not issubclass(value_type, self.classes):
+                raise self._type_error(value_type)
+            if find_subclass(self.classes, value_type.__qualname__) is not value_type:
+                raise SerializationError(
+                    f"a newer class is also named `{value_type.__qualname__}`, so decoding could not distinguish them"
+                )
             try:
-                found = self._find(kind)
+                codec = self._build_codec(value_type)
             except TypeError as error:
-                raise Unfit(f"Expected `{self}`, got `{kind.__qualname__}`: {error}") from error
-            if self.is_flat and not found.is_flat:
-                raise Unfit(f"Expected `{self}`, got `{kind.__qualname__}`, which may hold what can change")
-            self._derived[kind] = found
-        return self._derived[kind]
+                raise SerializationError(f"Expected `{self}`, got `{value_type.__qualname__}`: {error}") from error
+            if self.is_immutable and not codec.is_immutable:
+                raise SerializationError(
+                    f"Expected `{self}`, got `{value_type.__qualname__}`, which may contain mutable values"
+                )
+            self._subclass_codecs[value_type] = codec
+        return self._subclass_codecs[value_type]
 
-    def _expected(self, kind: type) -> Unfit:
-        return Unfit(f"Expected `{self}`, got `{kind.__qualname__}`")
+    def _type_error(self, value_type: type) -> SerializationError:
+        return SerializationError(f"Expected `{self}`, got `{value_type.__qualname__}`")
 
     def __str__(self) -> str:
         return self.classes[0].__qualname__
 
 
-def read_mark(plain: Ext) -> Sequence[Plain]:
-    if plain.code != MARK:
-        raise Unfit(f"an extension of type {plain.code}: a newer version of Quorate wrote it")
-    what: Sequence[Plain] = msgspec.msgpack.decode(plain.data)
-    return what
+def decode_marker(plain: Ext) -> Sequence[Plain]:
+    """Return the name of a marker, followed by its arguments."""
+    if plain.code != MARKER_EXT_TYPE:
+        raise SerializationError(
+            f"unknown MessagePack extension type {plain.code}: the data was written by a newer version of Quorate"
+        )
+    parts: Sequence[Plain] = msgspec.msgpack.decode(plain.data)
+    return parts
 
 
-def newest_class(classes: Sequence[type], name: str) -> type | None:
-    """By name, of these and all that are derived from them; the last where a module was loaded again."""
-    found: type | None = None
-    for kind in classes:
-        for derived in _with_derived(kind):
-            if derived.__qualname__ == name:
-                found = derived
-    return found
+def find_subclass(classes: Sequence[type], name: str) -> type | None:
+    """Find a class by its qualified name among `classes` and all their subclasses.
+
+    If several match, as happens after a module is reloaded, return the last one.
+    """
+    newest: type | None = None
+    for value_type in classes:
+        for subclass in _walk_subclasses(value_type):
+            if subclass.__qualname__ == name:
+                newest = subclass
+    return newest
 
 
-def _with_derived(kind: type) -> Iterator[type]:
-    yield kind
-    derived: Sequence[type] = kind.__subclasses__()
-    for each in derived:
-        yield from _with_derived(each)
+def _walk_subclasses(value_type: type) -> Iterator[type]:
+    yield value_type
+    subclasses: Sequence[type] = value_type.__subclasses__()
+    for subclass in subclasses:
+        yield from _walk_subclasses(subclass)
 
 
-class Scalar(Form):
-    """None, truth values, numbers, text and bytes: as they are."""
+class ScalarCodec(TypeCodec):
+    """Encodes `None`, booleans, numbers, strings and bytes unchanged, except for integers beyond 64 bits."""
 
-    is_flat = True
+    is_immutable = True
 
-    def __init__(self, classes: Sequence[type], find: Callable[[type], Form]) -> None:
-        super().__init__(classes, classes, find)
-        self.words = frozenset({"int"} if int in classes else ())
+    def __init__(self, classes: Sequence[type], build_codec: Callable[[type], TypeCodec]) -> None:
+        super().__init__(classes, classes, build_codec)
+        self.markers = frozenset({"int"} if int in classes else ())
 
-    def write_each(self, values: Collection[Any], seen: Seen, places: Iterable[Any] | None = None) -> Collection[Plain]:
-        kinds = {*map(type, values)}
-        if kinds <= self._plains and (
-            int not in kinds or (kinds <= {int, bool} and min(values) >= LEAST_INT and max(values) <= MOST_INT)
+    def encode_many(
+        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
+    ) -> Collection[Plain]:
+        value_types = {*map(type, values)}
+        if value_types <= self._plain_types and (
+            int not in value_types or (value_types <= {int, bool} and min(values) >= MIN_INT and max(values) <= MAX_INT)
         ):
             return values
-        return super().write_each(values, seen, places)
+        return super().encode_many(values, seen, labels)
 
-    def read_each(self, plains: Collection[Plain], made: Made) -> Collection[Any]:
-        return plains if {*map(type, plains)} <= self._plains else super().read_each(plains, made)
+    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
+        return (
+            plain_values
+            if {*map(type, plain_values)} <= self._plain_types
+            else super().decode_many(plain_values, decoded)
+        )
 
-    def read(self, plain: Plain, made: Made) -> Any:
-        return plain if type(plain) in self._plains else super().read(plain, made)
+    def decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        return plain if type(plain) in self._plain_types else super().decode(plain, decoded)
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        if type(value) is int and not LEAST_INT <= value <= MOST_INT:
-            return mark("int", value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if type(value) is int and not MIN_INT <= value <= MAX_INT:
+            return encode_marker("int", value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
         return value
 
-    def _read(self, plain: Plain, made: Made) -> Any:
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         return plain
 
-    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
-        if word in self.words:
-            return int.from_bytes(what[0], "big", signed=True)
-        return super().read_marked(word, what, made)
+    def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
+        if marker in self.markers:
+            return int.from_bytes(args[0], "big", signed=True)
+        return super().decode_marked(marker, args, decoded)
 
     def __str__(self) -> str:
-        # An int is a float to every type checker, and a bool an int.
-        return next(kind.__name__ for kind in (float, int, *self.classes) if kind in self.classes)
+        # Name the widest type: type checkers accept an `int` as a `float`, and a `bool` as an `int`.
+        return next(value_type.__name__ for value_type in (float, int, *self.classes) if value_type in self.classes)
 
 
-class Choice(Form):
-    """Of `Literal`: these values only."""
+class LiteralCodec(TypeCodec):
+    """Encodes a `Literal[...]` type, allowing only the listed values."""
 
-    is_flat = True
+    is_immutable = True
 
-    def __init__(self, values: Sequence[Any], find: Callable[[type], Form]) -> None:
-        kinds = dict.fromkeys(map(type, values))
-        super().__init__(tuple(kinds), kinds, find)
+    def __init__(self, values: Sequence[Any], build_codec: Callable[[type], TypeCodec]) -> None:
+        value_types = dict.fromkeys(map(type, values))
+        super().__init__(tuple(value_types), value_types, build_codec)
         self._values = values
 
-    def reads(self, plain: Plain) -> bool:
+    def accepts(self, plain: Plain) -> bool:
         return any(type(plain) is type(value) and plain == value for value in self._values)
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        if not self.reads(value):
-            raise Unfit(f"Expected one of {', '.join(map(repr, self._values))}, got {value!r}")
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if not self.accepts(value):
+            raise SerializationError(f"Expected one of {', '.join(map(repr, self._values))}, got {value!r}")
         return value
 
-    def _read(self, plain: Plain, made: Made) -> Any:
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         return plain
 
 
-class Text(Form):
-    """Dates, times, UUIDs and decimals: as msgspec writes them in text."""
+class TextCodec(TypeCodec):
+    """Encodes dates, times, durations, UUIDs and decimals in msgspec's text representation."""
 
-    words = frozenset({"fold"})
-    is_flat = True
+    markers = frozenset({"fold"})
+    is_immutable = True
 
-    def __init__(self, kind: type, find: Callable[[type], Form]) -> None:
-        # An older Quorate wrote times with a time zone as timestamps, which come out of msgpack as what they are.
-        super().__init__((kind,), (str, kind), find)
-        self._kind = kind
+    def __init__(self, value_type: type, build_codec: Callable[[type], TypeCodec]) -> None:
+        # Older releases encoded timezone-aware datetimes as MessagePack timestamps, which decode directly to
+        # `datetime`.
+        super().__init__((value_type,), (str, value_type), build_codec)
+        self._value_type = value_type
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         if getattr(value, "fold", 0) == 1:
-            return mark("fold", self._write(value.replace(fold=0), seen))
+            return encode_marker("fold", self._encode(value.replace(fold=0), seen))
         text = msgspec.to_builtins(value)
         if getattr(value, "tzinfo", None) is not None:
-            found: Any = msgspec.convert(text, self._kind)
-            if repr(found) != repr(value):
-                raise Unfit(
-                    f"{value!r} would come back as {found!r}: give it in UTC or with an offset in minutes, because the "
-                    "rules of time zones may differ from node to node"
+            round_tripped: Any = msgspec.convert(text, self._value_type)
+            if repr(round_tripped) != repr(value):
+                raise SerializationError(
+                    f"{value!r} would be decoded as {round_tripped!r}: use UTC or a fixed offset in whole minutes, "
+                    "because time zone rules may differ between nodes"
                 )
         return text
 
-    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
-        if word == "fold":
-            return self._read(what[0], made).replace(fold=1)
-        return super().read_marked(word, what, made)
+    def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
+        if marker == "fold":
+            return self._decode(args[0], decoded).replace(fold=1)
+        return super().decode_marked(marker, args, decoded)
 
-    def _read(self, plain: Plain, made: Made) -> Any:
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         try:
-            return plain if type(plain) is self._kind else msgspec.convert(plain, self._kind)
+            return plain if type(plain) is self._value_type else msgspec.convert(plain, self._value_type)
         except msgspec.ValidationError as error:
-            raise Unfit(str(error)) from error
+            raise SerializationError(str(error)) from error
 
 
-class Member(Form):
-    """Of an enumeration: its value, where all values are text or integers, else its name."""
+class EnumCodec(TypeCodec):
+    """Encodes an enum member by value if the values are all strings or all integers, and otherwise by name."""
 
-    is_flat = True
+    is_immutable = True
 
-    def __init__(self, kind: type[enum.Enum], find: Callable[[type], Form]) -> None:
-        super().__init__((kind,), (str, int), find)
-        self._kind = kind
-        by_value = issubclass(kind, enum.Flag) or {type(member.value) for member in kind} in ({str}, {int})
-        self._plain_of = {member: member.value if by_value else member.name for member in kind}
-        self._member_of = {plain: member for member, plain in self._plain_of.items()}
+    def __init__(self, value_type: type[enum.Enum], build_codec: Callable[[type], TypeCodec]) -> None:
+        super().__init__((value_type,), (str, int), build_codec)
+        self._value_type = value_type
+        by_value = issubclass(value_type, enum.Flag) or {type(member.value) for member in value_type} in ({str}, {int})
+        self._plain_by_member = {member: member.value if by_value else member.name for member in value_type}
+        self._member_by_plain = {plain: member for member, plain in self._plain_by_member.items()}
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        return self._plain_of.get(value, value.value)  # the value of several flags at once
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        return self._plain_by_member.get(value, value.value)  # the default covers a combination of flags
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        if plain in self._member_of:
-            return self._member_of[plain]
-        if issubclass(self._kind, enum.Flag):
-            return self._kind(plain)
-        raise Unfit(f"`{self}` has no member {plain!r}")
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        if plain in self._member_by_plain:
+            return self._member_by_plain[plain]
+        if issubclass(self._value_type, enum.Flag):
+            return self._value_type(plain)
+        raise SerializationError(f"`{self}` has no member {plain!r}")
 
 
-class Container(Form):
-    """Of items that can also be written and read some at a time."""
+class ContainerCodec(TypeCodec):
+    """The base class of the list and dict codecs, which can also encode and decode their items in batches."""
 
-    has_parts = True
+    supports_batches = True
 
-    def write_items(self, value: Any, seen: Seen) -> Plain:
-        """Without a number for the list or dict itself."""
+    def encode_items(self, value: Any, seen: SeenObjects) -> Plain:
+        """Encode the items without assigning a reference number to the container itself."""
         raise NotImplementedError
 
-    def read_items(self, plain: Any, made: Made) -> Any:
-        """The same list or dict, with other items."""
+    def decode_items(self, plain: Any, decoded: DecodedObjects) -> Any:
+        """Decode the items in place, and return the same list or dict."""
         raise NotImplementedError
 
 
-class List(Container):
-    def __init__(self, item: Form, find: Callable[[type], Form]) -> None:
-        # A tuple that was written is a list in the bytes: in a union, it is marked.
-        super().__init__((list,), (list, tuple), find)
-        self._item = item
+class ListCodec(ContainerCodec):
+    """Encodes a list whose items all have the same annotation."""
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        return again(value, seen) or self.write_items(value, seen)
+    def __init__(self, item_codec: TypeCodec, build_codec: Callable[[type], TypeCodec]) -> None:
+        # A tuple is also encoded as an array, so a union that allows both adds a `class` marker.
+        super().__init__((list,), (list, tuple), build_codec)
+        self._item_codec = item_codec
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        made.append(plain)
-        return self.read_items(plain, made)
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        return back_reference(value, seen) or self.encode_items(value, seen)
 
-    def write_items(self, value: Any, seen: Seen) -> Plain:
-        plains = self._item.write_each(value, seen)
-        return [*plains] if plains is value else plains
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        decoded.append(plain)
+        return self.decode_items(plain, decoded)
 
-    def read_items(self, plain: Any, made: Made) -> Any:
-        items = self._item.read_each(plain, made)
+    def encode_items(self, value: Any, seen: SeenObjects) -> Plain:
+        plain_values = self._item_codec.encode_many(value, seen)
+        return [*plain_values] if plain_values is value else plain_values
+
+    def decode_items(self, plain: Any, decoded: DecodedObjects) -> Any:
+        items = self._item_codec.decode_many(plain, decoded)
         if items is not plain:
             plain[:] = items
         return plain
 
 
-class Tuple(Form):
-    """Also a named one."""
+class FixedTupleCodec(TypeCodec):
+    """Encodes a fixed-length tuple or a named tuple, with one codec for each item."""
 
-    def __init__(self, items: Sequence[Form], find: Callable[[type], Form], kind: type = tuple) -> None:
-        # What msgpack has as a dict's key comes out as a tuple.
-        super().__init__((kind,), (list, tuple), find)
-        self.is_flat = all(form.is_flat for form in items)
-        self._items = items
-        self._kind = kind
+    def __init__(
+        self, item_codecs: Sequence[TypeCodec], build_codec: Callable[[type], TypeCodec], value_type: type = tuple
+    ) -> None:
+        # An array that is a dict key is decoded as a tuple.
+        super().__init__((value_type,), (list, tuple), build_codec)
+        self.is_immutable = all(codec.is_immutable for codec in item_codecs)
+        self._item_codecs = item_codecs
+        self._value_type = value_type
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         self._check_length(value)
-        return tuple([form.write(item, seen) for form, item in zip(self._items, value, strict=True)])
+        return tuple([codec.encode(item, seen) for codec, item in zip(self._item_codecs, value, strict=True)])
 
-    def _read(self, plain: Plain, made: Made) -> Any:
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         self._check_length(plain)
-        items = [form.read(item, made) for form, item in zip(self._items, plain, strict=True)]
-        return tuple.__new__(self._kind, items)
+        items = [codec.decode(item, decoded) for codec, item in zip(self._item_codecs, plain, strict=True)]
+        return tuple.__new__(self._value_type, items)
 
-    def _check_length(self, found: Collection[Any]) -> None:
-        if len(found) != len(self._items):
-            raise Unfit(f"Expected `{self}` of length {len(self._items)}, got {len(found)}")
-
-
-class LongTuple(Form):
-    """`tuple[..., ...]`: of any length."""
-
-    def __init__(self, item: Form, find: Callable[[type], Form]) -> None:
-        super().__init__((tuple,), (list, tuple), find)
-        self.is_flat = item.is_flat
-        self._item = item
-
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        return tuple(self._item.write_each(value, seen))
-
-    def _read(self, plain: Plain, made: Made) -> Any:
-        return tuple(self._item.read_each(plain, made))
+    def _check_length(self, items: Collection[Any]) -> None:
+        if len(items) != len(self._item_codecs):
+            raise SerializationError(f"Expected `{self}` of length {len(self._item_codecs)}, got {len(items)}")
 
 
-class Dict(Container):
-    """Dicts, which keep their order, and the kinds of them that `collections` has."""
+class VariadicTupleCodec(TypeCodec):
+    """Encodes a tuple of any length, annotated as `tuple[T, ...]`."""
 
-    def __init__(self, key: Form, item: Form, classes: Sequence[type], find: Callable[[type], Form]) -> None:
-        super().__init__(classes, (dict,) if dict in classes else (), find)
-        self.has_parts = key.is_flat
-        """Otherwise the numbers of all keys come first."""
-        self._key = key
-        self._item = item
-        self.words = frozenset("pairs" if kind is dict else kind.__name__ for kind in classes)
+    def __init__(self, item_codec: TypeCodec, build_codec: Callable[[type], TypeCodec]) -> None:
+        super().__init__((tuple,), (list, tuple), build_codec)
+        self.is_immutable = item_codec.is_immutable
+        self._item_codec = item_codec
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        repeated = again(value, seen)
-        if repeated is not None:
-            return repeated
-        kind = type(value)
-        if kind is dict:
-            return self.write_items(value, seen)
-        if kind is not defaultdict:
-            return mark(kind.__name__, self.write_items(value, seen))
-        return mark("defaultdict", self._name_of(value.default_factory), self.write_items(value, seen))
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        return tuple(self._item_codec.encode_many(value, seen))
 
-    def write_items(self, value: Any, seen: Seen) -> Plain:
-        # A dict; where msgpack has no such keys, a mark.
-        keys = self._key.write_each(value, seen, value)
-        own = value.values()
-        items = self._item.write_each(own, seen, value)
-        if keys is value and items is own and type(value) is dict:
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        return tuple(self._item_codec.decode_many(plain, decoded))
+
+
+class DictCodec(ContainerCodec):
+    """Encodes a `dict`, `defaultdict`, `Counter` or `OrderedDict`, preserving the order of its items."""
+
+    def __init__(
+        self,
+        key_codec: TypeCodec,
+        item_codec: TypeCodec,
+        classes: Sequence[type],
+        build_codec: Callable[[type], TypeCodec],
+    ) -> None:
+        super().__init__(classes, (dict,) if dict in classes else (), build_codec)
+        self.supports_batches = key_codec.is_immutable
+        """Mutable keys rule out batches, because all keys are numbered before any value."""
+        self._key_codec = key_codec
+        self._item_codec = item_codec
+        self.markers = frozenset("pairs" if value_type is dict else value_type.__name__ for value_type in classes)
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        reference = back_reference(value, seen)
+        if reference is not None:
+            return reference
+        value_type = type(value)
+        if value_type is dict:
+            return self.encode_items(value, seen)
+        if value_type is not defaultdict:
+            return encode_marker(value_type.__name__, self.encode_items(value, seen))
+        return encode_marker("defaultdict", self._factory_name(value.default_factory), self.encode_items(value, seen))
+
+    def encode_items(self, value: Any, seen: SeenObjects) -> Plain:
+        # The result is a dict, or a `pairs` marker if the encoded keys cannot be dict keys.
+        keys = self._key_codec.encode_many(value, seen, value)
+        dict_values = value.values()
+        items = self._item_codec.encode_many(dict_values, seen, value)
+        if keys is value and items is dict_values and type(value) is dict:
             return value.copy()
         try:
             plain = dict(zip(keys, items, strict=True))
-        except TypeError:  # a mark or a dict is no key
+        except TypeError:  # a marker or a dict is not hashable
             plain = {}
-        return plain if len(plain) == len(value) else mark("pairs", [*keys], [*items])
+        return plain if len(plain) == len(value) else encode_marker("pairs", [*keys], [*items])
 
-    def _name_of(self, factory: Callable[[], Any] | None) -> str | None:
+    def _factory_name(self, factory: Callable[[], Any] | None) -> str | None:
         if factory is None:
             return None
-        if isinstance(factory, type) and factory in self._item.classes:
+        if isinstance(factory, type) and factory in self._item_codec.classes:
             return factory.__qualname__
-        known = ", ".join(kind.__qualname__ for kind in self._item.classes)
-        raise Unfit(f"the default factory {factory!r} cannot be written: let it be one of {known}")
+        allowed = ", ".join(value_type.__qualname__ for value_type in self._item_codec.classes)
+        raise SerializationError(f"the default factory {factory!r} cannot be serialized: use one of {allowed}")
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        made.append(plain)
-        return self.read_items(plain, made)
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        decoded.append(plain)
+        return self.decode_items(plain, decoded)
 
-    def read_items(self, plain: Any, made: Made) -> Any:
-        return self._fill(plain, plain, plain.values(), made)
+    def decode_items(self, plain: Any, decoded: DecodedObjects) -> Any:
+        return self._fill(plain, plain, plain.values(), decoded)
 
     def _fill(
-        self, found: dict[Any, Any], plain_keys: Collection[Plain], plain_items: Collection[Plain], made: Made
+        self,
+        result: dict[Any, Any],
+        plain_keys: Collection[Plain],
+        plain_items: Collection[Plain],
+        decoded: DecodedObjects,
     ) -> dict[Any, Any]:
-        # All keys first, as they were written.
-        keys = self._key.read_each(plain_keys, made)
-        items = self._item.read_each(plain_items, made)
-        if found is not plain_keys or keys is not plain_keys or items is not plain_items:
+        # Decode all keys before the values, in the same order as they were encoded.
+        keys = self._key_codec.decode_many(plain_keys, decoded)
+        items = self._item_codec.decode_many(plain_items, decoded)
+        if result is not plain_keys or keys is not plain_keys or items is not plain_items:
             pairs = [*zip(keys, items, strict=True)]
-            found.clear()
+            result.clear()
             for key, item in pairs:
-                found[key] = item  # noqa: PERF403 - it may be another kind of dict
-        return found
+                result[key] = item  # noqa: PERF403 - it may be another kind of dict
+        return result
 
-    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
-        if word not in self.words:
-            return super().read_marked(word, what, made)
-        found: dict[Any, Any] = {}
-        if word == "Counter":
-            found = Counter()
-        elif word == "OrderedDict":
-            found = OrderedDict()
-        elif word == "defaultdict":
-            found = defaultdict(self._factory(what[0]))
-        made.append(found)
-        if word != "pairs":
-            plain = what[-1]
-            what = read_mark(plain)[1:] if type(plain) is Ext else (plain, plain.values())
-        return self._fill(found, what[0], what[1], made)
+    def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
+        if marker not in self.markers:
+            return super().decode_marked(marker, args, decoded)
+        result: dict[Any, Any] = {}
+        if marker == "Counter":
+            result = Counter()
+        elif marker == "OrderedDict":
+            result = OrderedDict()
+        elif marker == "defaultdict":
+            result = defaultdict(self._resolve_factory(args[0]))
+        decoded.append(result)
+        if marker != "pairs":
+            plain = args[-1]
+            args = decode_marker(plain)[1:] if type(plain) is Ext else (plain, plain.values())
+        return self._fill(result, args[0], args[1], decoded)
 
-    def _factory(self, name: str | None) -> type | None:
+    def _resolve_factory(self, name: str | None) -> type | None:
         if name is None:
             return None
-        for kind in self._item.classes:
-            if kind.__qualname__ == name.removeprefix(ITEM_FACTORY):
-                return kind
-        if name.startswith(ITEM_FACTORY):
-            return self._item.classes[0]
-        raise Unfit(f"there is no default factory `{name}` for `{self._item}`")
+        for value_type in self._item_codec.classes:
+            if value_type.__qualname__ == name.removeprefix(FACTORY_FALLBACK_PREFIX):
+                return value_type
+        if name.startswith(FACTORY_FALLBACK_PREFIX):
+            return self._item_codec.classes[0]
+        raise SerializationError(f"unknown default factory `{name}` for `{self._item_codec}`")
 
 
-class Union(Form):
-    """One of several.  What an earlier one would read as its own is marked with its class."""
+class UnionCodec(TypeCodec):
+    """Encodes a union type, adding a `class` marker to any value that an earlier member would decode as its own."""
 
-    def __init__(self, members: Sequence[Form], find: Callable[[type], Form]) -> None:
-        """Raises TypeError where two of them have the same class."""
-        classes = [kind for member in members for kind in member.classes]
-        names = [kind.__qualname__ for kind in classes]
+    def __init__(self, members: Sequence[TypeCodec], build_codec: Callable[[type], TypeCodec]) -> None:
+        """Combine the members' codecs. Raises `TypeError` if two of them have a class with the same name."""
+        classes = [value_type for member in members for value_type in member.classes]
+        names = [value_type.__qualname__ for value_type in classes]
         if len({*names}) < len(names):
-            twice = next(name for name in names if names.count(name) > 1)
-            raise TypeError(f"it may be a `{twice}` in two ways, which could not be told apart")
-        super().__init__(classes, (), find)
-        self._unclear: list[Form] = []
-        """Members whose marks look like those of earlier ones."""
+            duplicate = next(name for name in names if names.count(name) > 1)
+            raise TypeError(f"the union contains `{duplicate}` twice, so decoding could not distinguish the two")
+        super().__init__(classes, (), build_codec)
+        self._ambiguous_members: list[TypeCodec] = []
+        """The members that share a marker name with an earlier member."""
         for member in members:
-            if member.words & self.words:
-                self._unclear.append(member)
-            self.words |= member.words
-        self.is_flat = all(member.is_flat for member in members)
+            if member.markers & self.markers:
+                self._ambiguous_members.append(member)
+            self.markers |= member.markers
+        self.is_immutable = all(member.is_immutable for member in members)
         self._members = members
-        self._member_of = {kind: member for member in members for kind in member.classes}
+        self._member_by_class = {value_type: member for member in members for value_type in member.classes}
 
-    def reads(self, plain: Plain) -> bool:
-        return any(member.reads(plain) for member in self._members)
+    def accepts(self, plain: Plain) -> bool:
+        return any(member.accepts(plain) for member in self._members)
 
-    def _reader(self, plain: Plain) -> Form:
-        return next(member for member in self._members if member.reads(plain))
+    def _select_member(self, plain: Plain) -> TypeCodec:
+        return next(member for member in self._members if member.accepts(plain))
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
-        member = self._member_of[type(value)]
-        plain = member._write(value, seen)
-        if member not in self._unclear if type(plain) is Ext else self._reader(plain) is member:
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        member = self._member_by_class[type(value)]
+        plain = member._encode(value, seen)
+        if member not in self._ambiguous_members if type(plain) is Ext else self._select_member(plain) is member:
             return plain
-        return mark("class", type(value).__qualname__, plain)
+        return encode_marker("class", type(value).__qualname__, plain)
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        return self._reader(plain)._read(plain, made)
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        return self._select_member(plain)._decode(plain, decoded)
 
-    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
+    def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
         for member in self._members:
-            if word in member.words:
-                return member.read_marked(word, what, made)
-        return super().read_marked(word, what, made)
+            if marker in member.markers:
+                return member.decode_marked(marker, args, decoded)
+        return super().decode_marked(marker, args, decoded)
 
-    def form_of(self, kind: type) -> Form:
-        return self._member_of[kind].form_of(kind) if kind in self._member_of else super().form_of(kind)
+    def codec_for(self, value_type: type) -> TypeCodec:
+        return (
+            self._member_by_class[value_type].codec_for(value_type)
+            if value_type in self._member_by_class
+            else super().codec_for(value_type)
+        )
 
     def __str__(self) -> str:
         return " | ".join(map(str, self._members))
 
 
-class Limited(Form):
-    """Of `Annotated[..., msgspec.Meta(...)]`: msgspec checks the bounds."""
+class ConstrainedCodec(TypeCodec):
+    """Encodes `Annotated[T, msgspec.Meta(...)]`, using msgspec to check the constraints when encoding."""
 
-    def __init__(self, form: Form, bounds: Any, find: Callable[[type], Form]) -> None:
-        """`bounds` is an annotation of the value without what is in it."""
-        super().__init__(form.classes, (), find)
-        self.words = form.words
-        self.is_flat = form.is_flat
-        self._form = form
-        self._bounds = bounds
+    def __init__(self, codec: TypeCodec, constraints: Any, build_codec: Callable[[type], TypeCodec]) -> None:
+        """Wrap `codec`. `constraints` is the annotation to validate against, without any item types."""
+        super().__init__(codec.classes, (), build_codec)
+        self.markers = codec.markers
+        self.is_immutable = codec.is_immutable
+        self._codec = codec
+        self._constraints = constraints
 
-    def reads(self, plain: Plain) -> bool:
-        return self._form.reads(plain)
+    def accepts(self, plain: Plain) -> bool:
+        return self._codec.accepts(plain)
 
-    def _write(self, value: Any, seen: Seen) -> Plain:
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         try:
-            msgspec.convert(value, self._bounds)
+            msgspec.convert(value, self._constraints)
         except msgspec.ValidationError as error:
-            raise Unfit(str(error)) from error
-        return self._form._write(value, seen)
+            raise SerializationError(str(error)) from error
+        return self._codec._encode(value, seen)
 
-    def _read(self, plain: Plain, made: Made) -> Any:
-        return self._form._read(plain, made)
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        return self._codec._decode(plain, decoded)
 
-    def read_marked(self, word: str, what: Sequence[Plain], made: Made) -> Any:
-        return self._form.read_marked(word, what, made)
+    def decode_marked(self, marker: str, args: Sequence[Plain], decoded: DecodedObjects) -> Any:
+        return self._codec.decode_marked(marker, args, decoded)

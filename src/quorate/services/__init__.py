@@ -1,4 +1,5 @@
-"""Services: each a pure store (a state machine) and a door (a wire protocol).
+"""The services that a node hosts: etcd, ZooKeeper, replicated objects and cluster membership.
 
-`interface` is all that a node knows of a service and all that a service knows of its node.
+Each service consists of a store, which is a deterministic state machine, and a frontend, which speaks a client
+protocol. Read `api` first. It defines the whole interface between a node and its services.
 """

@@ -1,12 +1,15 @@
-"""What a service gives its node, and what the node gives a service.
+"""The interface between a node and the services that it hosts, such as etcd and ZooKeeper.
 
-A *store* is the replicated state machine: pure, deterministic, the same on every replica.
-A *door* is this node's listener for clients: it turns bytes into commands, hands them to
-its *group*, and turns results into bytes.  The group replicates and applies; it calls the
-door back on the loop's thread, never from inside a call that the door makes to it.
+A service has two parts. Its `Store` is the replicated state machine, which is deterministic and has the same state on
+every replica. Its `Frontend` is the listener for clients on one node. The frontend decodes requests into commands,
+submits them to its `Group`, and encodes the results as responses.
 
-Commands and results are opaque here.  A *waiter* is whatever the door wants back with a
-command's result; it never leaves the node.
+The node provides the `Group`, which replicates the commands and applies them to the store. The group calls the
+frontend's `on_...` methods on the event loop's thread, and never from inside a call that the frontend makes to the
+group.
+
+Commands and results are opaque to the node. A *waiter* is any object that the frontend submits with a command and gets
+back with the result, typically the connection and a request ID. Waiters never leave the node.
 """
 
 from __future__ import annotations
@@ -17,74 +20,123 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.credentials import Credentials
 from quorate.runtime.random_source import RandomSource
 from quorate.security.principal import Principal
-from quorate.services.common.browse import Showcase
+from quorate.services.common.browse import DataBrowser
 
 LARGE_COMMAND_BYTES: Final = 32 << 10
-"""Commands from here on are large: see `Group.is_followed`."""
+"""Commands of at least this size are subject to backpressure. See `Group.followers_caught_up`."""
 
 Waiter: TypeAlias = Any
 Result: TypeAlias = Any
 
 
 class Store(Protocol):
-    """A replicated state machine.  `apply` reads nothing but the store, the commands and the time."""
+    """A deterministic state machine that a group replicates to every node.
 
-    common_format: int
-    """By which it applies commands and writes snapshots (`quorate.runtime.format_version`).  Its group raises it,
-    before the same command on every replica: so releases that do the same thing differently can run together."""
+    The effect of `apply` must depend only on the store's state, the commands and the timestamp that it is given.
+
+    Example:
+        ```python
+        store = service.create_store()
+        results = []
+        while len(results) < len(commands):
+            results += store.apply(commands[len(results) :], time_ms)
+        ```
+    """
+
+    cluster_format: int
+    """The format version (`quorate.runtime.format_version`) that the store uses to apply commands and write snapshots.
+    The group raises it before the same command on every replica, so releases that behave differently can run in one
+    cluster.
+    """
 
     @property
     def format(self) -> int:
-        """Stores of one format that applied the same are equal, and name and sum their parts alike."""
+        """The version of the store's internal representation.
+
+        Two stores that have the same version and have applied the same commands are equal. They also return the same
+        part names and checksums.
+        """
         ...
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        """Apply the commands of one batch in order; one result each.
+        """Apply the commands of one batch in order.
 
-        A call takes at most some milliseconds.  Where a command needs longer, there are fewer results than commands.
-        Call again, later, with those that have none yet: the store goes on with the first of them where it stopped.
-        Until its result is there, doors must not read the store.  Where it stops depends on counts, never on a clock.
+        A call must return within a few milliseconds. If a command needs longer, the store stops early and returns fewer
+        results than commands. The caller later calls again with the remaining commands, and the store resumes the first
+        of them where it stopped. Frontends must not read the store until that command has a result. The stopping point
+        must depend on counts, never on a clock.
 
-        `time_ms` is wall-clock time stamped by a leader, never lower than in an earlier
-        call.  A command that cannot be done is an error *result*; a command that cannot
-        be decoded is an error result too.  An exception stops the node.
+        A command that fails or cannot be decoded produces an error *result*. An exception stops the node.
+
+        Args:
+            commands: The encoded commands.
+            time_ms: Unix time in milliseconds, as stamped by a leader. It never decreases between calls.
+
+        Returns:
+            One result for each command that was completed, in order.
         """
         ...
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command from the log is not one that this release writes. Changes nothing.
+        """Check that commands from the log are ones that this release writes, without changing the store.
 
-        A node calls this when it starts, because `apply` would skip such a command and lose an acknowledged write.
+        A node calls this at startup, because `apply` would skip an unknown command and lose an acknowledged write.
         Bytes that a client supplied are not checked: a malformed request must never keep a node from starting.
+
+        Args:
+            commands: The encoded commands of one batch.
+
+        Raises:
+            ValueError: A command is not one that this release writes.
         """
         ...
 
-    def snapshot(self) -> SnapshotSlices:
-        """The state as of this call, in slices, exact whatever is applied between two of them.
+    def snapshot(self) -> SnapshotChunks:
+        """Start a snapshot of the current state.
 
-        At most one snapshot is open at a time.  Each step of the iterator takes at most a
-        few milliseconds.  It is closed in the end, early where the snapshot is abandoned.
+        The snapshot reflects the state at the time of this call, even if commands are applied between two chunks. At
+        most one snapshot is open at a time. Producing a chunk must take at most a few milliseconds.
+
+        Returns:
+            The chunks of the snapshot. The caller always closes them, and does so early if it abandons the snapshot.
         """
         ...
 
-    def restore(self) -> StoreLoader:
-        """Start to replace the whole state by a snapshot's; the store is not used until `finish`."""
+    def restore(self) -> SnapshotLoader:
+        """Start replacing the whole state with that of a snapshot.
+
+        Returns:
+            A loader for the snapshot's chunks. The store is not used until `SnapshotLoader.finish` has returned.
+        """
         ...
 
-    def parts(self) -> Iterator[bytes]:
-        """Names for the parts of the state, from the first to the last, whatever is applied between two of them."""
+    def checksum_parts(self) -> Iterator[bytes]:
+        """Iterate over the parts into which the state is divided for corruption checks.
+
+        The iterator must remain valid if commands are applied between two steps.
+
+        Returns:
+            The opaque names of the parts, from the first to the last.
+        """
         ...
 
     def checksum(self, part: bytes) -> int:
-        """Of a part that another replica may have named: the same on equal stores.  Takes about a millisecond."""
+        """Compute the checksum of one part of the state, in about a millisecond.
+
+        Args:
+            part: A name from `checksum_parts`, possibly from another replica's store.
+
+        Returns:
+            A value that is the same on equal stores.
+        """
         ...
 
-    def summary(self) -> dict[str, int]:
-        """Counts for status and metrics (for example nodes, sessions, last zxid)."""
+    def stats(self) -> dict[str, int]:
+        """Return counters for status and metrics by name, such as the number of sessions or the last zxid."""
         ...
 
 
@@ -103,214 +155,351 @@ class RestorableStore(Store, Protocol):
         ...
 
 
-class SnapshotSlices(Protocol):
-    """A snapshot that is being taken.  Until `close`, the store keeps what it needs for it."""
+class SnapshotChunks(Protocol):
+    """The chunks of a snapshot in progress. The store retains the state that they need until `close` is called.
+
+    Example:
+        ```python
+        with contextlib.closing(store.snapshot()) as chunks:
+            for chunk in chunks:
+                await writer.write(chunk)
+        ```
+    """
 
     def __iter__(self) -> Iterator[bytes]: ...
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Release the state that the store retains for this snapshot."""
 
 
-class StoreLoader(Protocol):
-    """Feeds a snapshot's slices back, in the same order and with the same bounds."""
+class SnapshotLoader(Protocol):
+    """Loads a snapshot into a store, one chunk at a time.
 
-    def feed(self, slice_: bytes) -> None:
-        """Raises ValueError where the bytes are not a slice of such a snapshot, UnknownFormat if of another release."""
+    The chunks must have the order and the boundaries with which `Store.snapshot` produced them.
+
+    Example:
+        ```python
+        loader = store.restore()
+        for chunk in chunks:
+            loader.feed(chunk)
+        loader.finish()
+        ```
+    """
+
+    def feed(self, chunk: bytes) -> None:
+        """Load the next chunk.
+
+        Args:
+            chunk: One complete chunk of the snapshot.
+
+        Raises:
+            ValueError: The bytes are not a chunk of this kind of snapshot.
+            UnknownFormat: The chunk was written in a format that this release cannot read.
+        """
         ...
 
     def finish(self) -> None:
-        """The store now holds the snapshot's state.  Raises ValueError where slices are missing."""
+        """Complete the load. Afterwards the store holds the snapshot's state.
+
+        Raises:
+            ValueError: Some chunks are missing.
+        """
         ...
 
 
-class Refused(enum.Enum):
-    """Why the group did nothing with a command.  It was not and will not be applied."""
+class RejectReason(enum.Enum):
+    """The reason why a group rejected a command. A rejected command was not applied and never will be."""
 
     NO_LEADER = "no leader is known"
     DISK_FULL = "the disk is full"
     STOPPING = "the node is stopping"
 
 
-class Level(enum.Enum):
-    """What a read promises (docs/consistency.md)."""
+class ConsistencyLevel(enum.Enum):
+    """The consistency guarantee of a read (see docs/consistency.md)."""
 
     STRONG = "strong"
-    """All that was answered anywhere before the read began is in it."""
+    """The read is linearizable: it reflects everything that any node had returned to a client before the read began."""
     BOUNDED = "bounded"
-    """At most so old."""
+    """The data is no older than `ReadOptions.max_age_ms`."""
     SESSION = "session"
-    """All that the client has written or seen is in it."""
+    """The read reflects everything that this client has written or seen."""
     EVENTUAL = "eventual"
-    """What this node has; perhaps long outdated."""
+    """The read returns this node's local state, which may be arbitrarily stale."""
 
 
 @dataclass(frozen=True, slots=True)
-class Freshness:
-    """What a reader asks for."""
+class ReadOptions:
+    """The consistency that a client requests for a read.
 
-    level: Level = Level.STRONG
+    Example:
+        ```python
+        group.read(ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=500), on_readable)
+        ```
+    """
+
+    level: ConsistencyLevel = ConsistencyLevel.STRONG
     max_age_ms: int = 0
-    """Of a bounded read."""
+    """The maximum staleness of a bounded read, in milliseconds."""
     token: int = 0
-    """Of a session's read: the highest token of its answers."""
+    """For a session read, the highest session token that the client has received."""
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
-    """What is known of the store at the moment at which it may be read."""
+class ReadInfo:
+    """Describes how fresh the store is at the moment when a read is served."""
 
-    level: Level
-    """The one that was asked for, or STRONG, where that was needed to reach it."""
+    level: ConsistencyLevel
+    """The requested level, or `STRONG` if a read index was needed to reach that level."""
     age_ms: int | None
-    """All that was answered anywhere so long before the call is in the store; None: that is not known."""
+    """An upper bound on the staleness in milliseconds, or None if it is unknown. The store reflects everything that any
+    node had returned to a client this long before the call.
+    """
     token: int
-    """For the session's next request."""
+    """The session token for the client's next request."""
 
 
 class Group(Protocol):
-    """A door's view of the replicated group behind it, on this node."""
+    """The interface through which a frontend submits commands to its consensus group and performs consistent reads.
+
+    Attributes:
+        node_id: The ID of this node.
+        leadership: This node's current view of its role, the leader and the term.
+        random: The source of randomness to use, so that simulations are reproducible.
+
+    Example:
+        ```python
+        # The result arrives in `Frontend.on_applied`, together with the waiter.
+        group.submit([command], [(connection, request_id)])
+        if group.is_overloaded():
+            connection.pause_reading()  # Resume in `Frontend.on_drain`.
+        ```
+    """
 
     node_id: NodeId
     leadership: Leadership
     random: RandomSource
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
-        """Replicate commands (one waiter each).  Commands of one door are applied in the order of submission.
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+        """Replicate commands and apply them on every node.
 
-        Each waiter comes back exactly once, through Door.applied, Door.refused or
-        Door.lost.  Works on any node: followers forward to the leader.  While no leader
-        is known commands wait, up to `limits.leader_wait_timeout_ms`, then are refused.
+        The commands of one frontend are applied in the order of submission. Each waiter is returned exactly once,
+        through `Frontend.on_applied`, `Frontend.on_rejected` or `Frontend.on_outcome_unknown`.
 
-        With a `generation` they are for this node's leadership of that generation alone: what of
-        them is not under way when it is over is refused.  So none is applied any more once a
-        barrier of a later leader has passed.
+        This works on any node, because followers forward commands to the leader. While no leader is known, commands
+        wait for up to `limits.leader_wait_timeout_ms` and are then rejected.
+
+        Args:
+            commands: The encoded commands. There must be at least one.
+            waiters: One waiter for each command.
+            term: If given, the commands are valid only while this node is the leader in this term. Those that are not
+                yet in flight when that leadership ends are rejected. None of them can therefore be applied after a read
+                index of a later leader has completed.
         """
         ...
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
-        """Call `done(True)` when this node has applied all that was committed anywhere before this call.
+    def read_index(self, callback: Callable[[bool], None]) -> None:
+        """Invoke `callback` once this node has applied everything that was committed before this call.
 
-        `done(False)` where that could not be established (no leader, or it changed).
+        Args:
+            callback: Receives True when a linearizable read can be served. It receives False if the read index could
+                not be confirmed, because there is no leader or the leader changed.
         """
         ...
 
-    def read(self, freshness: Freshness, done: Callable[[Reading | None], None]) -> None:
-        """Call `done` when the store is as fresh as that, at once if it is now; the caller reads it inside of `done`.
+    def read(self, options: ReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
+        """Invoke `callback` once the store satisfies the requested consistency level.
 
-        `done(None)` where that could not be established (no leader, or it changed).
+        If the store already satisfies it, `callback` runs before this method returns.
+
+        Args:
+            options: The requested consistency.
+            callback: Receives a `ReadInfo` and must read the store before it returns. It receives None if the level
+                could not be reached, because there is no leader or the leader changed.
         """
         ...
 
-    def token(self) -> int:
-        """What a client must send from now on to read no older state than the store's present one."""
+    def session_token(self) -> int:
+        """Return the session token that guarantees a client's later reads a state at least as new as the current
+        one.
+        """
         ...
 
     def format(self) -> int:
         """Return the format (`quorate.runtime.format_version`) that the cluster has adopted. Every member reads it.
 
-        `Store.common_format` can be lower, until the leader has learned of the format and an entry is applied.
+        `Store.cluster_format` can be lower, until the leader has learned of the format and an entry is applied.
         """
         ...
 
-    def hand_over(self, why: str) -> None:
-        """Have another node lead, if one can: this one cannot do what its leader must."""
-        ...
+    def transfer_leadership(self, reason: str) -> None:
+        """Start transferring leadership to another node, if one is available.
 
-    def congested(self) -> bool:
-        """True while submitted commands wait in such number that doors should stop reading from clients.
+        A frontend calls this when this node cannot perform the leader's duties.
 
-        Door.relieved is called when it becomes false again.
+        Args:
+            reason: An explanation for the log.
         """
         ...
 
-    def is_followed(self) -> bool:
-        """Whether the other nodes, too, have applied the last large command that this door submitted.
+    def is_overloaded(self) -> bool:
+        """Return whether so many commands are waiting that the frontend should stop reading from its clients.
 
-        The next one should wait for it: the writes of their clients wait behind both.  Door.relieved is called when it
-        becomes true.
+        `Frontend.on_drain` is called when this becomes false again.
         """
         ...
 
-    def tell(self, node: NodeId, note: bytes) -> None:
-        """Send a note to the same group's door on another node (or this one): at most once, maybe never."""
+    def followers_caught_up(self) -> bool:
+        """Return whether the other nodes have applied the last large command that this frontend submitted.
+
+        The frontend should delay its next large command until they have, because the writes of their clients would
+        otherwise queue behind both. `Frontend.on_drain` is called when this becomes true.
+        """
+        ...
+
+    def send_message(self, node: NodeId, message: bytes) -> None:
+        """Send a best-effort message to this service's frontend on another node, or on this one.
+
+        The message is delivered to `Frontend.on_message` at most once, and it may be lost.
+
+        Args:
+            node: The ID of the receiving node.
+            message: The encoded message.
+        """
         ...
 
     def quorum_contact_ms(self) -> int | None:
-        """`Replica.quorum_contact_ms`: on a ready leader the loop time (ms) up to which it surely led, else None."""
+        """Return the latest time at which this node is known to have been the leader. See `Replica.quorum_contact_ms`.
+
+        Returns:
+            A time in milliseconds on the clock of `now_ms`, or None if this node is not a ready leader.
+        """
         ...
 
     def now_ms(self) -> int:
-        """The node's monotonic time: the loop's clock in whole milliseconds."""
+        """Return the node's monotonic time, which is the event loop's clock, in whole milliseconds."""
         ...
 
     def wall_ms(self) -> int:
-        """Unix time in milliseconds as this node believes it."""
+        """Return the Unix time in milliseconds according to this node's clock."""
         ...
 
     def describe(self) -> dict[str, Any]:
-        """Positions, members and addresses, for the door's own status commands."""
+        """Return the group's status, such as its log indexes and members, for the frontend's status commands."""
         ...
 
 
-class Door(Protocol):
-    """One service's listener on one node."""
+class Frontend(Protocol):
+    """The client-facing side of a service on one node: it accepts connections and speaks the service's protocol.
+
+    The node calls `start`, `open` and `stop`, in that order. The group reports events through the `on_...` methods.
+
+    Example:
+        ```python
+        frontend = service.create_frontend(store, group, FrontendConfig("127.0.0.1", 2379))
+        await frontend.start()
+        await frontend.open()  # Once the node has caught up.
+        ...
+        await frontend.stop()
+        ```
+    """
 
     async def start(self) -> None:
-        """Take the address.  Called once the store is restored.  Raises OSError."""
+        """Bind the listening address. The node calls this once the store has been restored.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         ...
 
     async def open(self) -> None:
-        """Serve clients from now on: this node has applied what was committed before it started.
+        """Start serving clients.
 
-        Until then connections are refused, so that clients go to other nodes.  Raises OSError.
+        The node calls this once it has applied everything that was committed before it started. Until then connections
+        are refused, so that clients try other nodes.
+
+        Raises:
+            OSError: The socket cannot start listening.
         """
         ...
 
     async def stop(self) -> None:
-        """Stop listening, answer what can still be answered, close all connections."""
+        """Stop listening, send the responses that can still be sent, and close all connections."""
         ...
 
-    def applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
-        """The store applied a batch: called for every batch, in order, with this door's waiters if it is its own.
+    def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+        """Handle the results of a batch that the store has applied.
 
-        Called in the same call in which the store applied the batch, with no other call of
-        the door between the two.  A door may rest on it: whatever it reads from the store
-        at any other time, it has been told of every change that it can see.
+        This is called for every batch in log order, including batches from other nodes. It directly follows
+        `Store.apply`, with no other call to the frontend in between. A frontend can rely on this: whenever else it
+        reads the store, it has already been notified of every change that it can see.
+
+        Args:
+            results: The results of the applied commands, in order.
+            waiters: One waiter for each result, or None if this frontend is not waiting for the batch.
         """
         ...
 
-    def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
-        """These commands were certainly not and never will be applied."""
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        """Handle commands that were not applied and never will be.
+
+        Args:
+            waiters: The waiters of the rejected commands.
+            reason: The reason for the rejection.
+        """
         ...
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
-        """The outcome of these commands is unknown: they may have been applied, or may yet be."""
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
+        """Handle commands whose outcome is unknown. They may have been applied, or may still be applied later.
+
+        Args:
+            waiters: The waiters of those commands.
+        """
         ...
 
-    def restored(self) -> None:
-        """The store was replaced by a snapshot from a peer: forget what was derived from the old state."""
+    def on_restored(self) -> None:
+        """Discard everything derived from the old state, because a snapshot from a peer has replaced the store."""
         ...
 
-    def relieved(self) -> None:
-        """`Group.congested` became false, or `Group.is_followed` true."""
+    def on_drain(self) -> None:
+        """Resume submitting commands, because `Group.is_overloaded` became false or `Group.followers_caught_up` became
+        true.
+        """
         ...
 
-    def leadership_changed(self, leadership: Leadership) -> None: ...
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        """Handle a change of this node's role, the leader, the term or the leader's readiness.
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        """A note from the door on `sender`.  Raises ValueError where it cannot be decoded (logged, dropped)."""
+        Args:
+            leadership: The new value of `Group.leadership`.
+        """
+
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        """Handle a message that a frontend sent with `Group.send_message`.
+
+        Args:
+            sender: The ID of the sending node.
+            message: The encoded message.
+
+        Raises:
+            ValueError: The message cannot be decoded. The group logs the error and drops the message.
+        """
         ...
 
     def tick(self, now_ms: int) -> None:
-        """Called about every 50 ms."""
+        """Run periodic work. The node calls this about every 50 ms.
+
+        Args:
+            now_ms: The current value of `Group.now_ms`.
+        """
         ...
 
-    def summary(self) -> dict[str, int]:
-        """Counts for status and metrics (connections, requests, watches)."""
+    def stats(self) -> dict[str, int]:
+        """Return counters for status and metrics by name, such as connections, requests and watches."""
         ...
 
-    def showcase(self) -> Showcase | None:
-        """What people may see of the service's data; None: nothing."""
+    def data_browser(self) -> DataBrowser | None:
+        """Return the view of the service's data for the console's data browser, or None if the service has none."""
         ...
 
 
@@ -319,165 +508,293 @@ class OutboundSender(Protocol):
     """A frontend whose service sends requests to other systems. A restore pauses these requests."""
 
     async def enable_outbound(self) -> bool:
-        """End the pause on all nodes. Return False if that could not be confirmed; it is safe to retry."""
+        """Resume outbound requests on all nodes.
+
+        Returns:
+            False if the change could not be confirmed. It is safe to retry.
+        """
         ...
 
 
-class Durations(Protocol):
-    """How long something took, each time since the node started."""
+class LatencyHistogram(Protocol):
+    """A histogram of the durations of one operation since the node started."""
 
     @property
-    def sum_s(self) -> float: ...
+    def sum_s(self) -> float:
+        """The sum of all observed durations, in seconds."""
 
     def buckets(self) -> list[tuple[str, float]]:
-        """(upper bound in seconds, as text; how many took no longer)"""
+        """Return the cumulative buckets.
+
+        Returns:
+            Pairs of an upper bound in seconds, formatted as text, and the number of observations up to that bound.
+        """
         ...
 
 
-class NodeFigures(Protocol):
-    """What a node counts, for doors that show it under names of their own."""
+class NodeMetricsView(Protocol):
+    """A read-only view of the node's metrics, for frontends that export them under their own names."""
 
     @property
-    def log_sync(self) -> Durations: ...
+    def wal_fsync(self) -> LatencyHistogram:
+        """The latency of the WAL's fsync calls."""
 
     @property
     def leader_changes(self) -> Mapping[str, int]:
-        """By service."""
+        """The number of leader changes, by service name."""
         ...
 
 
-class Audit(Protocol):
-    """Takes down what clients ask."""
+class AuditSink(Protocol):
+    """Records client requests and access denials in the audit log.
+
+    Example:
+        ```python
+        if audit.logs_writes:
+            audit.record("etcd", principal, "10.0.0.7:51234", "Put", {"key": "/config"}, "ok")
+        ```
+    """
 
     @property
-    def reads(self) -> bool:
-        """They are wanted."""
+    def logs_reads(self) -> bool:
+        """Whether read requests should be recorded."""
         ...
 
     @property
-    def writes(self) -> bool: ...
+    def logs_writes(self) -> bool:
+        """Whether write requests should be recorded."""
 
-    def note(self, listener: str, who: Principal, origin: str, call: str, about: object, outcome: str) -> None:
-        """`about`: keys or paths as JSON, never values; `outcome`: "ok", or why not."""
+    def record(
+        self, listener: str, principal: Principal, remote_address: str, operation: str, details: object, outcome: str
+    ) -> None:
+        """Record a request and its outcome.
+
+        Args:
+            listener: The name of the listener that received the request.
+            principal: The identity of the client.
+            remote_address: The client's address.
+            operation: The name of the requested operation.
+            details: The affected keys or paths, as JSON-serializable data. It must never contain values.
+            outcome: "ok", or the reason for the failure.
+        """
         ...
 
-    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str, about: object = None) -> None:
-        """Somebody was not let in.  Always noted, a thousand times at once and then once a second."""
+    def record_denial(
+        self,
+        listener: str,
+        principal: Principal,
+        remote_address: str,
+        operation: str,
+        reason: str,
+        details: object = None,
+    ) -> None:
+        """Record that a client was denied access.
+
+        Denials are recorded regardless of `logs_reads` and `logs_writes`. They are rate-limited to a burst of 1,000 and
+        then one per second.
+
+        Args:
+            listener: The name of the listener that received the request.
+            principal: The identity of the client.
+            remote_address: The client's address.
+            operation: The name of the requested operation.
+            reason: The reason for the denial.
+            details: The affected keys or paths, as in `record`.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member of the cluster, as all of them know it."""
+    """A cluster member, as recorded in the replicated membership."""
 
     node: NodeId
     address: str
-    """host:port where the other nodes reach it."""
-    votes: bool = True
-    """Or will by itself, as soon as it has caught up."""
+    """The host:port at which other nodes reach the member."""
+    is_voter: bool = True
+    """Whether the member is a voter, or will be promoted automatically once it has caught up."""
     name: str = ""
-    """Empty until it first came."""
-    client: str = ""
-    """host:port where clients of the service that asks reach it; empty until it first came."""
-
-
-class WhyNot(enum.Enum):
-    """Why the cluster was not changed."""
-
-    FORBIDDEN = "this can never be done to these members"
-    DANGEROUS = "it would endanger the quorum, as things are now"
-    NOT_LEADER = "another node leads"
-    UNKNOWN = "it may have been done, or may yet be"
-
-
-class NotDone(Exception):
-    def __init__(self, why: WhyNot, words: str) -> None:
-        super().__init__(words)
-        self.why = why
-
-
-class Cluster(Protocol):
-    """What a door may ask of its node about the cluster: the same as the admin listener, and as safely.
-
-    What changes something returns when it is decided, and raises NotDone.
+    """The member's name. It is empty until the member has first joined."""
+    client_address: str = ""
+    """The host:port at which clients of the calling service reach the member. It is empty until the member has first
+    joined.
     """
 
-    def permits(self, who: Principal) -> bool:
-        """Whether a client of this principal may change the members and leaders."""
+
+class ClusterErrorCode(enum.Enum):
+    """The reason why a membership change or a leadership transfer failed."""
+
+    FORBIDDEN = "the change is not allowed for the current members"
+    DANGEROUS = "the change would put the quorum at risk"
+    NOT_LEADER = "this node is not the leader"
+    UNKNOWN = "the outcome of the change is unknown"
+
+
+class ClusterChangeError(Exception):
+    """A membership change or a leadership transfer failed, or its outcome is unknown.
+
+    Attributes:
+        code: The category of the failure.
+    """
+
+    def __init__(self, code: ClusterErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class ClusterAdmin(Protocol):
+    """Cluster administration for frontends: lists and changes members, and transfers leadership.
+
+    The operations have the same safety checks as those of the admin listener. A method that changes the cluster returns
+    once the change has been committed, and otherwise raises `ClusterChangeError`.
+
+    Example:
+        ```python
+        if cluster.is_authorized(principal):
+            node = await cluster.add("10.0.0.4:7400", is_voter=True)
+        ```
+    """
+
+    def is_authorized(self, principal: Principal) -> bool:
+        """Return whether `principal` may change the membership and transfer leadership."""
         ...
 
     def operator_by_token(self, token: str) -> Principal | None:
         """Return the operator who owns a token of the admin listener, or None if no operator does."""
         ...
 
-    def members(self) -> Sequence[Member]: ...
+    def members(self) -> Sequence[Member]:
+        """Return the members as this node knows them. Call `sync_members` first for an up-to-date list."""
 
-    async def catch_up(self) -> bool:
-        """Whether `members` now says all that was decided before this call; False if nobody can tell."""
+    async def sync_members(self) -> bool:
+        """Wait until `members` reflects every change that was committed before this call.
+
+        Returns:
+            False if that could not be confirmed.
+        """
         ...
 
-    async def add(self, address: str, *, votes: bool) -> NodeId:
-        """A new member, of which the id is returned; with `votes` it votes as soon as it has caught up."""
+    async def add(self, address: str, *, is_voter: bool) -> NodeId:
+        """Add a member to the cluster. It starts as a learner.
+
+        Args:
+            address: The host:port at which other nodes reach the new member.
+            is_voter: Whether to promote the member automatically once it has caught up.
+
+        Returns:
+            The ID of the new member.
+
+        Raises:
+            ClusterChangeError: The change was rejected, or its outcome is unknown.
+        """
         ...
 
     async def promote(self, node: NodeId) -> None:
-        """Have a learner vote."""
+        """Promote a learner to a voter.
+
+        Args:
+            node: The ID of the learner.
+
+        Raises:
+            ClusterChangeError: The change was rejected, or its outcome is unknown.
+        """
         ...
 
-    async def remove(self, node: NodeId) -> None: ...
+    async def remove(self, node: NodeId) -> None:
+        """Remove a member from the cluster.
 
-    async def hand_over(self, node: NodeId) -> None:
-        """Have it lead the door's group in place of this node."""
+        Args:
+            node: The ID of the member.
+
+        Raises:
+            ClusterChangeError: The change was rejected, or its outcome is unknown.
+        """
+
+    async def transfer_leadership(self, node: NodeId) -> None:
+        """Transfer the leadership of the frontend's group from this node to another one.
+
+        Args:
+            node: The ID of the new leader.
+
+        Raises:
+            ClusterChangeError: This node is not the leader, or the transfer failed.
+        """
         ...
 
-    def free_log(self) -> bool:
-        """Have snapshots taken, behind which the log is given back to the disk.  False if there is nothing to gain."""
+    def reclaim_wal_space(self) -> bool:
+        """Request snapshots, so that the WAL segments that they cover can be deleted.
+
+        Returns:
+            False if no group has anything new to snapshot.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class DoorConfig:
-    """Where a door listens and what it tolerates.  Sizes in bytes, times in milliseconds."""
+class FrontendConfig:
+    """A frontend's listening address, its limits, and the node facilities that it may use.
+
+    Sizes are in bytes and times are in milliseconds.
+
+    Example:
+        ```python
+        config = FrontendConfig(host="0.0.0.0", port=2379, max_connections=1_000)
+        ```
+    """
 
     host: str
     port: int
-    admin: str = ""
-    """host:port of the node's admin listener, for clients that ask."""
-    max_frame_bytes: int = 1 << 20
+    admin_address: str = ""
+    """The host:port of the node's admin listener, which the frontend reports to clients on request."""
+    max_request_bytes: int = 1 << 20
     max_connections: int = 10_000
     max_requests_in_flight: int = 1_000
-    """Unanswered requests of one connection before the door stops reading from it."""
-    margin_ms: int = 800
-    """A leader vouches for what depends on time only if it surely led so short a time ago; a new one grants it on top.
+    """The number of outstanding requests on one connection at which the frontend stops reading from it."""
+    lease_margin_ms: int = 800
+    """The safety margin for time-dependent decisions, such as renewing a lease or a session.
 
-    Longer than heartbeats and round trips, or a leader could never vouch.
+    A leader confirms such a decision only if it had contact with a quorum within this time, and a new leader adds this
+    time to all deadlines. It must exceed the heartbeat interval and the round-trip time, or a leader could never
+    confirm anything.
     """
-    max_unread_bytes: int = 4 << 20
-    """What may gather for one connection, once it does not read, before the door closes it.
+    max_output_buffer_bytes: int = 4 << 20
+    """The amount of output that may accumulate for a client that has stopped reading, before the frontend closes the
+    connection.
 
-    Beside what it asked for before that: a reply larger than this reaches a client that reads it.
+    Responses that the client requested before it stopped do not count, so a larger response still reaches a client that
+    reads it.
     """
     quota_bytes: int = 2 << 30
-    """While the store takes so much, the door refuses writes that would make it larger."""
+    """While the store is at least this large, the frontend rejects writes that would increase its size."""
     cluster_id: str = ""
-    """The same on every node of the cluster, and of no other one."""
-    cluster: Cluster | None = None
-    """None only in tests of doors that do not ask for it."""
+    """The unique ID of the cluster, which is the same on all of its nodes."""
+    cluster: ClusterAdmin | None = None
+    """Cluster administration. It is None only in tests of frontends that do not use it."""
     credentials: Credentials | None = None
-    """None: clients speak in the clear."""
-    figures: NodeFigures | None = None
-    audit: Audit | None = None
-    """Changes of members and leaders are always in it; what else, it says."""
-    turns: Turns | None = None
-    """In which the connections of all the node's doors are served.  None: a door has its own."""
+    """The TLS credentials, or None if clients connect in plaintext."""
+    metrics: NodeMetricsView | None = None
+    audit: AuditSink | None = None
+    """The audit log. Membership changes and leadership transfers are always recorded, and the sink says which other
+    requests to record.
+    """
+    input_scheduler: InputScheduler | None = None
+    """The scheduler that the connections of all the node's frontends share. If it is None, the frontend creates its
+    own.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A service as the node knows it."""
+    """The definition of a service: its name, and factories for its store and its frontend.
+
+    Example:
+        ```python
+        CLUSTER = Service("cluster", ClusterStore, ClusterFrontend)
+        ```
+    """
 
     name: str
     create_store: Callable[[], Any]
-    """() -> an empty Store."""
-    create_door: Callable[[Any, Group, DoorConfig], Door]
-    """(the store, its group, config) -> a door that is not listening yet."""
+    """Creates an empty `Store`."""
+    create_frontend: Callable[[Any, Group, FrontendConfig], Frontend]
+    """Creates a frontend, which is not listening yet, from the store, its group and the configuration."""

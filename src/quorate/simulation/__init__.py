@@ -1,1 +1,15 @@
-"""The simulator: whole nodes and clients on a simulated network, disk and clock, from one seed (docs/simulation.md)."""
+"""Deterministic simulator that runs real nodes and clients on a simulated network, disk and clock.
+
+A run is determined by its seed, so every failure can be replayed exactly. The sub-packages are:
+
+- `runtime`: the scheduler, event loops, machines, network and disks.
+- `harness`: the simulated cluster, and the interfaces that faults and workloads use.
+- `faults`: the faults that can be injected, and scripted fault scenarios.
+- `workloads`: simulated clients and their checks, for each service.
+- `invariants`: checkers that observe the replicas during a run.
+- `runner`: single runs, campaigns over many seeds, shrinking and reports.
+- `tracing`: event traces and sequence diagrams.
+- `user`: simulation of a user's own state machine.
+
+Read `runtime/scheduler.py` first, then `runner/run.py`. The user guide is docs/simulation.md.
+"""

@@ -1,13 +1,13 @@
-"""Replicate a Python class of one's own over any of the protocols (docs/own_state_machine.md).
+"""Replicates a user-defined Python class with Raft, Paxos or ZAB (see docs/own_state_machine.md).
 
-    machine      what a user writes: a class, and which of its methods are commands
-    data         which types may stand in states and commands, and the bytes they become
-    commands     calls of methods as bytes, and back
-    store        the class as `services.interface.Store`: pure
-    door         callers in this process, as `services.interface.Door`
-    replicated   one node of it: a `node.Node` with that store and that door
-    blocking     the same for programs without an event loop
-    embedded     several nodes in one process
+Users import the public names from `quorate` itself. Start with `base`, then read `replicated`.
 
-Users take the names from `quorate` itself.
+- `base` defines `StateMachine` and `@command`, with which users write their class.
+- `replicated` defines `AsyncReplicated`, which runs one node of the cluster.
+- `sync_replicated` wraps it for programs without an event loop.
+- `embedded` runs several nodes in one process.
+- `reads` provides queries with weaker consistency levels.
+- `store` adapts the class to `services.api.Store`. It is deterministic.
+- `frontend` implements `services.api.Frontend` for callers in the same process.
+- `commands` and `state_codec` serialize method calls and state.
 """

@@ -1,4 +1,4 @@
-"""What a user writes: a class, some of whose methods are commands."""
+"""Defines `StateMachine` and the `@command` decorator, with which users write a class to replicate."""
 
 from __future__ import annotations
 
@@ -11,64 +11,118 @@ from quorate.errors import InvalidCommand
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_MARK: Final = "_quorate_command"
-_BEING_READ: Final = "_quorate_being_read"
-"""An attribute of a machine while a query runs."""
+_COMMAND_ATTRIBUTE: Final = "_quorate_command"
+_IN_QUERY_ATTRIBUTE: Final = "_quorate_being_read"
+"""This attribute is set on a state machine while a query runs."""
 
 
 class StateMachine:
-    """Base of a class that is replicated.
+    """The base class for a user-defined class whose state is replicated on every node of a cluster.
 
-    Methods with `@command` change it, deterministically: they read nothing but its state, their arguments and
-    `now_ms`.  All others only read.  The annotations in the class body declare the state, for snapshots; or the class
-    has `snapshot(self) -> bytes` and `restore(self, data: bytes) -> None`, which is called on a new instance.
+    Only methods decorated with `@command` may change the state. They must be deterministic, which means that they read
+    nothing but the state, their arguments and `now_ms`. All other methods must be read-only.
+
+    The annotations in the class body declare the state that snapshots contain. Alternatively, the class can define
+    `snapshot(self) -> bytes` and `restore(self, data: bytes) -> None`. `restore` is called on a new instance.
+
+    Example:
+        ```python
+        class Stock(quorate.StateMachine):
+            items: dict[str, int]
+
+            def __init__(self) -> None:
+                self.items = {}
+
+            @quorate.command
+            def add(self, item: str, count: int) -> int:
+                self.items[item] = self.items.get(item, 0) + count
+                return self.items[item]
+
+            def count(self, item: str) -> int:
+                return self.items.get(item, 0)
+        ```
     """
 
     now_ms: int = 0
-    """Unix time in milliseconds, as the leader stamped it on the command at hand, or on the last one.
+    """The leader's timestamp of the current command, or of the last one during a query, in Unix milliseconds.
 
-    Never lower than before, and the same on every node.  Set from outside; no part of the declared state.
+    It never decreases and is the same on every node. Quorate sets it, and it is not part of the declared state.
     """
 
-    def __init_subclass__(cls, **settings: Any) -> None:
-        """A method that overrides a command is one, marked or not."""
-        super().__init_subclass__(**settings)
-        for name, method in commands_of(cls).items():
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Make every method that overrides a command a command too, even without the decorator."""
+        super().__init_subclass__(**kwargs)
+        for name, method in find_commands(cls).items():
             if not is_command(method):
                 setattr(cls, name, command(method))
 
 
 def command(method: F) -> F:
-    """Mark a method as one that may change the state: it runs on every node, in the same order."""
+    """Mark a method of a `StateMachine` as a command, which may change the state.
+
+    Every node runs the same commands in the same order, so the method must be deterministic. Its parameters need type
+    annotations. To report an error to the caller, raise `CommandError`. Any other exception stops the node.
+
+    Args:
+        method: The method to decorate.
+
+    Returns:
+        A wrapper that raises `InvalidCommand` if it is called from a query.
+
+    Raises:
+        TypeError: The method is a coroutine function or a generator function.
+
+    Example:
+        ```python
+        class Counter(quorate.StateMachine):
+            value: int = 0
+
+            @quorate.command
+            def increment(self, amount: int = 1) -> int:
+                self.value += amount
+                return self.value
+        ```
+    """
     if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
-        raise TypeError(f"{method.__qualname__} cannot be a command: it must be done when it returns, so no `async`")
+        raise TypeError(
+            f"{method.__qualname__} cannot be a command: a command must finish before it returns, so it cannot be "
+            "`async` or a generator"
+        )
 
     @functools.wraps(method)
-    def carry_out(machine: Any, *args: Any, **kwargs: Any) -> Any:
-        if _BEING_READ in vars(machine):
+    def wrapper(machine: Any, *args: Any, **kwargs: Any) -> Any:
+        if _IN_QUERY_ATTRIBUTE in vars(machine):
             raise InvalidCommand(
-                f"{method.__qualname__} is a command: submit it; a query would change the state of this node alone"
+                f"{method.__qualname__} is a command, so use submit(): calling it from a query would change the state "
+                "of this node only"
             )
         return method(machine, *args, **kwargs)
 
-    setattr(carry_out, _MARK, True)
-    return cast("F", carry_out)
+    setattr(wrapper, _COMMAND_ATTRIBUTE, True)
+    return cast("F", wrapper)
 
 
 def is_command(method: Callable[..., Any]) -> bool:
-    return hasattr(method, _MARK)
+    return hasattr(method, _COMMAND_ATTRIBUTE)
 
 
-def read(machine: StateMachine, question: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """What a question says, which may not call commands.  Raises InvalidCommand, and what the question raises."""
-    vars(machine)[_BEING_READ] = True
+def call_read_only(machine: StateMachine, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call `function` on `machine` and return its result. Any command that it calls raises `InvalidCommand`."""
+    vars(machine)[_IN_QUERY_ATTRIBUTE] = True
     try:
-        return question(machine, *args, **kwargs)
+        return function(machine, *args, **kwargs)
     finally:
-        vars(machine).pop(_BEING_READ, None)
+        vars(machine).pop(_IN_QUERY_ATTRIBUTE, None)
 
 
-def commands_of(machine: type[StateMachine]) -> dict[str, Callable[..., Any]]:
-    """Name -> the method that a call reaches, of those that the class, or one that it is derived from, marks."""
-    marked = sorted({name for base in machine.__mro__ for name, it in vars(base).items() if hasattr(it, _MARK)})
-    return {name: getattr(machine, name) for name in marked}
+def find_commands(machine_type: type[StateMachine]) -> dict[str, Callable[..., Any]]:
+    """Return the commands of a class by name, including inherited ones, each resolved to its most derived override."""
+    names = sorted(
+        {
+            name
+            for base in machine_type.__mro__
+            for name, attribute in vars(base).items()
+            if hasattr(attribute, _COMMAND_ATTRIBUTE)
+        }
+    )
+    return {name: getattr(machine_type, name) for name in names}

@@ -1,7 +1,7 @@
-"""Calls of methods as bytes, and back: the method's name and its arguments, checked by their annotations.
+"""Serializes a command as its method name and its arguments, which are checked against their annotations.
 
-Arguments stand in the order of the parameters, and those that are missing at the end have their defaults, so a command
-may get more parameters and read what was written before.
+Arguments are encoded in parameter order, and missing trailing arguments take their defaults. A command can therefore
+gain new parameters with defaults and still decode the calls that are already in the log.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Any, Final
 import msgspec
 
 from quorate.errors import InvalidCommand
-from quorate.serialization.codec import Row
-from quorate.serialization.schema import hints_of
-from quorate.serialization.type_codecs import Unfit
-from quorate.statemachine.base import StateMachine, commands_of
+from quorate.serialization.codec import ArgumentsCodec
+from quorate.serialization.schema import resolve_hints
+from quorate.serialization.type_codecs import SerializationError
+from quorate.statemachine.base import StateMachine, find_commands
 
-SHOWN_CHARACTERS: Final = 200
-"""Of the arguments of one call, in a message."""
+MAX_DISPLAY_CHARS: Final = 200
+"""The maximum length of a call's arguments when they are shown in a message."""
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
-    """A command that was read."""
+class CommandCall:
+    """A decoded command: a method of the state machine and the arguments to call it with."""
 
     name: str
     method: Callable[..., Any]
@@ -36,88 +36,104 @@ class Call:
         return self.method(machine, *self.args, **self.kwargs)
 
     def __str__(self) -> str:
-        shown = ", ".join([*map(repr, self.args), *(f"{name}={value!r}" for name, value in self.kwargs.items())])
-        return f"{self.name}({shown if len(shown) <= SHOWN_CHARACTERS else shown[:SHOWN_CHARACTERS] + '...'})"
+        arguments = ", ".join([*map(repr, self.args), *(f"{name}={value!r}" for name, value in self.kwargs.items())])
+        return f"{self.name}({arguments if len(arguments) <= MAX_DISPLAY_CHARS else arguments[:MAX_DISPLAY_CHARS] + '...'})"
 
 
 class CommandCodec:
-    """The commands of one class, or other methods of it."""
+    """Encodes and decodes calls to the commands of one state machine class, or to a given set of its methods."""
 
-    def __init__(self, machine: type[StateMachine], methods: Mapping[str, Callable[..., Any]] | None = None) -> None:
-        """Raises TypeError where a command's parameters are not ones that every node would understand alike."""
-        self._class = machine.__name__
+    def __init__(
+        self, machine_type: type[StateMachine], methods: Mapping[str, Callable[..., Any]] | None = None
+    ) -> None:
+        """Build a codec for each method. Raises `TypeError` if a parameter cannot be serialized identically on every
+        node.
+        """
+        self._class_name = machine_type.__name__
         self._commands = {
-            name: _Command(f"{machine.__name__}.{name}", method)
-            for name, method in (commands_of(machine) if methods is None else methods).items()
+            name: _MethodCodec(f"{machine_type.__name__}.{name}", method)
+            for name, method in (find_commands(machine_type) if methods is None else methods).items()
         }
         self._encoder = msgspec.msgpack.Encoder()
-        self._head = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
+        self._envelope_decoder = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 
     def encode(self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Raises InvalidCommand."""
+        """Encode a call. Raises `InvalidCommand` if the method is not a command or the arguments do not match it."""
         name = getattr(method, "__name__", repr(method))
         command = self._commands.get(name)
         if command is None:
-            known = ", ".join(self._commands) or "none"
+            available = ", ".join(self._commands) or "none"
             raise InvalidCommand(
-                f"{self._class} has no command {name} (it has {known}): mark it with @quorate.command, or query it"
+                f"{self._class_name} has no command {name} (its commands: {available}): decorate it with "
+                "@quorate.command, or use query()"
             )
         try:
             return self._encoder.encode((name, msgspec.Raw(command.encode(args, kwargs))))
-        except (TypeError, Unfit) as error:
-            raise InvalidCommand(f"{self._class}.{name}: {error}") from error
+        except (TypeError, SerializationError) as error:
+            raise InvalidCommand(f"{self._class_name}.{name}: {error}") from error
 
-    def decode(self, data: bytes) -> Call:
-        """Raises ValueError where it is no command of this class."""
-        name, encoded = self._head.decode(data)
+    def decode(self, data: bytes) -> CommandCall:
+        """Decode a call. Raises `ValueError` if `data` is not a valid command of this class."""
+        name, encoded = self._envelope_decoder.decode(data)
         command = self._commands.get(name)
         if command is None:
-            raise ValueError(f"{self._class} has no command {name}")
+            raise ValueError(f"{self._class_name} has no command {name}")
         try:
             return command.decode(encoded)
-        except Unfit as error:
-            raise ValueError(f"{self._class}.{name}: {error}") from error
+        except SerializationError as error:
+            raise ValueError(f"{self._class_name}.{name}: {error}") from error
 
 
-class _Command:
-    """One method and its parameters."""
+class _MethodCodec:
+    """Encodes and decodes the arguments of one method according to its signature."""
 
     def __init__(self, name: str, method: Callable[..., Any]) -> None:
-        """Raises TypeError."""
+        """Inspect the signature. Raises `TypeError` if a parameter is variadic, unannotated or of an unsupported
+        type.
+        """
         self._name = name
         self._method = method
         self._signature = inspect.signature(method)
-        found = hints_of(method, name)
+        annotations = resolve_hints(method, name)
         hints: dict[str, Any] = {}
-        self._needed = 0
-        """So many arguments there must be: up to the last one without a default."""
-        self._positional = 0
-        """So many are not passed by name only."""
+        self._required_count = 0
+        """The minimum number of arguments, which extends through the last parameter without a default."""
+        self._positional_count = 0
+        """The number of parameters that are not keyword-only."""
         for parameter in list(self._signature.parameters.values())[1:]:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                raise TypeError(f"{name}: the parameter {parameter} can be anything; name each one, with its type")
-            if parameter.name not in found:
-                raise TypeError(f"{name}: the parameter {parameter.name} has no type; write `{parameter.name}: ...`")
-            hints[parameter.name] = found[parameter.name]
+                raise TypeError(
+                    f"{name}: the variadic parameter {parameter} is not supported; declare each parameter with its type"
+                )
+            if parameter.name not in annotations:
+                raise TypeError(
+                    f"{name}: the parameter {parameter.name} has no type annotation; write `{parameter.name}: ...`"
+                )
+            hints[parameter.name] = annotations[parameter.name]
             if parameter.default is parameter.empty:
-                self._needed = len(hints)
+                self._required_count = len(hints)
             if parameter.kind is not parameter.KEYWORD_ONLY:
-                self._positional = len(hints)
-        self._names = [*hints]
-        self._row = Row(hints, f"{name}, parameter ")
+                self._positional_count = len(hints)
+        self._parameter_names = [*hints]
+        self._arguments_codec = ArgumentsCodec(hints, f"{name}, parameter ")
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Raises TypeError where they do not fit the parameters, Unfit where one does not fit its type."""
-        if kwargs or not len(args) == self._positional == len(self._names):
+        """Encode the arguments, filling in defaults.
+
+        Raises `TypeError` if they do not match the signature, or `SerializationError` if one has the wrong type.
+        """
+        if kwargs or not len(args) == self._positional_count == len(self._parameter_names):
             bound = self._signature.bind(None, *args, **kwargs)
             bound.apply_defaults()
             args = list(bound.arguments.values())[1:]
-        return self._row.encode(args)
+        return self._arguments_codec.encode(args)
 
-    def decode(self, encoded: msgspec.Raw) -> Call:
-        """Raises Unfit."""
-        args = self._row.decode(encoded)
-        if len(args) < self._needed:
-            raise Unfit(f"there is no {self._names[len(args)]}")
-        named = dict(zip(self._names[self._positional :], args[self._positional :], strict=False))
-        return Call(self._name, self._method, args[: self._positional], named)
+    def decode(self, encoded: msgspec.Raw) -> CommandCall:
+        """Decode the arguments into a call. Raises `SerializationError`."""
+        args = self._arguments_codec.decode(encoded)
+        if len(args) < self._required_count:
+            raise SerializationError(f"missing required argument {self._parameter_names[len(args)]}")
+        kwargs = dict(
+            zip(self._parameter_names[self._positional_count :], args[self._positional_count :], strict=False)
+        )
+        return CommandCall(self._name, self._method, args[: self._positional_count], kwargs)

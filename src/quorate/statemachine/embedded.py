@@ -1,4 +1,4 @@
-"""Several nodes in one process: for tests, and for what is durable and needs no other machine."""
+"""Runs a cluster of replicated state machines in one process, with temporary data directories, for tests."""
 
 from __future__ import annotations
 
@@ -20,18 +20,38 @@ M = TypeVar("M", bound=StateMachine)
 async def embedded_cluster(
     factory: Callable[[], M], nodes: int = 3, protocol: str = "raft", **settings: Any
 ) -> AsyncIterator[list[AsyncReplicated[M]]]:
-    """Nodes that talk over loopback, ready; their folders are gone at the end.  `settings` as of `AsyncReplicated`.
+    """Start a temporary cluster on the loopback interface, and yield its nodes once they are ready.
 
-    Each may be stopped and started again.  Raises what `AsyncReplicated` and its `start` raise.
+    Each node can be stopped and restarted individually. On exit, all nodes are stopped and their data is deleted.
+
+    Args:
+        factory: Creates an instance of the state machine. This is usually the class itself.
+        nodes: The number of nodes.
+        protocol: The consensus protocol: "raft", "paxos" or "zab".
+        **settings: Further keyword arguments for `AsyncReplicated`.
+
+    Yields:
+        The nodes, indexed by node ID.
+
+    Raises:
+        TypeError: The class cannot be replicated.
+        CannotStart: A setting is invalid, or a node failed to start.
+
+    Example:
+        ```python
+        async with quorate.embedded_cluster(Stock) as nodes:
+            await nodes[0].submit(Stock.add, "apples", 3)
+            assert await nodes[1].query(Stock.count, "apples") == 3
+        ```
     """
-    with tempfile.TemporaryDirectory(prefix="quorate-") as folder, loopback_ports(nodes) as ports:
+    with tempfile.TemporaryDirectory(prefix="quorate-") as directory, loopback_ports(nodes) as ports:
         members = {node: f"127.0.0.1:{port}" for node, port in enumerate(ports)}
         cluster = [
             AsyncReplicated(
                 factory,
                 node=node,
                 members=members,
-                data_dir=Path(folder, f"node-{node}"),
+                data_dir=Path(directory, f"node-{node}"),
                 protocol=protocol,
                 **settings,
             )
@@ -47,11 +67,15 @@ async def embedded_cluster(
 
 @contextmanager
 def loopback_ports(count: int) -> Iterator[list[int]]:
-    """Ports of 127.0.0.1 on which listeners that set SO_REUSEADDR may listen, as asyncio's do, and nobody else gets."""
+    """Reserve `count` free ports on 127.0.0.1 for the duration of the context.
+
+    Listeners that set `SO_REUSEADDR`, as asyncio's do, can bind to them. The kernel does not assign them to other
+    sockets.
+    """
     with ExitStack() as stack:
-        holders = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for holder in holders:
-            holder.bind(("127.0.0.1", 0))
-            # Only now: so the port was free, and stays taken for whoever asks for any free one.
-            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        yield [holder.getsockname()[1] for holder in holders]
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for sock in sockets:
+            sock.bind(("127.0.0.1", 0))
+            # Set the option after binding, so that the port was really free and stays reserved against binds to port 0.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        yield [sock.getsockname()[1] for sock in sockets]

@@ -1,4 +1,4 @@
-"""Callers in this process as `quorate.services.api.Door`: no clients and no sockets."""
+"""A `quorate.services.api.Frontend` for callers in the same process, without any network listener."""
 
 from __future__ import annotations
 
@@ -8,116 +8,137 @@ from typing import TypeAlias
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.errors import OutcomeUnknown, Refused
-from quorate.services.api import Freshness, Group, Reading
-from quorate.services.api import Refused as Why
-from quorate.statemachine.store import Failed, Result
+from quorate.services.api import Group, ReadInfo, ReadOptions, RejectReason
+from quorate.statemachine.store import CommandFailure, Result
 
 Waiter: TypeAlias = "asyncio.Future[Result]"
 
 
-class CallerDoor:
-    """Between the group and those who await its answers.  Reads no state of the store's."""
+class InProcessFrontend:
+    """Submits commands and reads from local callers to a group, and resolves their futures with the results.
 
-    def __init__(self, group: Group, changed: Callable[[], None], led: Callable[[Leadership], None]) -> None:
-        """`changed` is called after commands were applied or a snapshot was installed, `led` with each leadership."""
+    It never reads the state of the store.
+    """
+
+    def __init__(
+        self, group: Group, on_change: Callable[[], None], on_leadership: Callable[[Leadership], None]
+    ) -> None:
+        """Attach to `group`.
+
+        Args:
+            group: The group that replicates the state machine.
+            on_change: Called after commands are applied or a snapshot is installed.
+            on_leadership: Called with the new leadership whenever it changes.
+        """
         self.group = group
-        self._changed = changed
-        self._led = led
-        self._room = asyncio.Event()
-        """Set unless the group is congested."""
-        self._room.set()
-        self._waiting = 0
-        self._readers: dict[asyncio.Future[Reading | None], None] = {}
+        self._on_change = on_change
+        self._on_leadership = on_leadership
+        self._has_capacity = asyncio.Event()
+        """This event is set unless the group is overloaded."""
+        self._has_capacity.set()
+        self._in_flight = 0
+        self._pending_reads: dict[asyncio.Future[ReadInfo | None], None] = {}
         self._stopped = False
 
     async def submit(self, command: bytes) -> Result:
-        """What the store made of it.  Raises the machine's CommandError, Refused or OutcomeUnknown."""
-        while self.group.congested() and not self._stopped:
-            self._room.clear()
-            await self._room.wait()
+        """Submit an encoded command once the group has capacity, and return its result.
+
+        Raises the state machine's `CommandError`, `Refused` or `OutcomeUnknown`.
+        """
+        while self.group.is_overloaded() and not self._stopped:
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
         if self._stopped:
-            raise _refused(Why.STOPPING)
+            raise _rejection_error(RejectReason.STOPPING)
         future: Waiter = asyncio.get_running_loop().create_future()
-        self._waiting += 1
+        self._in_flight += 1
         self.group.submit([command], [future])
         return await future
 
-    async def read(self, freshness: Freshness) -> Reading | None:
-        """Until this node's machine is as fresh as that; None where nobody could vouch for it."""
+    async def read(self, options: ReadOptions) -> ReadInfo | None:
+        """Wait until the local state satisfies `options`. Return `None` if no leader could confirm that it does."""
         if self._stopped:
             return None
-        future: asyncio.Future[Reading | None] = asyncio.get_running_loop().create_future()
-        self._readers[future] = None
-        future.add_done_callback(self._readers.pop)
-        self.group.read(freshness, lambda reading: None if future.done() else future.set_result(reading))
+        future: asyncio.Future[ReadInfo | None] = asyncio.get_running_loop().create_future()
+        self._pending_reads[future] = None
+        future.add_done_callback(self._pending_reads.pop)
+        self.group.read(options, lambda read_info: None if future.done() else future.set_result(read_info))
         return await future
 
-    # --- services.interface.Door -------------------------------------------------------------
+    # --- services.api.Frontend -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """There is nothing to listen on.  The store is restored by now."""
-        self._changed()
+        """Report the initial state, which the store has restored by now. There are no listeners to start."""
+        self._on_change()
 
     async def open(self) -> None:
-        """No clients connect."""
+        """Do nothing, because there are no network clients to admit."""
 
     async def stop(self) -> None:
-        """By now the group has answered, refused or lost every command; reads it only forgets."""
+        """Wake all waiting callers. The group has already resolved every command, but it silently drops pending
+        reads.
+        """
         self._stopped = True
-        self._room.set()
-        for reader in self._readers:
-            if not reader.done():  # it leaves only in the loop's next turn
-                reader.set_result(None)
+        self._has_capacity.set()
+        for future in self._pending_reads:
+            if not future.done():  # a finished future is removed only in the next event loop iteration
+                future.set_result(None)
 
-    def applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+    def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
-                if isinstance(result, Failed):
+                if isinstance(result, CommandFailure):
                     self._fail(waiter, result.error)
                     continue
-                self._waiting -= 1
+                self._in_flight -= 1
                 if not waiter.done():
                     waiter.set_result(result)
-        self._changed()
+        self._on_change()
 
-    def refused(self, waiters: Sequence[Waiter], why: Why) -> None:
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         for waiter in waiters:
-            self._fail(waiter, _refused(why))
+            self._fail(waiter, _rejection_error(reason))
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
         for waiter in waiters:
-            self._fail(waiter, OutcomeUnknown("whether it was carried out is unknown: the leader was lost meanwhile"))
+            self._fail(
+                waiter,
+                OutcomeUnknown(
+                    "the command may or may not have been applied: the leader was lost while it was in flight"
+                ),
+            )
 
-    def restored(self) -> None:
-        self._changed()
+    def on_restored(self) -> None:
+        self._on_change()
 
-    def relieved(self) -> None:
-        self._room.set()
+    def on_drain(self) -> None:
+        self._has_capacity.set()
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        self._led(leadership)
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        self._on_leadership(leadership)
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        raise ValueError("the door of callers sends no notes")
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        raise ValueError("unexpected message: the in-process frontend does not exchange messages")
 
     def tick(self, now_ms: int) -> None:
-        """Nothing here depends on time."""
+        """Do nothing, because this frontend has no timers."""
 
-    def summary(self) -> dict[str, int]:
-        return {"in_flight": self._waiting}
+    def stats(self) -> dict[str, int]:
+        return {"in_flight": self._in_flight}
 
-    def showcase(self) -> None:
-        """Nobody sees its data."""
+    def data_browser(self) -> None:
+        """Return `None`, because the console cannot browse a user's state machine."""
 
-    # --- inside ------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
     def _fail(self, waiter: Waiter, error: Exception) -> None:
-        self._waiting -= 1
+        self._in_flight -= 1
         if not waiter.done():
             waiter.set_exception(error)
-            # Whoever submitted it may have stopped waiting; that is no error of the loop's.
+            # Mark the exception as retrieved. The caller may have stopped waiting, which asyncio should not log as an
+            # error.
             waiter.exception()
 
 
-def _refused(why: Why) -> Refused:
-    return Refused(f"not carried out: {why.value}")
+def _rejection_error(reason: RejectReason) -> Refused:
+    return Refused(f"the command was not applied: {reason.value}")

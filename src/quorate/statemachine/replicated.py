@@ -1,4 +1,8 @@
-"""One node that replicates a user's class."""
+"""Defines `AsyncReplicated`, which runs one cluster node for a user's state machine on an asyncio event loop.
+
+It hosts a regular `Node` with a single service, whose store wraps the user's class and whose frontend serves callers in
+the same process.
+"""
 
 from __future__ import annotations
 
@@ -36,50 +40,71 @@ from quorate.node.config.config import (
 from quorate.node.config.security import LISTENERS, is_loopback
 from quorate.node.host.environment import Environment
 from quorate.node.node import HostedService, Node
-from quorate.node.rejoin import DAMAGED, start_node
-from quorate.node.security.context import Guards
-from quorate.runtime.format_version import UnknownFormat
-from quorate.services.api import DoorConfig, Freshness, Group, Reading, Service
+from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
+from quorate.node.security.context import SecurityContext
+from quorate.runtime.format_version import UnknownFormatError
+from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, Service
 from quorate.statemachine.base import StateMachine
-from quorate.statemachine.frontend import CallerDoor
+from quorate.statemachine.frontend import InProcessFrontend
 from quorate.statemachine.reads import Consistency, StateMachineReader
-from quorate.statemachine.store import Definition, Store, ask
-from quorate.storage.datadir.metadata import IdentityMismatch
-from quorate.storage.disk.posix import RealDisk
-from quorate.storage.wal.errors import LogSyncFailed
+from quorate.statemachine.store import MachineDefinition, StateMachineStore, run_query
+from quorate.storage.datadir.metadata import IdentityMismatchError
+from quorate.storage.disk.posix import PosixDisk
+from quorate.storage.wal.errors import WalSyncError
 
 M = TypeVar("M", bound=StateMachine)
 R = TypeVar("R")
 P = ParamSpec("P")
 
 GROUP_ID: Final = 64
-"""Stands in logs, snapshots and messages, so it never changes; far from those of Quorate's own services."""
-SERVICE: Final = "statemachine"
-PATIENCE_S: Final = 3.0
-"""How long a command or a read waits for a cluster and a leader before it is refused."""
-LOOK_AGAIN_S: Final = 0.05
-"""A read that found no leader that could vouch asks again after this, at the latest."""
+"""This ID is stored in logs, snapshots and messages, so it must never change. It is far from the IDs of the built-in
+services.
+"""
+SERVICE_NAME: Final = "statemachine"
+LEADER_WAIT_TIMEOUT_S: Final = 3.0
+"""How long a command or a read waits for the cluster to form and elect a leader before it is rejected."""
+READ_RETRY_INTERVAL_S: Final = 0.05
+"""The longest wait before retrying a read that no leader could confirm."""
 MAX_SEGMENT_BYTES: Final = 16 << 20
-_CANNOT_START: Final = (*DAMAGED, IdentityMismatch, UnknownFormat, LogSyncFailed, OSError)
-_NOBODY: Final = Leadership(Role.FOLLOWER, None, 0)
+_STARTUP_ERRORS: Final = (*CORRUPTION_ERRORS, IdentityMismatchError, UnknownFormatError, WalSyncError, OSError)
+_NO_LEADER: Final = Leadership(Role.FOLLOWER, None, 0)
 
 
 class AsyncReplicated(Generic[M]):
-    """One node of a cluster that replicates the class which `factory` makes.
+    """One node of a cluster that replicates a user-defined `StateMachine`, with an asyncio API.
 
-        async with quorate.AsyncReplicated(Stock, node=0, members={0: "10.0.0.1:7000", ...}, data_dir="data") as stock:
+    Every node holds an instance of the class and applies the same commands in the same order. Commands and queries can
+    be sent to any node. `Replicated` is the blocking equivalent.
+
+    Args:
+        factory: Creates an instance of the state machine. This is usually the class itself.
+        node: The ID of this node.
+        members: Maps the ID of every node to its peer address, as "host:port".
+        data_dir: The directory in which this node stores its data.
+        protocol: The consensus protocol: "raft", "paxos" or "zab". It cannot be changed once the cluster has formed.
+        name: The name of the cluster. The default is the name of the class.
+        join: Whether this node is being added to a running cluster.
+        admin: The "host:port" address at which `quorate status` and `quorate member` reach this node.
+        tls: The paths of this node's certificate, its key and the CA certificate, as created by `quorate certs`. This
+            is required unless the node's address is a loopback address or `insecure` is set.
+        secret_file: The path of a file with a secret that all nodes share. Peers that do not know it are rejected.
+        insecure: Allow plaintext connections between machines.
+        election_timeout_ms: Milliseconds without contact with the leader before an election can start. At least 50.
+        max_command_bytes: The maximum size of an encoded command, in bytes.
+        snapshot_threshold_bytes: The growth of the log, in bytes, that triggers a snapshot. At least 256 KiB.
+
+    Raises:
+        TypeError: The class cannot be replicated.
+        CannotStart: A setting is invalid.
+
+    Example:
+        ```python
+        members = {0: "127.0.0.1:7000", 1: "127.0.0.1:7001", 2: "127.0.0.1:7002"}
+        async with quorate.AsyncReplicated(Stock, node=0, members=members, data_dir="data") as stock:
+            await stock.wait_ready()
             await stock.submit(Stock.add, "apples", 3)
-
-    `members` maps every node's id to its peer address, "host:port".  `data_dir` is this node's folder.  `protocol` is
-    "raft", "paxos" or "zab", for good.  `name` is the cluster's, by default the class's.  `join` for a node that is
-    added to a cluster that serves.  `admin`, "host:port", is where `quorate status` and `quorate member` reach this
-    node.  Sizes are in bytes, times in milliseconds.
-
-    On several machines the nodes need `tls`: paths of this node's certificate, its key and the authority's certificate,
-    as `quorate certs` makes them.  `insecure` allows them to speak in the clear all the same.  `secret_file` is the
-    path of a file that all nodes have alike: whoever does not know what stands in it is no peer.
-
-    Raises TypeError where the class cannot be replicated, and CannotStart for settings that are wrong.
+            print(await stock.query(Stock.count, "apples"))
+        ```
     """
 
     def __init__(
@@ -100,148 +125,153 @@ class AsyncReplicated(Generic[M]):
         max_command_bytes: int = 1 << 20,
         snapshot_threshold_bytes: int = 64 << 20,
     ) -> None:
-        self._definition = Definition(factory)
+        self._definition = MachineDefinition(factory)
         if protocol not in PROTOCOLS:
-            raise CannotStart(f"protocol {protocol!r}: there are {', '.join(PROTOCOLS)}")
-        for setting, value, least in (
+            raise CannotStart(f"unknown protocol {protocol!r}: use one of {', '.join(PROTOCOLS)}")
+        for setting, value, minimum in (
             ("election_timeout_ms", election_timeout_ms, 50),
             ("max_command_bytes", max_command_bytes, 1),
             ("snapshot_threshold_bytes", snapshot_threshold_bytes, 1 << 18),
         ):
-            if value < least:
-                raise CannotStart(f"{setting} = {value}: must be at least {least}")
+            if value < minimum:
+                raise CannotStart(f"{setting} = {value}: must be at least {minimum}")
         name = name or self._definition.name
         if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", name) is None:
             raise CannotStart(f"name {name!r}: must be 1 to 64 letters, digits, '.', '_' or '-'")
-        addresses = _addresses(node, members)
+        addresses = _parse_members(node, members)
         if tls is None and not insecure and not is_loopback(addresses[node].host):
             raise CannotStart(
-                f"members[{node}] = {members[node]!r}: other machines can connect, and nodes would speak in the clear. "
-                "Give tls=(cert, key, ca), which `quorate certs` makes, or insecure=True if you trust every machine "
-                "that can connect"
+                f"members[{node}] = {members[node]!r}: other machines can connect to this address, and traffic would "
+                "be plaintext. Pass tls=(cert, key, ca) with files from `quorate certs`, or insecure=True if you "
+                "trust every machine that can connect"
             )
-        cert, key, authority = (Path(path).absolute() for path in tls) if tls is not None else (None, None, None)
+        cert, key, ca = (Path(path).absolute() for path in tls) if tls is not None else (None, None, None)
         self._max_command_bytes = max_command_bytes
         self._config = NodeConfig(
             name,
             node,
             Path(data_dir).absolute(),
             addresses,
-            ListenConfig(addresses[node], NO_ADDRESS if admin is None else _address("admin", admin)),
+            ListenConfig(addresses[node], NO_ADDRESS if admin is None else _parse_setting_address("admin", admin)),
             protocol,
             join or None,
             TimingConfig(election_timeout_ms, heartbeat_interval_ms=election_timeout_ms * 4 // 15),
-            LimitsConfig(leader_wait_timeout_ms=int(PATIENCE_S * 1000)),
+            LimitsConfig(leader_wait_timeout_ms=int(LEADER_WAIT_TIMEOUT_S * 1000)),
             StorageConfig(min(MAX_SEGMENT_BYTES, snapshot_threshold_bytes // 4), snapshot_threshold_bytes),
             services=(),
-            tls=TlsConfig(cert, key, ca=authority) if cert is not None and key is not None else None,
+            tls=TlsConfig(cert, key, ca=ca) if cert is not None and key is not None else None,
             secret_file=Path(secret_file).absolute() if secret_file is not None else None,
             insecure=LISTENERS if insecure else (),
         )
-        self.leadership = _NOBODY
-        """Who leads, as this node sees it: role, leader, generation (the term, ballot or epoch), ready."""
-        self._led = _Signal()
-        self._changed = _Signal()
-        self._ended = _Signal()
-        self._disk: RealDisk | None = None
+        self.leadership = _NO_LEADER
+        """This node's view of the leadership: its role, the leader, the term (or ballot or epoch), and readiness."""
+        self._leadership_changed = _Signal()
+        self._state_changed = _Signal()
+        self._stopped = _Signal()
+        self._disk: PosixDisk | None = None
         self._node: Node | None = None
-        self._store: Store[M] | None = None
-        self._door: CallerDoor | None = None
-        """None until the node belongs to a cluster."""
+        self._store: StateMachineStore[M] | None = None
+        self._frontend: InProcessFrontend | None = None
+        """This is `None` until the node belongs to a cluster."""
         self._failure: BaseException | None = None
-        self._starting: asyncio.Task[None] | None = None
-        self._stopping: asyncio.Task[None] | None = None
-        self._refreshing: asyncio.Task[None] | None = None
+        self._start_task: asyncio.Task[None] | None = None
+        self._stop_task: asyncio.Task[None] | None = None
+        self._certificate_reload_task: asyncio.Task[None] | None = None
 
-    # --- life --------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the node, also again after `stop`.  It serves once a quorum of the members runs: see `wait_ready`.
+        """Start the node, or restart it after `stop`.
 
-        If the call is cancelled, the node releases its ports and its data directory before the cancellation propagates.
+        The node can serve requests once a quorum of the members is running. Use `wait_ready` to wait for that. If the
+        call is cancelled, the node releases its ports and its data directory before the cancellation propagates.
 
         Raises:
             CannotStart: A port is in use, or the data directory or a certificate cannot be used.
-            StateMachineFailed: The data directory holds data that the class does not understand.
+            StateMachineFailed: The data directory holds data that is incompatible with the class.
             NodeStopped: `stop` was called before the node had started.
+            RuntimeError: The node is already running.
         """
-        if self._disk is not None or any(task and not task.done() for task in (self._starting, self._stopping)):
-            raise RuntimeError("the node runs already")
-        self._failure, self._stopping = None, None
-        # In its own task, so that only `_stop` cancels it, once, and its cleanup is never interrupted.
-        starting = self._starting = asyncio.create_task(self._start(), name="quorate-start")
+        if self._disk is not None or any(task and not task.done() for task in (self._start_task, self._stop_task)):
+            raise RuntimeError("the node is already running")
+        self._failure, self._stop_task = None, None
+        # Start in a separate task, so that only `_stop` cancels it, only once, and its cleanup is never interrupted.
+        start_task = self._start_task = asyncio.create_task(self._start(), name="quorate-start")
         try:
-            await asyncio.wait([starting])
+            await asyncio.wait([start_task])
         except asyncio.CancelledError:
-            starting.add_done_callback(lambda task: task.cancelled() or task.exception())
+            start_task.add_done_callback(lambda task: task.cancelled() or task.exception())
             await self.stop()
             raise
-        if starting.cancelled():
+        if start_task.cancelled():
             await self.stop()
             raise NodeStopped("the node was stopped while it was starting")
-        starting.result()
+        start_task.result()
 
     async def _start(self) -> None:
         try:
-            guards = Guards.post(self._config)
+            security = SecurityContext.from_config(self._config)
         except OSError as error:
             raise CannotStart(f"node {self._config.node} cannot start: {error}") from error
         try:
-            disk = RealDisk(self._config.data)
+            disk = PosixDisk(self._config.data)
         except OSError as error:
-            raise CannotStart(f"the data folder {self._config.data} cannot be used: {error}") from error
-        environment = Environment(disk, _wall_ms, time.monotonic, random.SystemRandom(), os.getpid())
-        service = Service(SERVICE, self._create_store, self._create_door)
+            raise CannotStart(f"the data directory {self._config.data} cannot be used: {error}") from error
+        environment = Environment(disk, _wall_clock_ms, time.monotonic, random.SystemRandom(), os.getpid())
+        service = Service(SERVICE_NAME, self._create_store, self._create_frontend)
         hosted = HostedService(GROUP_ID, service, "", 0)
         try:
             self._disk = disk
             self._node = await start_node(
-                self._config, disk, lambda settings: Node(settings, environment, [hosted], guards=guards)
+                self._config, disk, lambda settings: Node(settings, environment, [hosted], security=security)
             )
         except BaseException as error:
-            self._forget()
-            if isinstance(error, _CANNOT_START):
+            self._release_resources()
+            if isinstance(error, _STARTUP_ERRORS):
                 raise CannotStart(f"node {self._config.node} cannot start: {error}") from error
             raise
-        self._node.failed.add_done_callback(lambda failed: self._fail(failed.result()))
-        if guards.tls:
-            self._refreshing = asyncio.create_task(guards.keep_fresh(asyncio.Event()), name="quorate-certificates")
+        self._node.failed.add_done_callback(lambda failed: self._on_failure(failed.result()))
+        if security.tls:
+            self._certificate_reload_task = asyncio.create_task(
+                security.reload_forever(asyncio.Event()), name="quorate-certificates"
+            )
 
     async def stop(self) -> None:
-        """Hand leadership over, refuse what waits, and stop.  What is under way is OutcomeUnknown to its callers.
+        """Stop the node, after transferring leadership if it is the leader.
 
-        A `start` that is still in progress is aborted.
+        Commands that are still queued raise `Refused`, and commands in flight raise `OutcomeUnknown`. A `start` that is
+        still in progress is aborted.
         """
-        if self._node is None and all(task is None or task.done() for task in (self._starting, self._stopping)):
+        if self._node is None and all(task is None or task.done() for task in (self._start_task, self._stop_task)):
             return
-        if self._stopping is None:
-            self._stopping = asyncio.create_task(self._stop(), name="quorate-stop")
-        await asyncio.shield(self._stopping)
+        if self._stop_task is None:
+            self._stop_task = asyncio.create_task(self._stop(), name="quorate-stop")
+        await asyncio.shield(self._stop_task)
 
     async def _stop(self) -> None:
         try:
-            if self._starting is not None and self._starting.cancel():
-                await asyncio.wait([self._starting])
+            if self._start_task is not None and self._start_task.cancel():
+                await asyncio.wait([self._start_task])
             if self._node is not None:
                 await self._node.stop()
         finally:
-            self._forget()
+            self._release_resources()
 
-    def _fail(self, error: BaseException) -> None:
-        if self._stopping is None and self._node is not None:
+    def _on_failure(self, error: BaseException) -> None:
+        if self._stop_task is None and self._node is not None:
             self._failure = error
-            self._stopping = asyncio.create_task(self._stop(), name="quorate-stop")
-            # Whoever waits for the node hears of why it failed, not of what came of that.
-            self._stopping.add_done_callback(lambda stopped: stopped.cancelled() or stopped.exception())
+            self._stop_task = asyncio.create_task(self._stop(), name="quorate-stop")
+            # Discard any error from the shutdown, because callers should see the original failure.
+            self._stop_task.add_done_callback(lambda stopped: stopped.cancelled() or stopped.exception())
 
-    def _forget(self) -> None:
-        if self._refreshing is not None:
-            self._refreshing.cancel()
+    def _release_resources(self) -> None:
+        if self._certificate_reload_task is not None:
+            self._certificate_reload_task.cancel()
         if self._disk is not None:
             self._disk.close()
-        self._disk = self._node = self._store = self._door = None
-        self.leadership = _NOBODY
-        for signal in (self._led, self._changed, self._ended):
+        self._disk = self._node = self._store = self._frontend = None
+        self.leadership = _NO_LEADER
+        for signal in (self._leadership_changed, self._state_changed, self._stopped):
             signal.set()
 
     async def __aenter__(self) -> Self:
@@ -249,229 +279,340 @@ class AsyncReplicated(Generic[M]):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.stop()
 
-    def _create_store(self) -> Store[M]:
-        self._store = Store(self._definition)
+    def _create_store(self) -> StateMachineStore[M]:
+        self._store = StateMachineStore(self._definition)
         return self._store
 
-    def _create_door(self, store: Any, group: Group, config: DoorConfig) -> CallerDoor:
-        self._door = CallerDoor(group, self._changed.set, self._lead)
-        return self._door
+    def _create_frontend(self, store: Any, group: Group, config: FrontendConfig) -> InProcessFrontend:
+        self._frontend = InProcessFrontend(group, self._state_changed.set, self._on_leadership_change)
+        return self._frontend
 
-    def _lead(self, leadership: Leadership) -> None:
+    def _on_leadership_change(self, leadership: Leadership) -> None:
         self.leadership = leadership
-        self._led.set()
+        self._leadership_changed.set()
 
     # --- commands and reads ------------------------------------------------------------------
 
     async def submit(self, command: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Have a command replicated and carried out; what the method returned.  On any node.
+        """Replicate a command, apply it, and return its result. This works on any node, not only the leader.
 
-        Raises the CommandError that it raised; Refused where it certainly was not and never will be carried out;
-        OutcomeUnknown where it may have been, or may be yet; InvalidCommand and NodeStopped where nothing was
-        submitted.
+        Args:
+            command: A method decorated with `@command`, such as `Stock.add`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            A deep copy of the method's return value.
+
+        Raises:
+            CommandError: The method raised this error. The command was applied.
+            Refused: The command was not applied and never will be, so it is safe to retry.
+            OutcomeUnknown: The command may have been applied, or may still be applied later.
+            InvalidCommand: The method is not a command, or its arguments are invalid or too large. Nothing was
+                submitted.
+            NodeStopped: The node is not running. Nothing was submitted.
+
+        Example:
+            ```python
+            total = await stock.submit(Stock.add, "apples", 3)
+            ```
         """
-        data = self._definition.commands.encode(command, args, kwargs)
+        data = self._definition.command_codec.encode(command, args, kwargs)
         if len(data) > self._max_command_bytes:
-            raise InvalidCommand(f"a command of {len(data)} bytes: max_command_bytes is {self._max_command_bytes}")
-        door = await self._joined(asyncio.get_running_loop().time() + PATIENCE_S)
+            raise InvalidCommand(
+                f"the command has {len(data)} bytes, but max_command_bytes is {self._max_command_bytes}"
+            )
+        frontend = await self._wait_for_frontend(asyncio.get_running_loop().time() + LEADER_WAIT_TIMEOUT_S)
         try:
-            result: R = await door.submit(data)
+            result: R = await frontend.submit(data)
         except OutcomeUnknown as error:
             if self._failure is not None:
                 raise OutcomeUnknown(
-                    f"whether it was carried out is unknown: {_tell(self._failure)}"
+                    f"the command may or may not have been applied: {_describe_failure(self._failure)}"
                 ) from self._failure
             raise error
         return result
 
     async def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Ask this node's machine once it has applied all that was answered anywhere before this call: linearizable.
+        """Run a linearizable read on this node's state machine.
 
-        `function` must change nothing, so it may not call commands: InvalidCommand.  Raises Refused where nobody could
-        vouch for what is current, NodeStopped, and what `function` raises.
+        The function runs once this node has applied every command that completed, on any node, before this call. Any
+        exception that it raises is propagated.
+
+        Args:
+            function: A read-only method, or any function that takes the state machine as its first argument. It must
+                not change the state.
+            *args: Positional arguments for `function`.
+            **kwargs: Keyword arguments for `function`.
+
+        Returns:
+            A deep copy of the function's result.
+
+        Raises:
+            Refused: No leader confirmed the read index in time.
+            InvalidCommand: The function called a command.
+            NodeStopped: The node is not running.
+
+        Example:
+            ```python
+            count = await stock.query(Stock.count, "apples")
+            ```
         """
-        machine, _ = await self._read(Freshness())
-        return ask(machine, function, *args, **kwargs)  # type: ignore[no-any-return]
+        machine, _ = await self._read(ReadOptions())
+        return run_query(machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
     def reader(
         self, consistency: Consistency = "strong", *, max_age: float | None = None, token: int = 0
     ) -> StateMachineReader[M]:
-        """Queries that may be older, and are answered without a word to other nodes, most of them.
+        """Return a reader whose queries can trade freshness for speed. Most weaker reads need no network round trip.
 
-        With `max_age` an answer may be so many seconds old.  "session" has all that the reader has seen, at another
-        node too, if its `token` is handed on; "eventual" is what the node has.  Raises ValueError for other words.
+        Args:
+            consistency: "strong" is linearizable. "session" includes everything that the reader has seen before.
+                "eventual" returns this node's current state.
+            max_age: The maximum staleness of a result, in seconds. If given, it overrides `consistency`.
+            token: A session token from an earlier reader or from the `token` property, possibly of another node. It
+                continues that session.
+
+        Raises:
+            ValueError: The consistency level is unknown.
+
+        Example:
+            ```python
+            reader = other_node.reader("session", token=stock.token)
+            count = await reader.query(Stock.count, "apples")
+            ```
         """
         return StateMachineReader(self._read, consistency, max_age, token)
 
-    async def _read(self, freshness: Freshness) -> tuple[M, Reading]:
-        """The machine, as fresh as that until the caller waits again.  Raises what `query` raises."""
+    async def _read(self, options: ReadOptions) -> tuple[M, ReadInfo]:
+        """Wait until the state machine satisfies `options`, and return it. Raises `Refused` or `NodeStopped`.
+
+        The caller must use the state machine before its next `await`.
+        """
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + PATIENCE_S
-        while (reading := await (await self._joined(until_s)).read(freshness)) is None:
-            if loop.time() >= until_s:
-                raise Refused("not read: no leader could vouch for what is current")
-            await self._led.wait(self._led.times, LOOK_AGAIN_S)
-        self._check_runs()
-        assert self._store is not None and self._door is not None
-        # The machine may have come on since `reading`.
-        return self._store.machine, replace(reading, token=self._door.group.token())
+        deadline_s = loop.time() + LEADER_WAIT_TIMEOUT_S
+        while (read_info := await (await self._wait_for_frontend(deadline_s)).read(options)) is None:
+            if loop.time() >= deadline_s:
+                raise Refused(
+                    "read failed: no leader confirmed that this node is up to date; retry, or use a weaker "
+                    "consistency level"
+                )
+            await self._leadership_changed.wait(self._leadership_changed.version, READ_RETRY_INTERVAL_S)
+        self._check_running()
+        assert self._store is not None and self._frontend is not None
+        # More commands may have been applied since `read_info` was created, so refresh the token.
+        return self._store.machine, replace(read_info, token=self._frontend.group.session_token())
 
     @property
     def token(self) -> int:
-        """A session token for `reader`, covering everything that this node has applied.  Raises NodeStopped."""
-        self._check_runs()
-        return 0 if self._door is None else self._door.group.token()
+        """A session token for `reader` that covers everything this node has applied.
+
+        Raises:
+            NodeStopped: The node is not running.
+        """
+        self._check_running()
+        return 0 if self._frontend is None else self._frontend.group.session_token()
 
     def query_local(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Ask this node's machine as it is: what it says was true, perhaps long ago.
+        """Run a read-only function on this node's current state, which may be arbitrarily stale.
 
-        Raises NodeStopped, Refused where this node belongs to no cluster yet, and what `function` raises.
+        This does not contact other nodes. Any exception that the function raises is propagated.
+
+        Args:
+            function: A read-only method, or any function that takes the state machine as its first argument.
+            *args: Positional arguments for `function`.
+            **kwargs: Keyword arguments for `function`.
+
+        Returns:
+            A deep copy of the function's result.
+
+        Raises:
+            Refused: This node does not belong to a cluster yet.
+            InvalidCommand: The function called a command.
+            NodeStopped: The node is not running.
         """
-        self._check_runs()
+        self._check_running()
         if self._store is None:
-            raise Refused(f"not read: {self._waiting_for()}")
-        return ask(self._store.machine, function, *args, **kwargs)  # type: ignore[no-any-return]
+            raise Refused(f"read failed: {self._not_ready_reason()}")
+        return run_query(self._store.machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
-    async def _joined(self, until_s: float) -> CallerDoor:
-        """The door, once there is one.  Raises Refused where there is none by then, and NodeStopped."""
+    async def _wait_for_frontend(self, deadline_s: float) -> InProcessFrontend:
+        """Wait until the node belongs to a cluster, and return its frontend.
+
+        Raises `Refused` at the deadline, or `NodeStopped`.
+        """
         while True:
-            self._check_runs()
-            if self._door is not None:
-                return self._door
-            left_s = until_s - asyncio.get_running_loop().time()
-            if left_s <= 0:
-                raise Refused(f"not carried out: {self._waiting_for()}")
-            await self._changed.wait(self._changed.times, left_s)
+            self._check_running()
+            if self._frontend is not None:
+                return self._frontend
+            remaining_s = deadline_s - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
+                raise Refused(f"the request was not executed: {self._not_ready_reason()}")
+            await self._state_changed.wait(self._state_changed.version, remaining_s)
 
-    def _check_runs(self) -> None:
+    def _check_running(self) -> None:
         if self._failure is not None:
-            raise NodeStopped(_tell(self._failure)) from self._failure
+            raise NodeStopped(_describe_failure(self._failure)) from self._failure
         if self._node is None:
-            raise NodeStopped("this node does not run")
+            raise NodeStopped("this node is not running")
 
-    def _waiting_for(self) -> str:
+    def _not_ready_reason(self) -> str:
         return (self._node and self._node.status()["waiting_for"]) or "this node is starting"
 
     # --- events ------------------------------------------------------------------------------
 
     @property
     def leader(self) -> int | None:
-        """The node that leads, as this one sees it; None where nobody does."""
+        """The ID of the leader as seen by this node, or `None` if no leader is known."""
         return self.leadership.leader
 
     @property
     def is_leader(self) -> bool:
-        """This node leads, and is ready to."""
+        """Whether this node is the leader and is ready to serve."""
         return self.leadership.role is Role.LEADER and self.leadership.ready
 
     async def leadership_changes(self) -> AsyncIterator[Leadership]:
-        """The present leadership and every later one; only the last where several came.  Ends with the node.
+        """Yield the current leadership and then each change to it, until the node stops.
 
-        Raises NodeStopped where the node fails.
+        If several changes happen between two iterations, only the latest is yielded.
+
+        Raises:
+            NodeStopped: The node failed.
+
+        Example:
+            ```python
+            async for leadership in stock.leadership_changes():
+                print("the leader is", leadership.leader)
+            ```
         """
-        told: Leadership | None = None
-        while self._goes_on():
-            times = self._led.times
-            if self.leadership != told:
-                told = self.leadership
-                yield told
-            await self._led.wait(times)
+        last_yielded: Leadership | None = None
+        while self._should_continue():
+            seen_version = self._leadership_changed.version
+            if self.leadership != last_yielded:
+                last_yielded = self.leadership
+                yield last_yielded
+            await self._leadership_changed.wait(seen_version)
 
     async def changes(self) -> AsyncIterator[None]:
-        """At once, and whenever commands were carried out here since, whoever submitted them.  Ends with the node.
+        """Yield once as soon as the state is available, and again after it may have changed, until the node stops.
 
-        Raises NodeStopped where the node fails.
+        This covers commands submitted on any node. Several commands may result in a single notification.
+
+        Raises:
+            NodeStopped: The node failed.
+
+        Example:
+            ```python
+            async for _ in stock.changes():
+                print(stock.query_local(Stock.count, "apples"))
+            ```
         """
-        while self._goes_on():
-            times = self._changed.times
+        while self._should_continue():
+            seen_version = self._state_changed.version
             if self._store is not None:
                 yield
-            await self._changed.wait(times)
+            await self._state_changed.wait(seen_version)
 
     async def wait_ready(self) -> None:
-        """Until the cluster is formed and this node has a leader.  Raises NodeStopped."""
+        """Wait until the cluster has formed and this node knows the leader.
+
+        Raises:
+            NodeStopped: The node is not running.
+        """
         while True:
-            self._check_runs()
+            self._check_running()
             if self.leader is not None:
                 return
-            await self._led.wait(self._led.times)
+            await self._leadership_changed.wait(self._leadership_changed.version)
 
     async def wait_stopped(self) -> None:
-        """Until the node has stopped.  Raises why it failed, if it did: StateMachineFailed, or what befell its disk."""
+        """Wait until the node has stopped. If it failed, raise the cause, such as `StateMachineFailed` or a disk
+        error.
+        """
         while self._node is not None:
-            await self._ended.wait(self._ended.times)
+            await self._stopped.wait(self._stopped.version)
         if self._failure is not None:
             raise self._failure
 
-    def _goes_on(self) -> bool:
+    def _should_continue(self) -> bool:
+        """Return whether the node is running. Raise `NodeStopped` if it has failed."""
         if self._failure is not None:
-            self._check_runs()
+            self._check_running()
         return self._node is not None
 
     def status(self) -> dict[str, Any]:
-        """All that the node knows of itself, as `quorate status --json` shows it.  Raises NodeStopped."""
-        self._check_runs()
+        """Return this node's status, in the form that `quorate status --json` shows.
+
+        Raises:
+            NodeStopped: The node is not running.
+        """
+        self._check_running()
         assert self._node is not None
         return self._node.status()
 
 
 class _Signal:
-    """Wakes all who wait.  Who has looked at `times` first misses nothing."""
+    """A repeatable notification that wakes all waiting tasks.
+
+    A task that reads `version` first and passes it to `wait` cannot miss a notification.
+    """
 
     def __init__(self) -> None:
-        self.times = 0
-        """How often it was set."""
-        self._waiting: dict[asyncio.Future[None], None] = {}
+        self.version = 0
+        """The number of times that `set` has been called."""
+        self._waiters: dict[asyncio.Future[None], None] = {}
 
     def set(self) -> None:
-        self.times += 1
-        waiting, self._waiting = self._waiting, {}
-        for future in waiting:
+        self.version += 1
+        waiters, self._waiters = self._waiters, {}
+        for future in waiters:
             if not future.done():
                 future.set_result(None)
 
-    async def wait(self, times: int, limit_s: float | None = None) -> None:
-        """Until it was set more than so often, or the limit is over."""
-        if self.times > times:
+    async def wait(self, seen_version: int, timeout_s: float | None = None) -> None:
+        """Wait until `version` exceeds `seen_version` or the timeout expires."""
+        if self.version > seen_version:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting[future] = None
+        self._waiters[future] = None
         try:
-            await asyncio.wait([future], timeout=limit_s)
+            await asyncio.wait([future], timeout=timeout_s)
         finally:
-            self._waiting.pop(future, None)
+            self._waiters.pop(future, None)
 
 
-def _addresses(node: int, members: Mapping[int, str]) -> Mapping[int, Address]:
-    """Raises CannotStart."""
+def _parse_members(node: int, members: Mapping[int, str]) -> Mapping[int, Address]:
+    """Parse and validate the members' addresses. Raises `CannotStart`."""
     if not 1 <= len(members) <= MAX_MEMBERS:
-        raise CannotStart(f"members has {len(members)} nodes: there can be 1 to {MAX_MEMBERS}")
+        raise CannotStart(f"members has {len(members)} nodes: it must have 1 to {MAX_MEMBERS}")
     if node not in members:
         raise CannotStart(f"node {node} is not in members, which lists {', '.join(map(str, sorted(members)))}")
-    addresses = {member: _address(f"members[{member}]", text) for member, text in members.items()}
+    addresses = {member: _parse_setting_address(f"members[{member}]", text) for member, text in members.items()}
     for member, address in addresses.items():
         if address.host in WILDCARD_HOSTS:
-            raise CannotStart(f"members[{member}] = {members[member]!r}: the other nodes cannot connect to that")
+            raise CannotStart(
+                f"members[{member}] = {members[member]!r}: the other nodes cannot connect to a wildcard address"
+            )
     if len(set(addresses.values())) < len(addresses):
         raise CannotStart("two of the members have the same address")
     return MappingProxyType(addresses)
 
 
-def _address(what: str, text: str) -> Address:
+def _parse_setting_address(setting: str, text: str) -> Address:
     try:
         return parse_address(text)
     except ValueError as error:
-        raise CannotStart(f"{what} = {error}") from error
+        raise CannotStart(f"{setting} = {error}") from error
 
 
-def _tell(failure: BaseException) -> str:
-    kind = "" if isinstance(failure, StateMachineFailed) else f"{type(failure).__name__}: "
-    return f"this node failed: {kind}{failure}"
+def _describe_failure(failure: BaseException) -> str:
+    prefix = "" if isinstance(failure, StateMachineFailed) else f"{type(failure).__name__}: "
+    return f"this node failed: {prefix}{failure}"
 
 
-def _wall_ms() -> int:
+def _wall_clock_ms() -> int:
     return time.time_ns() // 1_000_000

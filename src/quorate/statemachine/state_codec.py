@@ -1,4 +1,4 @@
-"""The declared state of a class as bytes (`quorate.serialization` says which types there are)."""
+"""Serializes a state machine's annotated attributes, using the types that `quorate.serialization` supports."""
 
 from __future__ import annotations
 
@@ -7,65 +7,72 @@ from collections.abc import Iterator
 from typing import Any, ClassVar, get_origin
 
 from quorate.errors import StateMachineFailed
-from quorate.serialization.codec import Codec
-from quorate.serialization.schema import hints_of
-from quorate.serialization.type_codecs import Unfit
+from quorate.serialization.codec import AttributesCodec
+from quorate.serialization.schema import resolve_hints
+from quorate.serialization.type_codecs import SerializationError
 from quorate.statemachine.base import StateMachine
 
 
 class StateCodec:
-    """The declared attributes of a class as bytes, for classes that have no snapshots of their own."""
+    """Encodes and restores the state of a `StateMachine` that does not define its own `snapshot` and `restore`."""
 
-    def __init__(self, machine: type[StateMachine]) -> None:
-        """Raises TypeError where a declaration is not one that every node would understand alike."""
-        self._name = machine.__name__
-        hints = hints_of(machine, machine.__name__)
+    def __init__(self, machine_type: type[StateMachine]) -> None:
+        """Inspect the class's annotations.
+
+        Raises `TypeError` if a type cannot be serialized identically on every node, or if a class-level default is
+        mutable.
+        """
+        self._name = machine_type.__name__
+        hints = resolve_hints(machine_type, machine_type.__name__)
         del hints["now_ms"]
         self._hints = {name: hint for name, hint in hints.items() if get_origin(hint) is not ClassVar}
-        self._known = {*self._hints, "now_ms"}
+        self._allowed_names = {*self._hints, "now_ms"}
         try:
-            self._codec = Codec(self._hints, f"{machine.__name__}.")
+            self._codec = AttributesCodec(self._hints, f"{machine_type.__name__}.")
         except TypeError as error:
-            raise TypeError(f"{error}; or write snapshot() and restore()") from error
-        self.declared = self._codec.declared
+            raise TypeError(f"{error}; or implement snapshot() and restore()") from error
+        self.schema_text = self._codec.schema_text
         for name in self._hints:
-            if _is_mutable(inspect.getattr_static(machine, name, None)):
+            if _is_mutable(inspect.getattr_static(machine_type, name, None)):
                 raise TypeError(
-                    f"{machine.__name__}.{name}: its value in the class body would be one for all instances; "
-                    "set it in __init__"
+                    f"{machine_type.__name__}.{name}: a mutable value in the class body would be shared by all "
+                    "instances; set it in __init__"
                 )
 
     def encode(self, machine: StateMachine) -> bytes:
-        """Equal states give equal bytes.  Raises StateMachineFailed."""
+        """Encode the state. Equal states produce equal bytes. Raises `StateMachineFailed`."""
         try:
-            return self._codec.encode(self._attributes(machine))
-        except Unfit as error:
-            raise self._cannot_be_written(error) from error
+            return self._codec.encode(self._get_state(machine))
+        except SerializationError as error:
+            raise self._encoding_error(error) from error
 
-    def encode_to_keep(self, machine: StateMachine) -> tuple[bytes, Iterator[int]]:
-        """As `Codec.encode_to_keep`.  Raises StateMachineFailed, also while the bytes are read again."""
+    def encode_and_verify(self, machine: StateMachine) -> tuple[bytes, Iterator[int]]:
+        """Return the encoded state and an iterator that verifies it, like `AttributesCodec.encode_and_verify`.
+
+        Both this method and the iterator can raise `StateMachineFailed`.
+        """
         try:
-            data, read_again = self._codec.encode_to_keep(self._attributes(machine))
-        except Unfit as error:
-            raise self._cannot_be_written(error) from error
-        return data, self._read_again(read_again)
+            data, verification = self._codec.encode_and_verify(self._get_state(machine))
+        except SerializationError as error:
+            raise self._encoding_error(error) from error
+        return data, self._wrap_verification(verification)
 
-    def _read_again(self, steps: Iterator[int]) -> Iterator[int]:
+    def _wrap_verification(self, steps: Iterator[int]) -> Iterator[int]:
         try:
             yield from steps
-        except Unfit as error:
-            raise self._cannot_be_written(error) from error
+        except SerializationError as error:
+            raise self._encoding_error(error) from error
 
-    def _cannot_be_written(self, error: Unfit) -> StateMachineFailed:
-        return StateMachineFailed(f"the state of {self._name} cannot be written: {error}")
+    def _encoding_error(self, error: SerializationError) -> StateMachineFailed:
+        return StateMachineFailed(f"the state of {self._name} cannot be serialized: {error}")
 
-    def _attributes(self, machine: StateMachine) -> dict[str, Any]:
-        undeclared = vars(machine).keys() - self._known
+    def _get_state(self, machine: StateMachine) -> dict[str, Any]:
+        undeclared = vars(machine).keys() - self._allowed_names
         if undeclared:
             name = min(undeclared)
             raise StateMachineFailed(
-                f"{self._name}.{name} is not declared, so no snapshot would hold it: write `{name}: <its type>` in the "
-                "class body, or write snapshot() and restore()"
+                f"{self._name}.{name} is not declared, so snapshots would omit it: add `{name}: <its type>` to the "
+                "class body, or implement snapshot() and restore()"
             )
         try:
             return {name: getattr(machine, name) for name in self._hints}
@@ -73,20 +80,20 @@ class StateCodec:
             raise StateMachineFailed(f"{self._name} declares an attribute that it has not set: {error}") from error
 
     def decode(self, machine: StateMachine, data: bytes) -> None:
-        """Set the attributes.  One that an older class did not have stays what __init__ made it.
+        """Set the attributes of `machine` from `data`. Raises `StateMachineFailed`.
 
-        Raises StateMachineFailed.
+        An attribute that is missing because an older class encoded the data keeps the value from `__init__`.
         """
         try:
             state = self._codec.decode(data)
-        except Unfit as error:
+        except SerializationError as error:
             raise StateMachineFailed(
-                f"a snapshot does not fit {self._name}: {error}; was the class changed?"
+                f"a snapshot is incompatible with {self._name}: {error}; was the class changed?"
             ) from error
         for name, value in state.items():
             setattr(machine, name, value)
 
 
 def _is_mutable(value: object) -> bool:
-    """As `dataclasses` tells it: what cannot be a key may change."""
+    """Return whether `value` is unhashable, which is how `dataclasses` detects mutable defaults."""
     return type(value).__hash__ is None

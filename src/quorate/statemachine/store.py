@@ -1,4 +1,4 @@
-"""A user's class as `quorate.services.api.Store`: pure."""
+"""Adapts a user's `StateMachine` to the `quorate.services.api.Store` interface, deterministically and without I/O."""
 
 from __future__ import annotations
 
@@ -14,242 +14,271 @@ import msgspec
 
 from quorate.errors import CommandError, InvalidState, StateMachineFailed
 from quorate.runtime import format_version
-from quorate.services.api import StoreLoader
-from quorate.statemachine.base import StateMachine, read
-from quorate.statemachine.commands import Call, CommandCodec
+from quorate.services.api import SnapshotLoader
+from quorate.statemachine.base import StateMachine, call_read_only
+from quorate.statemachine.commands import CommandCall, CommandCodec
 from quorate.statemachine.state_codec import StateCodec
 
 M = TypeVar("M", bound=StateMachine)
 
-SLICE_BYTES: Final = 1 << 16
+SNAPSHOT_CHUNK_BYTES: Final = 1 << 16
 
-COMPARED_BYTES: Final = 1 << 20
-"""A larger state is not compared with that of other replicas: it would be encoded in one go, and stop the loop."""
-BYTES_IN_TURN: Final = 1 << 14
-"""The larger the state, the more rarely is it compared: so much of it each time, on average."""
+MAX_CHECKSUM_STATE_BYTES: Final = 1 << 20
+"""A larger state is not compared with other replicas, because encoding it in one step would block the event loop."""
+CHECKSUM_BYTES_PER_ROUND: Final = 1 << 14
+"""The average amount of state per checksum round. A larger state is compared proportionally less often."""
 
-CHECKED_BYTES: Final = 1 << 16
-"""After a start the state is checked after each command, until so much was looked at; later with each snapshot."""
+VALIDATION_BUDGET_BYTES: Final = 1 << 16
+"""After startup, the state is validated after every command until this many bytes have been encoded. From then on, it
+is validated only by snapshots.
+"""
 
-FORMAT: Final = 2
-"""Of snapshots.  1 was without the marks of `quorate.serialization`; it is read as well."""
+SNAPSHOT_FORMAT: Final = 2
+"""The snapshot format. Format 1, which has none of the markers of `quorate.serialization`, is also readable."""
 
-_UNCHANGING: Final = (type(None), bool, int, float, str, bytes)
+_IMMUTABLE_TYPES: Final = (type(None), bool, int, float, str, bytes)
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
-    """The result of a command that raised a CommandError."""
+class CommandFailure:
+    """The result of a command that raised a `CommandError`."""
 
     error: CommandError
 
 
 Result: TypeAlias = Any
-"""What the method returned, or Failed."""
+"""The return value of a command, or a `CommandFailure`."""
 
 
-class _Head(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot begins with."""
+class _SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first chunk of a snapshot, which precedes the encoded state."""
 
-    commands: int
-    """Carried out so far."""
+    applied_count: int
+    """The number of commands applied so far."""
     now_ms: int
     state_bytes: int
-    """Behind this head."""
+    """The size of the state that follows this header."""
     format: int = 1
-    """Stands here in every format."""
+    """This field has the same position in every format."""
 
 
-class Definition(Generic[M]):
-    """What there is to know of a class before any instance serves."""
+class MachineDefinition(Generic[M]):
+    """Validates a user's state machine class, and runs commands and snapshots on its instances."""
 
-    def __init__(self, create: Callable[[], M]) -> None:
-        """Raises TypeError where what `create` makes cannot be replicated, and what `create` raises."""
-        self.create = create
-        first = create()
-        if not isinstance(first, StateMachine):
-            raise TypeError(f"{type(first).__name__} is not derived from quorate.StateMachine")
-        self.machine = type(first)
-        self.name = self.machine.__name__
-        self.commands = CommandCodec(self.machine)
-        own = [callable(inspect.getattr_static(self.machine, name, None)) for name in ("snapshot", "restore")]
-        if any(own) and not all(own):
-            raise TypeError(f"{self.name} has only one of snapshot() and restore(): write both, or neither")
-        self._state = None if all(own) else StateCodec(self.machine)
-        self.declares_its_state = self._state is not None
-        self.format = crc32(self._state.declared.encode(), FORMAT) if self._state is not None else FORMAT
-        """Nodes whose classes declare different states, as during an upgrade, are not compared."""
+    def __init__(self, factory: Callable[[], M]) -> None:
+        """Create a sample instance, and check that it survives a snapshot and a restore.
+
+        Raises `TypeError` if the class cannot be replicated. Exceptions from `factory` are propagated.
+        """
+        self.factory = factory
+        sample = factory()
+        if not isinstance(sample, StateMachine):
+            raise TypeError(f"{type(sample).__name__} is not a subclass of quorate.StateMachine")
+        self.machine_type = type(sample)
+        self.name = self.machine_type.__name__
+        self.command_codec = CommandCodec(self.machine_type)
+        has_custom_methods = [
+            callable(inspect.getattr_static(self.machine_type, name, None)) for name in ("snapshot", "restore")
+        ]
+        if any(has_custom_methods) and not all(has_custom_methods):
+            raise TypeError(f"{self.name} has only one of snapshot() and restore(): implement both, or neither")
+        self._state_codec = None if all(has_custom_methods) else StateCodec(self.machine_type)
+        self.has_declared_state = self._state_codec is not None
+        self.format = (
+            crc32(self._state_codec.schema_text.encode(), SNAPSHOT_FORMAT)
+            if self._state_codec is not None
+            else SNAPSHOT_FORMAT
+        )
+        """Includes the declared types, so that nodes whose classes differ, as during an upgrade, do not compare
+        checksums.
+        """
         try:
-            data = self.snapshot(first)
+            data = self.snapshot(sample)
             restored = self.restore(data)
-            if self._state is not None and self.snapshot(restored) != data:
-                raise TypeError(f"{self.name} would come back from a snapshot as another one")
+            if self._state_codec is not None and self.snapshot(restored) != data:
+                raise TypeError(f"{self.name} would have a different state after being restored from a snapshot")
         except StateMachineFailed as error:
             raise TypeError(str(error)) from error
 
     def snapshot(self, machine: M) -> bytes:
-        """Raises StateMachineFailed."""
-        if self._state is not None:
-            return self._state.encode(machine)
+        """Return the encoded state of `machine`. Raises `StateMachineFailed`."""
+        if self._state_codec is not None:
+            return self._state_codec.encode(machine)
         try:
             data = machine.snapshot()  # type: ignore[attr-defined]
         except Exception as error:
-            raise StateMachineFailed(f"{self.name}.snapshot() raised {_tell(error)}") from error
+            raise StateMachineFailed(f"{self.name}.snapshot() raised {_describe_error(error)}") from error
         if not isinstance(data, bytes):
-            raise StateMachineFailed(f"{self.name}.snapshot() gave {type(data).__name__}, not bytes")
+            raise StateMachineFailed(f"{self.name}.snapshot() returned {type(data).__name__}, not bytes")
         return data
 
     def restore(self, data: bytes) -> M:
-        """A new instance with the state of a snapshot.  Raises StateMachineFailed."""
-        machine = self.create()
-        if self._state is not None:
-            self._state.decode(machine, data)
+        """Return a new instance with the state from a snapshot. Raises `StateMachineFailed`."""
+        machine = self.factory()
+        if self._state_codec is not None:
+            self._state_codec.decode(machine, data)
             return machine
         try:
             machine.restore(data)  # type: ignore[attr-defined]
         except Exception as error:
-            raise StateMachineFailed(f"{self.name}.restore() raised {_tell(error)}") from error
+            raise StateMachineFailed(f"{self.name}.restore() raised {_describe_error(error)}") from error
         return machine
 
-    def snapshot_to_keep(self, machine: M) -> tuple[bytes, Iterator[int]]:
-        """A snapshot, and an iterator that reads it again and gives how many bytes have proved right by now.
+    def snapshot_and_verify(self, machine: M) -> tuple[bytes, Iterator[int]]:
+        """Return the encoded state, and an iterator that verifies it and yields the number of bytes verified so far.
 
-        Both raise StateMachineFailed.
+        Both this method and the iterator can raise `StateMachineFailed`.
         """
-        if self._state is not None:
-            return self._state.encode_to_keep(machine)
+        if self._state_codec is not None:
+            return self._state_codec.encode_and_verify(machine)
         data = self.snapshot(machine)
-        # Two that a class writes for equal states may differ, so nothing is compared.
+        # A custom `snapshot` may return different bytes for equal states, so only check that `restore` succeeds.
         return data, (len(data) for restored in map(self.restore, [data]))
 
     def run(self, machine: M, command: bytes, time_ms: int) -> Result:
-        """Carry out one command.  Raises StateMachineFailed."""
+        """Apply one encoded command to `machine`, and return its result. Raises `StateMachineFailed`."""
         try:
-            call = self.commands.decode(command)
+            call = self.command_codec.decode(command)
         except ValueError as error:
             raise StateMachineFailed(
-                f"a command in the log does not fit the class: {error}; do the nodes run different versions of it?"
+                f"a command in the log is incompatible with the class: {error}; do the nodes run different versions "
+                "of it?"
             ) from error
         machine.now_ms = time_ms
         try:
             result = call.run(machine)
         except CommandError as error:
-            return self._failed(call, error)
+            return self._to_failure(call, error)
         except KeyboardInterrupt:
-            raise  # of the program's user
-        except BaseException as error:  # a SystemExit or CancelledError too leaves the command half done
+            raise  # caused by the user, not by the command
+        except BaseException as error:  # `SystemExit` and `CancelledError` also leave the command half applied
             raise StateMachineFailed(
-                f"{call} raised {_tell(error)}: an error that is an answer must be a quorate.CommandError"
+                f"{call} raised {_describe_error(error)}: to report an error to the caller, raise a "
+                "quorate.CommandError"
             ) from error
         try:
-            # Now, because the next command may change what this one returned a part of.
-            return isolated(result)
+            # Copy the result now, because it may refer to state that the next command changes.
+            return copy_value(result)
         except Exception as error:
             raise StateMachineFailed(
-                f"{call} returned a {type(result).__name__}, which cannot be copied: {_tell(error)}"
+                f"{call} returned a {type(result).__name__}, which cannot be copied: {_describe_error(error)}"
             ) from error
 
-    def _failed(self, call: Call, error: CommandError) -> Failed:
-        """Raises StateMachineFailed."""
+    def _to_failure(self, call: CommandCall, error: CommandError) -> CommandFailure:
+        """Detach `error` from the state machine and wrap it as a result. Raises `StateMachineFailed`."""
         try:
-            isolate(error)
-        except Exception as problem:
+            detach_error(error)
+        except Exception as copy_error:
             raise StateMachineFailed(
-                f"{call} raised {type(error).__name__} with what cannot be copied: {_tell(problem)}"
-            ) from problem
-        # Their tracebacks would lead to the machine itself.
+                f"{call} raised {type(error).__name__} with data that cannot be copied: {_describe_error(copy_error)}"
+            ) from copy_error
+        # The tracebacks would hold references to the state machine itself.
         error.__cause__ = error.__context__ = None
-        return Failed(error.with_traceback(None))
+        return CommandFailure(error.with_traceback(None))
 
 
-def isolated(value: Any) -> Any:
-    """As it is now, whatever becomes of the machine that it came from."""
-    return value if type(value) in _UNCHANGING else copy.deepcopy(value)
+def copy_value(value: Any) -> Any:
+    """Return a deep copy of `value` that later changes to the state machine cannot affect."""
+    return value if type(value) in _IMMUTABLE_TYPES else copy.deepcopy(value)
 
 
-def ask(machine: M, question: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """What a question says; it and what an error carries are copies.
+def run_query(machine: M, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Run a read-only function on `machine`, and return a copy of its result.
 
-    Raises InvalidCommand where the question calls a command, and what it raises.
+    If the function raises an exception, the exception's data is copied too. Raises `InvalidCommand` if the function
+    calls a command.
     """
     try:
-        return isolated(read(machine, question, *args, **kwargs))
+        return copy_value(call_read_only(machine, function, *args, **kwargs))
     except Exception as error:
-        isolate(error)
+        detach_error(error)
         raise
 
 
-def isolate(error: Exception) -> None:
-    """Make what an error carries its own."""
+def detach_error(error: Exception) -> None:
+    """Replace the arguments and attributes of `error` with deep copies, so that it shares nothing with the state."""
     args, attributes = copy.deepcopy((error.args, vars(error)))
     error.args = args
     vars(error).update(attributes)
 
 
-def _tell(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"
 
 
-class Store(Generic[M]):
-    """`quorate.services.api.Store` of one replica."""
+class StateMachineStore(Generic[M]):
+    """The `quorate.services.api.Store` that holds one replica's instance of a user's state machine."""
 
-    def __init__(self, definition: Definition[M]) -> None:
+    def __init__(self, definition: MachineDefinition[M]) -> None:
         self.definition = definition
-        self.machine = definition.create()
-        self.common_format = format_version.FIRST
+        self.machine = definition.factory()
+        self.cluster_format = format_version.UNVERSIONED
         self.format = definition.format
-        self.commands = 0
-        """Carried out so far."""
+        self.applied_count = 0
+        """The number of commands applied so far."""
         self._state_bytes = 0
-        """Of the last snapshot, or what was summed or restored last."""
-        self._to_check_bytes = CHECKED_BYTES if definition.declares_its_state else 0
-        self._is_spoilt = False
-        """The state does not fit its declaration, and the caller who did it was told."""
+        """The size of the state when it was last snapshotted, checksummed or restored."""
+        self._validation_budget_bytes = VALIDATION_BUDGET_BYTES if definition.has_declared_state else 0
+        self._is_state_invalid = False
+        """Whether the state violates its declaration. The caller whose command caused this has been notified."""
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        """Raises StateMachineFailed, which stops the node."""
+        """Apply the commands in order and return their results. Raises `StateMachineFailed`, which stops the node."""
         results = []
         for command in commands:
             result = self.definition.run(self.machine, command, time_ms)
-            self.commands += 1
-            results.append((self._problem() if self._to_check_bytes > 0 else None) or result)
+            self.applied_count += 1
+            results.append((self._validate_state() if self._validation_budget_bytes > 0 else None) or result)
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Do nothing: `apply` never skips a command that does not fit the class. It stops the node instead."""
+        """Do nothing, because `apply` never skips a command that is incompatible with the class. It stops the node
+        instead.
+        """
 
-    def _problem(self) -> Failed | None:
-        """What the command that was just carried out is told if it spoilt the state."""
-        was_spoilt, self._is_spoilt = self._is_spoilt, False
+    def _validate_state(self) -> CommandFailure | None:
+        """Return an `InvalidState` failure if the command that was just applied made the state unserializable."""
+        was_invalid, self._is_state_invalid = self._is_state_invalid, False
         try:
-            self._to_check_bytes -= len(self.definition.snapshot(self.machine))
+            self._validation_budget_bytes -= len(self.definition.snapshot(self.machine))
         except StateMachineFailed as error:
-            self._is_spoilt = True
-            if not was_spoilt:
-                return Failed(InvalidState(f"carried out, but no snapshot can be taken now: {error}"))
+            self._is_state_invalid = True
+            if not was_invalid:
+                return CommandFailure(
+                    InvalidState(
+                        f"the command was applied, but the state can no longer be saved in a snapshot: {error}"
+                    )
+                )
         return None
 
-    def snapshot(self) -> Slices:
-        """Encoded in one go, so exact whatever is applied afterwards.  Raises StateMachineFailed."""
-        state, read_again = self.definition.snapshot_to_keep(self.machine)
+    def snapshot(self) -> VerifiedChunks:
+        """Encode the whole state in one step, so that later commands cannot affect the snapshot.
+
+        Raises `StateMachineFailed`.
+        """
+        state, verification = self.definition.snapshot_and_verify(self.machine)
         self._state_bytes = len(state)
-        head = _Head(self.commands, self.machine.now_ms, len(state), FORMAT)
-        return Slices(msgspec.msgpack.encode(head), state, read_again)
+        header = _SnapshotHeader(self.applied_count, self.machine.now_ms, len(state), SNAPSHOT_FORMAT)
+        return VerifiedChunks(msgspec.msgpack.encode(header), state, verification)
 
-    def restore(self) -> StoreLoader:
-        return _Loader(self)
+    def restore(self) -> SnapshotLoader:
+        return _StateLoader(self)
 
-    def install(self, commands: int, now_ms: int, state: bytes) -> None:
-        """Raises StateMachineFailed; then nothing has changed."""
+    def install(self, applied_count: int, now_ms: int, state: bytes) -> None:
+        """Replace the state machine with one restored from `state`. On `StateMachineFailed`, nothing has changed."""
         machine = self.definition.restore(state)
         machine.now_ms = now_ms
-        self.machine, self.commands, self._state_bytes = machine, commands, len(state)
+        self.machine, self.applied_count, self._state_bytes = machine, applied_count, len(state)
 
-    def parts(self) -> Iterator[bytes]:
-        """All of the state, where that is possible; else, and for most of the time, only how it came about."""
-        if self.definition.declares_its_state and self._state_bytes <= COMPARED_BYTES:
+    def checksum_parts(self) -> Iterator[bytes]:
+        """Yield the parts to compare between replicas.
+
+        The first part is the whole state, if it is declared and small enough. The other parts are empty, and cover only
+        the command count and the time. Their number grows with the state, which limits how often the state is encoded.
+        """
+        if self.definition.has_declared_state and self._state_bytes <= MAX_CHECKSUM_STATE_BYTES:
             yield b"state"
-        yield from repeat(b"", 1 + self._state_bytes // BYTES_IN_TURN)
+        yield from repeat(b"", 1 + self._state_bytes // CHECKSUM_BYTES_PER_ROUND)
 
     def checksum(self, part: bytes) -> int:
         state = b""
@@ -257,59 +286,68 @@ class Store(Generic[M]):
             try:
                 state = self.definition.snapshot(self.machine)
             except StateMachineFailed:
-                state = b"unfit"  # on every replica, until a command mends it
+                state = b"unfit"  # the same on every replica, until a command makes the state valid again
             self._state_bytes = len(state)
-        return crc32(state, crc32(b"%d %d" % (self.commands, self.machine.now_ms)))
+        return crc32(state, crc32(b"%d %d" % (self.applied_count, self.machine.now_ms)))
 
-    def summary(self) -> dict[str, int]:
-        return {"commands": self.commands}
+    def stats(self) -> dict[str, int]:
+        return {"commands": self.applied_count}
 
 
-class Slices:
-    """`quorate.services.api.SnapshotSlices` of bytes that are there already.
+class VerifiedChunks:
+    """Splits an encoded state into `quorate.services.api.SnapshotChunks`, verifying each before it is yielded.
 
-    The log is cut once all of them are written, so none is given before it was read again.
+    The log is compacted once all chunks have been written, so the snapshot must be known to be restorable by then.
     """
 
-    def __init__(self, head: bytes, state: bytes, read_again: Iterator[int]) -> None:
-        self._head = head
+    def __init__(self, header: bytes, state: bytes, verification: Iterator[int]) -> None:
+        self._header = header
         self._state = state
-        self._read_again = read_again
+        self._verification = verification
 
     def __iter__(self) -> Iterator[bytes]:
-        """Raises StateMachineFailed where the state would come back as another one."""
-        yield self._head
-        begin = 0
-        for right_bytes in self._read_again:
-            while begin + SLICE_BYTES <= right_bytes:
-                yield self._state[begin : begin + SLICE_BYTES]
-                begin += SLICE_BYTES
-        if begin < len(self._state):
-            yield self._state[begin:]
+        """Yield the header and the state. Raises `StateMachineFailed` if the state would not be restored
+        identically.
+        """
+        yield self._header
+        offset = 0
+        for verified_bytes in self._verification:
+            while offset + SNAPSHOT_CHUNK_BYTES <= verified_bytes:
+                yield self._state[offset : offset + SNAPSHOT_CHUNK_BYTES]
+                offset += SNAPSHOT_CHUNK_BYTES
+        if offset < len(self._state):
+            yield self._state[offset:]
 
     def close(self) -> None:
         self._state = b""
-        self._read_again = iter(())
+        self._verification = iter(())
 
 
-class _Loader(Generic[M]):
-    """`quorate.services.api.StoreLoader`."""
+class _StateLoader(Generic[M]):
+    """A `quorate.services.api.SnapshotLoader` that collects a snapshot's chunks and installs the state in the store."""
 
-    def __init__(self, store: Store[M]) -> None:
+    def __init__(self, store: StateMachineStore[M]) -> None:
         self._store = store
-        self._head: _Head | None = None
+        self._header: _SnapshotHeader | None = None
         self._state = bytearray()
 
-    def feed(self, slice_: bytes) -> None:
-        """Raises UnknownFormat."""
-        if self._head is None:
-            format_version.check_item(f"the snapshot of {self._store.definition.name}", slice_, 3, 1, FORMAT)
-            self._head = msgspec.msgpack.decode(slice_, type=_Head)
+    def feed(self, chunk: bytes) -> None:
+        """Add the next chunk, the first of which is the header. Raises `UnknownFormatError`."""
+        if self._header is None:
+            format_version.check_array_item(
+                f"the snapshot of {self._store.definition.name}", chunk, 3, 1, SNAPSHOT_FORMAT
+            )
+            self._header = msgspec.msgpack.decode(chunk, type=_SnapshotHeader)
         else:
-            self._state += slice_
+            self._state += chunk
 
     def finish(self) -> None:
-        """Raises ValueError for what is not such a snapshot, StateMachineFailed for one that the class refuses."""
-        if self._head is None or len(self._state) != self._head.state_bytes:
-            raise ValueError(f"a snapshot with {len(self._state)} bytes of state: expected {self._head}")
-        self._store.install(self._head.commands, self._head.now_ms, bytes(self._state))
+        """Install the snapshot.
+
+        Raises `ValueError` if it is incomplete, or `StateMachineFailed` if the class cannot restore it.
+        """
+        if self._header is None or len(self._state) != self._header.state_bytes:
+            raise ValueError(
+                f"the snapshot has {len(self._state)} bytes of state, which does not match its header {self._header}"
+            )
+        self._store.install(self._header.applied_count, self._header.now_ms, bytes(self._state))

@@ -1,4 +1,6 @@
-"""What a node keeps on disk: one write-ahead log, snapshots, and whose folder it is.
+"""A node's persistent state: the write-ahead log (WAL), snapshots, and the identity of the data directory.
 
-Everything goes through `disk.Disk`.  Layouts and recovery rules are in docs/storage.md.
+Start with `wal.log`. All access to the data directory goes through the `Disk` interface in `disk.api`, so that the
+simulator can inject faults. `backup` and `rebuild` implement disaster recovery. docs/storage.md describes the byte
+layouts and recovery rules.
 """

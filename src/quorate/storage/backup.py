@@ -1,22 +1,23 @@
-"""A backup: a cluster's snapshots in one file that is believed only when all of it is right.
+"""Writes, verifies and unpacks backups, which hold all snapshots of a cluster in one checksummed file.
 
-    encoder = BackupEncoder()                       # on a node; every call returns bytes to send on
-    encoder.begin(header)
-    for frame in encoder.snapshot(info, file): ...
-    encoder.finish()
+```python
+encoder = BackupEncoder()        # On a node. Every call returns bytes to send.
+encoder.begin(header)
+for frame in encoder.snapshot(info, file): ...
+encoder.finish()
 
-    receiver = BackupReceiver(path)                 # where it is kept
-    receiver.write(data)
-    receiver.finish()                               # verified, durable, and only now under its name
+receiver = BackupReceiver(path)  # On the machine that stores the backup.
+receiver.write(data)
+receiver.finish()                # Verifies and syncs the file, then renames it to `path`.
 
-    inspect(path)                                   # verifies everything again
-    await unpack(path, disk)                        # for `rebuild.start_over`
+inspect(path)                    # Verifies everything again.
+await unpack(path, disk)         # Stages the snapshots for `rebuild_data_dir`.
+```
 
-The file is a row of frames.  Each one's checksum goes on from those before it, so the last
-frame's covers the whole file, and a cut, a swap or a flipped bit anywhere is found.  What
-the snapshots themselves say of their own bytes is verified as well: a snapshot that was
-damaged on the node's disk must not be found out on the day when it is needed.  Layout in
-docs/storage.md.
+A backup is accepted only if all of it is intact. The file is a sequence of frames with chained checksums, so the last
+frame's checksum covers the whole file and detects truncation, reordering or a flipped bit anywhere. The snapshots' own
+checksums are verified too, so that a snapshot that was already corrupt on the node's disk is noticed now and not on the
+day it is needed. docs/storage.md describes the layout.
 """
 
 from __future__ import annotations
@@ -36,28 +37,35 @@ from quorate.runtime import format_version
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk import fsync
 from quorate.storage.disk.api import Disk
-from quorate.storage.rebuild import STAGED_SNAPSHOTS, discard_staged
-from quorate.storage.snapshots import CorruptSnapshot, Readable, SnapshotInfo, Snapshots, read_slices, snapshot_path
+from quorate.storage.rebuild import STAGED_SNAPSHOTS_DIR, discard_staged
+from quorate.storage.snapshots import (
+    CorruptSnapshotError,
+    Readable,
+    SnapshotInfo,
+    SnapshotStore,
+    read_slices,
+    snapshot_path,
+)
 
 FORMAT_VERSION: Final = 2
 """Version 1 has the same layout, and holds snapshots of format 3. Its readers do not check the snapshots' format."""
 CHUNK_BYTES: Final = 256 << 10
-"""Of a snapshot in one frame; only a snapshot's last chunk is shorter."""
+"""The number of snapshot bytes per frame. Only the last chunk of a snapshot may be shorter."""
 
 _MAGIC: Final = b"QUORBKUP"
-_START: Final = struct.Struct("<8sI")
-_FRAME: Final = struct.Struct("<II")
+_PREAMBLE: Final = struct.Struct("<8sI")
+_FRAME_HEADER: Final = struct.Struct("<II")
 _CRC: Final = struct.Struct("<I")
-_FRAME_HEAD_BYTES: Final = _FRAME.size + _CRC.size
-_HEADER, _GROUP, _CHUNK, _END = 1, 2, 3, 4
+_FRAME_OVERHEAD_BYTES: Final = _FRAME_HEADER.size + _CRC.size
+_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME = 1, 2, 3, 4
 _MAX_BODY_BYTES: Final = 16 << 20
-_PARTIAL: Final = ".partial"
+_PARTIAL_SUFFIX: Final = ".partial"
 
 T = TypeVar("T")
 
 
-class CorruptBackup(Exception):
-    """The file is not a whole and intact backup.  `offset` is in bytes from the file's start."""
+class CorruptBackupError(Exception):
+    """A backup file is incomplete or corrupt. `offset` is in bytes from the start of the file."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
         super().__init__(f"{file} at offset {offset}: {reason}")
@@ -66,51 +74,56 @@ class CorruptBackup(Exception):
         self.reason = reason
 
 
-class FolderNotEmpty(Exception):
-    """The data folder is not empty: a backup is unpacked into a folder without any state."""
+class DataDirNotEmptyError(Exception):
+    """A backup cannot be unpacked because the data directory already contains state."""
 
 
 class BackupHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Of which cluster, and when."""
+    """The first frame of a backup, which identifies the cluster and the time of the backup."""
 
     created_ms: int
-    """Unix time."""
+    """The creation time in milliseconds since the Unix epoch."""
     quorate_version: str
     cluster: str
     cluster_id: str
     protocol: str
     members: bytes
-    """The cluster group's list of members, opaque here."""
+    """The cluster group's encoded member list, which this module does not interpret."""
 
 
 class BackupGroup(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One group's snapshot."""
+    """Describes one group's snapshot within a backup."""
 
     group: int
     service: str
-    position: int
-    generation: int
+    index: int
+    term: int
     size_bytes: int
 
 
 class BackupInfo(msgspec.Struct, frozen=True):
-    """What a verified backup holds."""
+    """Describes the contents of a verified backup."""
 
     header: BackupHeader
     groups: tuple[BackupGroup, ...]
     size_bytes: int
-    """Of the whole file."""
+    """The size of the whole backup file."""
 
 
-class _End(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    groups: int
+class _Trailer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The last frame of a backup, with totals that the reader checks against the preceding frames."""
+
+    group_count: int
     snapshot_bytes: int
     file_bytes: int
-    """Before this frame."""
+    """The size of the file up to this frame."""
 
 
 class BackupEncoder:
-    """Turns snapshots into the bytes of a backup, in order: `begin`, then `snapshot` of each group, then `finish`."""
+    """Encodes snapshots as the byte stream of a backup.
+
+    Call `begin`, then `snapshot` for each group, then `finish`, and concatenate the bytes that they produce.
+    """
 
     def __init__(self, cluster_format: int = format_version.NEWEST) -> None:
         """`cluster_format` is the newest format (`quorate.runtime.format_version`) that the snapshots may have."""
@@ -121,82 +134,103 @@ class BackupEncoder:
         self._groups: dict[int, BackupGroup] = {}
 
     def begin(self, header: BackupHeader) -> bytes:
-        assert not self._file_bytes, "a backup has one header"
-        start = _START.pack(_MAGIC, self._version)
-        self._crc = value(start)
-        self._file_bytes = len(start)
-        return start + self._frame(_HEADER, msgspec.msgpack.encode(header))
+        assert not self._file_bytes, "begin() must be called only once"
+        preamble = _PREAMBLE.pack(_MAGIC, self._version)
+        self._crc = value(preamble)
+        self._file_bytes = len(preamble)
+        return preamble + self._encode_frame(_HEADER_FRAME, msgspec.msgpack.encode(header))
 
     def snapshot(self, info: SnapshotInfo, file: Readable) -> Iterator[bytes]:
-        """A snapshot file as it is, in pieces of about `CHUNK_BYTES`; consume all of them.  Raises OSError.
+        """Yield the frames for an unmodified copy of a snapshot file, each of about `CHUNK_BYTES`.
 
-        Raises ValueError where the file is shorter than `info` says: end the backup there.
+        The caller must consume all frames.
+
+        Raises:
+            ValueError: The file is shorter than `info` states. The caller must abort the backup.
+            OSError: The file could not be read.
         """
         assert info.group not in self._groups, f"two snapshots of group {info.group}"
-        group = BackupGroup(info.group, info.service, info.position, info.generation, info.size_bytes)
+        group = BackupGroup(info.group, info.service, info.index, info.term, info.size_bytes)
         self._groups[info.group] = group
-        yield self._frame(_GROUP, msgspec.msgpack.encode(group))
+        yield self._encode_frame(_GROUP_FRAME, msgspec.msgpack.encode(group))
         for offset in range(0, info.size_bytes, CHUNK_BYTES):
             expected_bytes = min(CHUNK_BYTES, info.size_bytes - offset)
             chunk = file.read_at(offset, expected_bytes)
             if len(chunk) != expected_bytes:
-                raise ValueError(f"{info.path} ends at {offset + len(chunk)}, not at {info.size_bytes} bytes")
+                raise ValueError(
+                    f"{info.path} is truncated: expected {info.size_bytes} bytes, found {offset + len(chunk)}"
+                )
             self._snapshot_bytes += len(chunk)
-            yield self._frame(_CHUNK, chunk)
+            yield self._encode_frame(_CHUNK_FRAME, chunk)
 
     def finish(self) -> bytes:
-        end = _End(len(self._groups), self._snapshot_bytes, self._file_bytes)
-        return self._frame(_END, msgspec.msgpack.encode(end))
+        trailer = _Trailer(len(self._groups), self._snapshot_bytes, self._file_bytes)
+        return self._encode_frame(_END_FRAME, msgspec.msgpack.encode(trailer))
 
-    def _frame(self, kind: int, body: bytes) -> bytes:
-        assert self._file_bytes, "a backup begins with its header"
-        head = _FRAME.pack(len(body), kind)
-        self._crc = extend(extend(self._crc, head), body)
-        self._file_bytes += _FRAME_HEAD_BYTES + len(body)
-        return b"".join((head, _CRC.pack(self._crc), body))
+    def _encode_frame(self, kind: int, body: bytes) -> bytes:
+        assert self._file_bytes, "begin() must be called first"
+        frame_header = _FRAME_HEADER.pack(len(body), kind)
+        self._crc = extend(extend(self._crc, frame_header), body)
+        self._file_bytes += _FRAME_OVERHEAD_BYTES + len(body)
+        return b"".join((frame_header, _CRC.pack(self._crc), body))
 
 
 class BackupReceiver:
-    """Writes a backup beside the path that it is to have.  End it with `finish` or `abandon`."""
+    """Saves an incoming backup to a temporary file, and renames it once it has been verified.
+
+    The caller must end with `finish` or `abort`.
+    """
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError; FileExistsError where the path is taken: no backup is ever overwritten."""
-        _check_free(path)
+        """Create the temporary file next to `path`.
+
+        Raises:
+            FileExistsError: `path` exists. A backup is never overwritten.
+            OSError: The file could not be created.
+        """
+        _check_path_unused(path)
         self._path = path
-        self._partial = path.with_name(path.name + _PARTIAL)
-        self._partial.unlink(missing_ok=True)  # of a save that was killed
-        self._file = os.fdopen(fsync.create_private(self._partial), "wb")
+        self._partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
+        self._partial_path.unlink(missing_ok=True)  # left by a process that was killed
+        self._file = os.fdopen(fsync.create_private(self._partial_path), "wb")
 
     def write(self, data: bytes) -> None:
-        """Raises OSError: abandon it then."""
+        """Append `data` to the backup. After an `OSError`, the caller must call `abort`."""
         self._file.write(data)
 
     def finish(self) -> BackupInfo:
-        """Verify all of it, make it durable and give it its name.
+        """Verify the whole backup, sync it, and rename it to its final path. On any error, delete the temporary file.
 
-        Raises CorruptBackup, UnknownFormat, FileExistsError, OSError; nothing is left of it then.
+        Raises:
+            CorruptBackupError: The backup is incomplete or corrupt.
+            UnknownFormatError: This release cannot read the backup.
+            FileExistsError: Another file has appeared at the final path.
+            OSError: The file could not be written.
         """
         try:
             self._file.flush()
-            info = inspect(self._partial)
+            info = inspect(self._partial_path)
             fsync.sync(self._file.fileno())
             self._file.close()
-            _check_free(self._path)
-            self._partial.rename(self._path)
-            fsync.sync_folder(self._path.parent)
+            _check_path_unused(self._path)
+            self._partial_path.rename(self._path)
+            fsync.sync_directory(self._path.parent)
         except BaseException:
-            self.abandon()
+            self.abort()
             raise
         return info
 
-    def abandon(self) -> None:
-        """Remove what came; after `finish` nothing happens."""
+    def abort(self) -> None:
+        """Delete the temporary file. This has no effect after `finish`."""
         self._file.close()
-        self._partial.unlink(missing_ok=True)
+        self._partial_path.unlink(missing_ok=True)
 
 
 def inspect(path: Path) -> BackupInfo:
-    """What a backup holds, every byte of it verified.  Raises CorruptBackup, UnknownFormat, OSError."""
+    """Verify every byte of a backup and return a description of its contents.
+
+    Raises `CorruptBackupError`, `UnknownFormatError` or `OSError`.
+    """
     with _BackupFile(path) as backup:
         return backup.verify()
 
@@ -205,7 +239,7 @@ def inspect(path: Path) -> BackupInfo:
 def open_snapshots(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Iterator[bytes]]]]:
     """Verify a backup, and yield its description and a function that reads the slices of one group's snapshot.
 
-    Raises CorruptBackup, UnknownFormat, OSError.
+    Raises `CorruptBackupError`, `UnknownFormatError` or `OSError`.
     """
     with _BackupFile(path) as backup:
         info = backup.verify()
@@ -214,34 +248,38 @@ def open_snapshots(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Ite
 
 
 async def unpack(path: Path, disk: Disk, skip: Container[int] = ()) -> list[SnapshotInfo]:
-    """Copy each group's snapshot durably to the staging directory of `rebuild.start_over`, except those in `skip`.
+    """Copy each group's snapshot durably to the staging directory of `rebuild_data_dir`, except those in `skip`.
 
-    The data folder has no state before and none afterwards: a crash costs nothing.
-    Raises CorruptBackup, UnknownFormat, FolderNotEmpty, UnfinishedRecovery, DamagedIdentity,
-    DiskFull, OSError; nothing is left in the folder then.
+    The data directory must be empty. Staged files do not count as state, so a crash is harmless. On an error, the files
+    staged so far are removed.
+
+    Raises `CorruptBackupError`, `UnknownFormatError`, `DiskFullError`, `OSError`, or any error of `prepare_staging`.
     """
     with _BackupFile(path) as backup:
         info = backup.verify()
-        make_ready(disk)
+        prepare_staging(disk)
         try:
-            return [await backup.copy(group, disk) for group in info.groups if group.group not in skip]
+            return [await backup.stage_snapshot(group, disk) for group in info.groups if group.group not in skip]
         except BaseException:
             discard_staged(disk)
             raise
 
 
-def make_ready(disk: Disk) -> None:
-    """For snapshots that are going to be staged.  Raises FolderNotEmpty, UnfinishedRecovery, DamagedIdentity."""
+def prepare_staging(disk: Disk) -> None:
+    """Check that the data directory has no state, and remove files staged by an earlier attempt.
+
+    Raises `DataDirNotEmptyError`, `UnfinishedRecoveryError` or `CorruptIdentityError`.
+    """
     if Identity.load(disk) is not None:
-        raise FolderNotEmpty("the data folder has an identity: it belongs to a node")
-    for folder in ("log", "snapshots"):
-        if names := disk.list(folder):
-            raise FolderNotEmpty(f"the data folder is not empty: there is {folder}/{names[0]}")
+        raise DataDirNotEmptyError("the data directory already belongs to a node: it has an identity file")
+    for directory in ("log", "snapshots"):
+        if names := disk.list(directory):
+            raise DataDirNotEmptyError(f"the data directory is not empty: it contains {directory}/{names[0]}")
     discard_staged(disk)
 
 
 class _BackupFile:
-    """An open backup.  `verify` it before anything else."""
+    """Reads a backup file. Call `verify` first, because it locates the snapshots."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -249,8 +287,8 @@ class _BackupFile:
         self._crc = 0
         self._offset = 0
         self._frame_offset = 0
-        self._first_chunks: dict[int, int] = {}
-        """Group -> offset of its first chunk's frame."""
+        self._first_chunk_offsets: dict[int, int] = {}
+        """Maps each group to the file offset of its first chunk frame."""
 
     def __enter__(self) -> _BackupFile:
         return self
@@ -259,129 +297,133 @@ class _BackupFile:
         self._file.close()
 
     def verify(self) -> BackupInfo:
-        start = self._file.read(_START.size)
-        if len(start) < _START.size or start[: len(_MAGIC)] != _MAGIC:
-            raise self._corrupt(0, "this is not a backup: it does not begin as one")
-        _, version = _START.unpack(start)
-        self._crc = value(start)
-        self._offset = len(start)
-        # Its checksum covers the start, so another format is told from damage.
-        kind, body = self._next_frame()
+        """Check the structure and all checksums, including those inside the snapshots, and describe the backup."""
+        preamble = self._file.read(_PREAMBLE.size)
+        if len(preamble) < _PREAMBLE.size or preamble[: len(_MAGIC)] != _MAGIC:
+            raise self._corruption_error(0, "not a backup file: the magic number is missing")
+        _, version = _PREAMBLE.unpack(preamble)
+        self._crc = value(preamble)
+        self._offset = len(preamble)
+        # The first frame's checksum covers the preamble. Reading it before the version check distinguishes an unknown
+        # format from a corrupt version number.
+        kind, body = self._read_frame()
         format_version.check(str(self._path), version, 1, FORMAT_VERSION)
-        if kind != _HEADER:
-            raise self._corrupt(self._frame_offset, "the header is missing")
+        if kind != _HEADER_FRAME:
+            raise self._corruption_error(self._frame_offset, "the header is missing")
         header = self._decode(body, BackupHeader)
         groups: dict[int, BackupGroup] = {}
-        kind, body = self._next_frame()
-        while kind == _GROUP:
+        kind, body = self._read_frame()
+        while kind == _GROUP_FRAME:
             group = self._decode(body, BackupGroup)
             if group.group in groups:
-                raise self._corrupt(self._frame_offset, f"a second snapshot of group {group.group}")
+                raise self._corruption_error(self._frame_offset, f"duplicate snapshot of group {group.group}")
             groups[group.group] = group
-            self._first_chunks[group.group] = self._offset
+            self._first_chunk_offsets[group.group] = self._offset
             self._verify_chunks(group)
-            kind, body = self._next_frame()
-        if kind not in (_HEADER, _CHUNK, _END):
-            raise format_version.undecodable(
+            kind, body = self._read_frame()
+        if kind not in (_HEADER_FRAME, _CHUNK_FRAME, _END_FRAME):
+            raise format_version.undecodable_error(
                 str(self._path), f"unknown frame kind {kind} at offset {self._frame_offset}"
             )
-        if kind != _END:
-            raise self._corrupt(self._frame_offset, "neither a snapshot nor the end follows here")
-        expected = _End(len(groups), sum(group.size_bytes for group in groups.values()), self._frame_offset)
-        if self._decode(body, _End) != expected:
-            raise self._corrupt(self._frame_offset, "the end counts other contents")
+        if kind != _END_FRAME:
+            raise self._corruption_error(self._frame_offset, "expected a snapshot or the end frame")
+        expected = _Trailer(len(groups), sum(group.size_bytes for group in groups.values()), self._frame_offset)
+        if self._decode(body, _Trailer) != expected:
+            raise self._corruption_error(self._frame_offset, "the totals in the end frame do not match the contents")
         if self._file.read(1):
-            raise self._corrupt(self._offset, "the file goes on after its end")
+            raise self._corruption_error(self._offset, "unexpected data after the end frame")
         for group in groups.values():
             for _ in self.slices(group):
                 pass
         return BackupInfo(header, tuple(groups.values()), self._offset)
 
-    async def copy(self, group: BackupGroup, disk: Disk) -> SnapshotInfo:
-        snapshots = Snapshots(disk, STAGED_SNAPSHOTS)
-        receiver = snapshots.receive(group.group, group.position, group.generation, group.size_bytes, group.service)
+    async def stage_snapshot(self, group: BackupGroup, disk: Disk) -> SnapshotInfo:
+        """Copy a group's snapshot durably to the staging directory on `disk`, and verify the copy."""
+        snapshots = SnapshotStore(disk, STAGED_SNAPSHOTS_DIR)
+        receiver = snapshots.receive(group.group, group.index, group.term, group.size_bytes, group.service)
         try:
             view = _SnapshotView(self, group)
             for offset in range(0, group.size_bytes, CHUNK_BYTES):
                 receiver.write(offset, view.read_at(offset, CHUNK_BYTES))
             return await receiver.finish()
-        except CorruptSnapshot as error:
-            # It was right a moment ago.
-            raise self._corrupt(
-                self._first_chunks[group.group], f"the file changes while it is read: {error}"
+        except CorruptSnapshotError as error:
+            # `verify` has just accepted the same bytes.
+            raise self._corruption_error(
+                self._first_chunk_offsets[group.group], f"the file changed while it was being read: {error}"
             ) from error
         finally:
-            receiver.abandon()
+            receiver.abort()
 
     def _verify_chunks(self, group: BackupGroup) -> None:
         for offset in range(0, group.size_bytes, CHUNK_BYTES):
-            kind, body = self._next_frame()
-            if kind != _CHUNK or len(body) != min(CHUNK_BYTES, group.size_bytes - offset):
-                raise self._corrupt(self._frame_offset, f"the snapshot of group {group.group} is not whole")
+            kind, body = self._read_frame()
+            if kind != _CHUNK_FRAME or len(body) != min(CHUNK_BYTES, group.size_bytes - offset):
+                raise self._corruption_error(self._frame_offset, f"the snapshot of group {group.group} is incomplete")
 
     def slices(self, group: BackupGroup) -> Iterator[bytes]:
         """Yield the slices of a group's snapshot, verifying their checksums."""
         try:
-            path = snapshot_path("snapshots", group.group, group.position, group.generation, group.service)
+            path = snapshot_path("snapshots", group.group, group.index, group.term, group.service)
         except ValueError as error:
-            raise self._corrupt(self._first_chunks[group.group], str(error)) from error
-        info = SnapshotInfo(group.group, group.position, group.generation, group.service, group.size_bytes, path)
+            raise self._corruption_error(self._first_chunk_offsets[group.group], str(error)) from error
+        info = SnapshotInfo(group.group, group.index, group.term, group.service, group.size_bytes, path)
         try:
             yield from read_slices(_SnapshotView(self, group), info, path)
-        except CorruptSnapshot as error:
-            offset = self._offset_of(group, error.offset)
-            reason = f"the snapshot of group {group.group} was damaged already when it was saved: {error.reason}"
-            raise self._corrupt(offset, reason) from error
+        except CorruptSnapshotError as error:
+            offset = self._file_offset(group, error.offset)
+            reason = f"the snapshot of group {group.group} was already corrupt when the backup was made: {error.reason}"
+            raise self._corruption_error(offset, reason) from error
 
     def read_snapshot(self, group: BackupGroup, offset: int, size: int) -> bytes:
+        """Return up to `size` bytes at `offset` of a group's snapshot, skipping the backup's frame headers."""
         parts = []
         end = min(offset + size, group.size_bytes)
         while offset < end:
             part_bytes = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
-            self._file.seek(self._offset_of(group, offset))
+            self._file.seek(self._file_offset(group, offset))
             parts.append(self._file.read(part_bytes))
             offset += part_bytes
         return b"".join(parts)
 
-    def _offset_of(self, group: BackupGroup, offset: int) -> int:
-        """Where a snapshot's byte stands in the backup."""
-        return self._first_chunks[group.group] + offset + (offset // CHUNK_BYTES + 1) * _FRAME_HEAD_BYTES
+    def _file_offset(self, group: BackupGroup, offset: int) -> int:
+        """Convert an offset within a group's snapshot to an offset within the backup file."""
+        return self._first_chunk_offsets[group.group] + offset + (offset // CHUNK_BYTES + 1) * _FRAME_OVERHEAD_BYTES
 
-    def _next_frame(self) -> tuple[int, bytes]:
-        """(kind, body).  Raises CorruptBackup."""
+    def _read_frame(self) -> tuple[int, bytes]:
+        """Read and verify the next frame, and return its kind and body. Raises `CorruptBackupError`."""
         self._frame_offset = start = self._offset
-        head = self._read(_FRAME.size)
-        length, kind = _FRAME.unpack(head)
-        stated_crc = self._read(_CRC.size)
+        frame_header = self._read_exactly(_FRAME_HEADER.size)
+        length, kind = _FRAME_HEADER.unpack(frame_header)
+        stored_crc = self._read_exactly(_CRC.size)
         if length > _MAX_BODY_BYTES:
-            raise self._corrupt(start, f"a frame of {length} bytes cannot be")
-        body = self._read(length)
-        self._crc = extend(extend(self._crc, head), body)
-        if stated_crc != _CRC.pack(self._crc):
-            raise self._corrupt(start, "the checksum is wrong")
+            raise self._corruption_error(start, f"invalid frame length of {length} bytes")
+        body = self._read_exactly(length)
+        self._crc = extend(extend(self._crc, frame_header), body)
+        if stored_crc != _CRC.pack(self._crc):
+            raise self._corruption_error(start, "checksum mismatch")
         return kind, body
 
-    def _read(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         data = self._file.read(size)
         self._offset += len(data)
         if len(data) < size:
-            raise self._corrupt(self._offset, "the file is cut off")
+            raise self._corruption_error(self._offset, "the file is truncated")
         return data
 
-    def _decode(self, body: bytes, of: type[T]) -> T:
+    def _decode(self, body: bytes, struct_type: type[T]) -> T:
         try:
-            return msgspec.msgpack.decode(body, type=of)
+            return msgspec.msgpack.decode(body, type=struct_type)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise format_version.undecodable(
+            raise format_version.undecodable_error(
                 f"the frame at offset {self._frame_offset} of {self._path}", error
             ) from error
 
-    def _corrupt(self, offset: int, reason: str) -> CorruptBackup:
-        return CorruptBackup(str(self._path), offset, reason)
+    def _corruption_error(self, offset: int, reason: str) -> CorruptBackupError:
+        return CorruptBackupError(str(self._path), offset, reason)
 
 
 class _SnapshotView:
-    """One snapshot inside a backup, as the file that it was."""
+    """Presents one snapshot inside a backup as if it were a standalone snapshot file."""
 
     def __init__(self, backup: _BackupFile, group: BackupGroup) -> None:
         self._backup = backup
@@ -391,6 +433,6 @@ class _SnapshotView:
         return self._backup.read_snapshot(self._group, offset, size)
 
 
-def _check_free(path: Path) -> None:
+def _check_path_unused(path: Path) -> None:
     if path.exists():
-        raise FileExistsError(errno.EEXIST, "there is a file already", str(path))
+        raise FileExistsError(errno.EEXIST, "the file already exists", str(path))

@@ -1,12 +1,14 @@
-"""A data folder starts over, offline: what a log or a backup holds becomes the log of a new cluster's first node.
+"""Rebuilds a data directory offline, from its own WAL or a backup, as the first node of a new cluster.
 
-    folder = start_over(disk, groups, extra, identity, why)         # "before-recovery-1"
-    folder = finish_interrupted(disk)                               # first, whenever a command begins
+```python
+finish_interrupted_rebuild(disk)  # Every recovery command calls this first.
+archive_dir = rebuild_data_dir(disk, groups, extra_entries, identity, reason)  # "before-recovery-1"
+```
 
-The new log and identity are written beside the old ones, in `recovering/`, and take their
-places in one step (see `moves`).  Until that step is written down the folder is the old
-one, and afterwards it is refused by `Identity.load` until `finish_interrupted` has done the
-rest.  The old log and identity go to `before-recovery-N/`; nothing of them is deleted.
+The new WAL and identity file are staged in `recovering/`, and then replace the old ones atomically (see
+`datadir.atomic_rename`). Until the rename plan is durable, the directory keeps its old state. From then on,
+`Identity.load` rejects the directory until the plan has been completed, after a crash by `finish_interrupted_rebuild`.
+The old WAL and identity file are moved to `before-recovery-N/` and are never deleted.
 """
 
 from __future__ import annotations
@@ -15,39 +17,44 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry, SaveState
 from quorate.consensus.api.replica import NodeId
 from quorate.runtime import format_version
 from quorate.storage.datadir.atomic_rename import (
-    DamagedMoves,
-    Moves,
-    Purpose,
-    begin,
-    carry_out,
-    next_folder,
-    settle_names,
-    unfinished_moves,
+    CorruptRenamePlanError,
+    RenamePlan,
+    RenamePurpose,
+    execute_plan,
+    load_plan,
+    next_archive_dir,
+    save_plan,
+    sync_directories,
 )
-from quorate.storage.datadir.metadata import FILE_NAME, DamagedIdentity, Identity, check_finished
-from quorate.storage.datadir.quarantine import state_files
+from quorate.storage.datadir.metadata import (
+    IDENTITY_FILE_NAME,
+    CorruptIdentityError,
+    Identity,
+    check_no_pending_renames,
+)
+from quorate.storage.datadir.quarantine import archive_renames
 from quorate.storage.disk.api import Disk
-from quorate.storage.snapshots import SnapshotInfo, Snapshots
-from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES, Log
+from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
+from quorate.storage.wal.log import DEFAULT_SEGMENT_BYTES, WriteAheadLog
 
-STAGING = "recovering"
-STAGED_SNAPSHOTS = f"{STAGING}/snapshots"
-_STAGED_LOG = f"{STAGING}/log"
-_STAGED_IDENTITY = f"{STAGING}/{FILE_NAME}"
-_WRITE_BYTES = 1 << 20
-"""Of entries in one write to the new log."""
+STAGING_DIR = "recovering"
+STAGED_SNAPSHOTS_DIR = f"{STAGING_DIR}/snapshots"
+_STAGED_WAL_DIR = f"{STAGING_DIR}/log"
+_STAGED_IDENTITY_PATH = f"{STAGING_DIR}/{IDENTITY_FILE_NAME}"
+_WRITE_BATCH_BYTES = 1 << 20
+"""The payload bytes to buffer before each write to the new WAL."""
 
 
-class MissingSnapshot(Exception):
-    """A group's log begins behind a snapshot that is not there: its state cannot be had from this folder."""
+class MissingSnapshotError(Exception):
+    """The snapshot that precedes a group's compacted log is missing, so its state cannot be recovered."""
 
 
 class NewIdentity(msgspec.Struct, frozen=True):
-    """Of the node that the folder becomes; see `identity.Identity`."""
+    """The identity that a rebuilt data directory will have. See `Identity` for the fields."""
 
     cluster: str
     cluster_id: str
@@ -58,33 +65,49 @@ class NewIdentity(msgspec.Struct, frozen=True):
     recovered_from: str = ""
 
 
-def start_over(
+def rebuild_data_dir(
     disk: Disk,
-    groups: Mapping[int, Recovered],
-    extra: Mapping[int, Sequence[Entry]],
+    groups: Mapping[int, RecoveredState],
+    extra_entries: Mapping[int, Sequence[Entry]],
     identity: NewIdentity,
-    why: str,
+    reason: str,
     *,
     unpacked: Sequence[SnapshotInfo] = (),
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
 ) -> str:
-    """Make the folder that of `identity`, durably; returns the name of the folder with what was there before.
+    """Durably replace the WAL and identity of a data directory.
 
-    Each group's log becomes what was recovered of it and then its `extra` entries, whose
-    positions go on from there.  Its snapshot stays where it is; or, where `unpacked` (by
-    `backup.unpack`) names snapshots, the old ones go and these come.
+    After an error, the directory keeps its old state and the unpacked snapshots are discarded, unless the rename plan
+    was already saved. In that case `finish_interrupted_rebuild` completes the rebuild.
 
-    Raises ValueError where an extra entry would replace one, MissingSnapshot, CorruptSnapshot,
-    UnfinishedRecovery (call `finish_interrupted`), DamagedIdentity (a `set_aside` was
-    interrupted), DiskFull, LogSyncFailed, OSError.  The folder is the old one then, without
-    what was unpacked, unless `finish_interrupted` finds something to finish.
+    Args:
+        disk: The data directory.
+        groups: The recovered state and entries of each group.
+        extra_entries: Entries to append to each group's recovered entries. Their indexes must continue from those.
+        identity: The new identity.
+        reason: The explanation to save next to the old files.
+        unpacked: Snapshots staged by `backup.unpack`, which replace all existing snapshots. If there are none, the
+            existing snapshots stay in place.
+        segment_bytes: The segment size of the new WAL.
+
+    Returns:
+        The name of the directory that now holds the old files.
+
+    Raises:
+        ValueError: An extra entry would overwrite an existing entry.
+        MissingSnapshotError: A group's snapshot is missing.
+        CorruptSnapshotError: A group's snapshot is corrupt.
+        UnfinishedRecoveryError: An earlier rebuild was interrupted. Call `finish_interrupted_rebuild`.
+        CorruptIdentityError: An earlier `quarantine` was interrupted.
+        WalSyncError: The new WAL could not be synced.
+        OSError: Another disk operation failed, possibly with `DiskFullError`.
     """
-    check_finished(disk)
-    _check_extra(groups, extra)
+    check_no_pending_renames(disk)
+    _check_extra_entries(groups, extra_entries)
     _check_snapshots(disk, groups, unpacked)
     discard_staged(disk, [info.path for info in unpacked])
     try:
-        _write_log(disk, groups, extra, segment_bytes)
+        _write_wal(disk, groups, extra_entries, segment_bytes)
         Identity.create(
             disk,
             identity.cluster,
@@ -92,101 +115,114 @@ def start_over(
             identity.incarnation,
             identity.protocol,
             cluster_id=identity.cluster_id,
-            formation=identity.formation,
+            founders=identity.formation,
             recovered_from=identity.recovered_from,
             format=format_version.NEWEST,
-            path=_STAGED_IDENTITY,
+            path=_STAGED_IDENTITY_PATH,
         )
-        replaced = ("log", "snapshots") if unpacked else ("log",)
-        settle_names(disk, ("", *replaced, STAGING, _STAGED_LOG, STAGED_SNAPSHOTS))
-        folder = next_folder(disk, "before-recovery")
-        into = [(f"{_STAGED_LOG}/{name}", f"log/{name}") for name in disk.list(_STAGED_LOG)]
-        into += [(info.path, info.path.removeprefix(f"{STAGING}/")) for info in unpacked]
-        into.append((_STAGED_IDENTITY, FILE_NAME))
-        moves = Moves(Purpose.START_OVER, folder, why, state_files(disk, replaced, folder), tuple(into))
-        begin(disk, moves)
+        replaced_dirs = ("log", "snapshots") if unpacked else ("log",)
+        sync_directories(disk, ("", *replaced_dirs, STAGING_DIR, _STAGED_WAL_DIR, STAGED_SNAPSHOTS_DIR))
+        archive_dir = next_archive_dir(disk, "before-recovery")
+        installs = [(f"{_STAGED_WAL_DIR}/{name}", f"log/{name}") for name in disk.list(_STAGED_WAL_DIR)]
+        installs += [(info.path, info.path.removeprefix(f"{STAGING_DIR}/")) for info in unpacked]
+        installs.append((_STAGED_IDENTITY_PATH, IDENTITY_FILE_NAME))
+        plan = RenamePlan(
+            RenamePurpose.REBUILD,
+            archive_dir,
+            reason,
+            archive_renames(disk, replaced_dirs, archive_dir),
+            tuple(installs),
+        )
+        save_plan(disk, plan)
     except BaseException:
-        if unfinished_moves(disk) is None:
+        if load_plan(disk) is None:
             discard_staged(disk)
         raise
-    carry_out(disk, moves)
-    return folder
+    execute_plan(disk, plan)
+    return archive_dir
 
 
-def finish_interrupted(disk: Disk) -> str | None:
-    """Do the rest of a `start_over` that was interrupted; returns the folder with what was there before it.
+def finish_interrupted_rebuild(disk: Disk) -> str | None:
+    """Complete a rebuild that was interrupted, if there is one.
 
-    None where there is nothing to finish.  Raises DamagedIdentity, OSError: call it again then.
+    Returns:
+        The name of the directory that holds the old files, or `None` if there was nothing to complete.
+
+    Raises:
+        CorruptIdentityError: The saved rename plan is corrupt.
+        OSError: A disk operation failed. Call this function again to retry.
     """
     try:
-        moves = unfinished_moves(disk)
-    except DamagedMoves as error:
-        raise DamagedIdentity(str(error)) from error
-    if moves is None or moves.purpose is not Purpose.START_OVER:
+        plan = load_plan(disk)
+    except CorruptRenamePlanError as error:
+        raise CorruptIdentityError(str(error)) from error
+    if plan is None or plan.purpose is not RenamePurpose.REBUILD:
         return None
-    carry_out(disk, moves)
-    return moves.folder
+    execute_plan(disk, plan)
+    return plan.archive_dir
 
 
 def discard_staged(disk: Disk, keep: Sequence[str] = ()) -> None:
-    """Remove what an interrupted attempt left in `recovering/`: copies that nothing rests on."""
-    for folder in (_STAGED_LOG, STAGED_SNAPSHOTS):
-        for name in disk.list(folder):
-            if f"{folder}/{name}" not in keep:
-                disk.remove(f"{folder}/{name}")
-    if disk.exists(_STAGED_IDENTITY):
-        disk.remove(_STAGED_IDENTITY)
+    """Remove the files staged in `recovering/`, except the snapshots in `keep`. They are only copies."""
+    for directory in (_STAGED_WAL_DIR, STAGED_SNAPSHOTS_DIR):
+        for name in disk.list(directory):
+            if f"{directory}/{name}" not in keep:
+                disk.remove(f"{directory}/{name}")
+    if disk.exists(_STAGED_IDENTITY_PATH):
+        disk.remove(_STAGED_IDENTITY_PATH)
 
 
-def _check_extra(groups: Mapping[int, Recovered], extra: Mapping[int, Sequence[Entry]]) -> None:
-    for group, entries in extra.items():
-        recovered = groups.get(group, Recovered())
-        last = max([recovered.compacted.position, *(entry.position for entry in recovered.entries)])
+def _check_extra_entries(groups: Mapping[int, RecoveredState], extra_entries: Mapping[int, Sequence[Entry]]) -> None:
+    for group, entries in extra_entries.items():
+        recovered = groups.get(group, RecoveredState())
+        last_index = max([recovered.compacted.index, *(entry.index for entry in recovered.entries)])
         for entry in entries:
-            if entry.position <= last:
+            if entry.index <= last_index:
                 raise ValueError(
-                    f"group {group} has an entry at position {last}: none may be added at {entry.position}"
+                    f"cannot add an entry at index {entry.index}: group {group} already has an entry at index "
+                    f"{last_index}"
                 )
-            last = entry.position
+            last_index = entry.index
 
 
-def _check_snapshots(disk: Disk, groups: Mapping[int, Recovered], unpacked: Sequence[SnapshotInfo]) -> None:
-    """Each group's snapshot is there, and whole: afterwards nobody else has it any more."""
-    snapshots = Snapshots(disk)
+def _check_snapshots(disk: Disk, groups: Mapping[int, RecoveredState], unpacked: Sequence[SnapshotInfo]) -> None:
+    """Verify that each group's snapshot exists and is intact, because after the rebuild no other node has a copy."""
+    snapshots = SnapshotStore(disk)
     for group, recovered in groups.items():
-        position = recovered.compacted.position
-        found = [info for info in unpacked if info.group == group] if unpacked else snapshots.all(group)
-        info = next((info for info in found if info.position == position), None)
+        compacted_index = recovered.compacted.index
+        candidates = [info for info in unpacked if info.group == group] if unpacked else snapshots.list_snapshots(group)
+        info = next((info for info in candidates if info.index == compacted_index), None)
         if info is not None:
             for _ in snapshots.open(info):
                 pass
-        elif position:
-            raise MissingSnapshot(
-                f"the log of group {group} begins after position {position}, and there is no snapshot of that position"
+        elif compacted_index:
+            raise MissingSnapshotError(
+                f"the log of group {group} starts after index {compacted_index}, but there is no snapshot at that index"
             )
 
 
-def _write_log(
-    disk: Disk, groups: Mapping[int, Recovered], extra: Mapping[int, Sequence[Entry]], segment_bytes: int
+def _write_wal(
+    disk: Disk, groups: Mapping[int, RecoveredState], extra_entries: Mapping[int, Sequence[Entry]], segment_bytes: int
 ) -> None:
-    log, _ = Log.open(disk, _STAGED_LOG, segment_bytes=segment_bytes)
+    """Write the recovered state, recovered entries and extra entries of every group to the staged WAL."""
+    wal, _ = WriteAheadLog.open(disk, _STAGED_WAL_DIR, segment_bytes=segment_bytes)
     try:
-        for group in sorted({*groups, *extra}):
-            recovered = groups.get(group, Recovered())
+        for group in sorted({*groups, *extra_entries}):
+            recovered = groups.get(group, RecoveredState())
             records: list[Record] = []
             if recovered.compacted != CompactedThrough(0, 0):
                 records.append(recovered.compacted)
             if recovered.state is not None:
                 records.append(SaveState(recovered.state))
-            gathered_bytes = 0
-            for entry in (*recovered.entries, *extra.get(group, ())):
+            batch_bytes = 0
+            for entry in (*recovered.entries, *extra_entries.get(group, ())):
                 records.append(SaveEntry(entry))
-                gathered_bytes += len(entry.payload)
-                if gathered_bytes >= _WRITE_BYTES:
-                    log.append(group, records)
-                    log.write()
-                    records, gathered_bytes = [], 0
-            log.append(group, records)
-            log.write()
+                batch_bytes += len(entry.payload)
+                if batch_bytes >= _WRITE_BATCH_BYTES:
+                    wal.append(group, records)
+                    wal.write()
+                    records, batch_bytes = [], 0
+            wal.append(group, records)
+            wal.write()
     finally:
-        log.close()
+        wal.close()

@@ -1,12 +1,14 @@
-"""Snapshot files: one per group and position, written beside other work, verified whenever they are read.
+"""Writes, receives and reads snapshot files, and verifies their checksums on every read.
 
-A file is a header, a frame for each slice in the order and with the bounds in which the
-store gave them, and an end frame that counts them; byte layouts in docs/storage.md.  A
-snapshot appears under its name only when all of it is durable, so a crash leaves at most
-a `.partial` file, which the next start removes.
+Each file holds the state of one group at one log index. It consists of a header, one frame for each *slice* (a byte
+string produced by the store, whose order and boundaries are preserved), and an end frame that counts the slices.
+docs/storage.md describes the byte layout.
 
-Large writes are handed to the device every few MiB: one sync of some hundred MB at the
-end would hold up the log's own syncs on the same disk.
+A snapshot gets its final name only when all of it is durable. A crash therefore leaves at most a `.partial` file, which
+is removed at the next startup.
+
+Snapshots are written concurrently with other work, and are synced every `WRITE_BACK_BYTES`. A single sync of several
+hundred MB at the end would delay the WAL's syncs on the same disk.
 """
 
 from __future__ import annotations
@@ -21,25 +23,25 @@ from typing import Final, Protocol
 from google_crc32c import extend, value
 
 from quorate.runtime import format_version
-from quorate.storage.disk.api import Disk, DiskFull, File
+from quorate.storage.disk.api import Disk, DiskFullError, File
 
 FORMAT_VERSION: Final = 1
 _MAGIC: Final = b"QUORSNAP"
 _HEADER: Final = struct.Struct("<8sIIQQ32s")
 _CRC: Final = struct.Struct("<I")
-_FRAME: Final = struct.Struct("<II")
-_SLICE, _END = 1, 2
+_FRAME_HEADER: Final = struct.Struct("<II")
+_SLICE_FRAME, _END_FRAME = 1, 2
 _END_BODY: Final = struct.Struct("<QQ")
 _MAX_SLICE_BYTES: Final = 1 << 30
-_NAME: Final = re.compile(r"(\d+)-(\d{20})-(\d{20})-([a-z0-9_]{1,32})\.snapshot")
-_PARTIAL: Final = ".partial"
+_FILE_NAME_PATTERN: Final = re.compile(r"(\d+)-(\d{20})-(\d{20})-([a-z0-9_]{1,32})\.snapshot")
+_PARTIAL_SUFFIX: Final = ".partial"
 
 WRITE_BACK_BYTES: Final = 1 << 20
-_READ_BYTES: Final = 1 << 20
+_READ_CHUNK_BYTES: Final = 1 << 20
 
 
-class CorruptSnapshot(Exception):
-    """A snapshot file is damaged or not what its name says.  `file` is relative to the data folder."""
+class CorruptSnapshotError(Exception):
+    """A snapshot file is corrupt or does not match its name. `file` is relative to the data directory."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
         super().__init__(f"{file} at offset {offset}: {reason}")
@@ -50,60 +52,63 @@ class CorruptSnapshot(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInfo:
-    """A finished snapshot: of which group and service, and the position and generation of its last entry."""
+    """Describes a complete snapshot file. `index` and `term` are those of the last entry that it includes."""
 
     group: int
-    position: int
-    generation: int
+    index: int
+    term: int
     service: str
     size_bytes: int
     path: str
 
 
-class Snapshots:
-    """The snapshot folder of a node."""
+class SnapshotStore:
+    """Manages the snapshot files of all groups in a node's snapshot directory."""
 
-    def __init__(self, disk: Disk, folder: str = "snapshots") -> None:
+    def __init__(self, disk: Disk, directory: str = "snapshots") -> None:
         self._disk = disk
-        self.folder = folder
+        self.directory = directory
         self._partial_count = 0
 
-    def remove_unfinished(self) -> None:
-        """What a crash left; nothing may be written meanwhile."""
-        for name in self._disk.list(self.folder):
-            if name.endswith(_PARTIAL):
-                self._disk.remove(f"{self.folder}/{name}")
+    def remove_partial_files(self) -> None:
+        """Remove the partial files left by a crash. No snapshot may be in the process of being written or received."""
+        for name in self._disk.list(self.directory):
+            if name.endswith(_PARTIAL_SUFFIX):
+                self._disk.remove(f"{self.directory}/{name}")
 
-    def all(self, group: int) -> list[SnapshotInfo]:
-        """The group's snapshots, newest first."""
-        found = []
-        for name in self._disk.list(self.folder):
-            match = _NAME.fullmatch(name)
+    def list_snapshots(self, group: int) -> list[SnapshotInfo]:
+        """Return the group's snapshots, newest first."""
+        snapshots = []
+        for name in self._disk.list(self.directory):
+            match = _FILE_NAME_PATTERN.fullmatch(name)
             if match is not None and int(match[1]) == group:
-                path = f"{self.folder}/{name}"
+                path = f"{self.directory}/{name}"
                 file = self._disk.open(path)
                 size_bytes = file.size()
                 file.close()
-                found.append(SnapshotInfo(group, int(match[2]), int(match[3]), match[4], size_bytes, path))
-        return sorted(found, key=lambda info: info.position, reverse=True)
+                snapshots.append(SnapshotInfo(group, int(match[2]), int(match[3]), match[4], size_bytes, path))
+        return sorted(snapshots, key=lambda info: info.index, reverse=True)
 
     def newest(self, group: int) -> SnapshotInfo | None:
-        return next(iter(self.all(group)), None)
+        return next(iter(self.list_snapshots(group)), None)
 
-    def create(self, group: int, position: int, generation: int, service: str) -> SnapshotWriter:
-        """Begin a snapshot of this node's own.  Raises DiskFull, OSError."""
-        path = snapshot_path(self.folder, group, position, generation, service)
-        info = SnapshotInfo(group, position, generation, service, 0, path)
-        return SnapshotWriter(self._disk, self.folder, info, self._partial_path(info))
+    def create(self, group: int, index: int, term: int, service: str) -> SnapshotWriter:
+        """Start writing a snapshot of local state. Raises `DiskFullError` or `OSError`."""
+        path = snapshot_path(self.directory, group, index, term, service)
+        info = SnapshotInfo(group, index, term, service, 0, path)
+        return SnapshotWriter(self._disk, self.directory, info, self._new_partial_path(info))
 
-    def receive(self, group: int, position: int, generation: int, size_bytes: int, service: str) -> Receiver:
-        """Begin to take a snapshot file from a peer.  Raises DiskFull where it does not fit, OSError."""
-        path = snapshot_path(self.folder, group, position, generation, service)
-        info = SnapshotInfo(group, position, generation, service, size_bytes, path)
-        return Receiver(self._disk, self.folder, info, self._partial_path(info))
+    def receive(self, group: int, index: int, term: int, size_bytes: int, service: str) -> SnapshotReceiver:
+        """Start receiving a snapshot file from a peer. Raises `DiskFullError` if it does not fit, or `OSError`."""
+        path = snapshot_path(self.directory, group, index, term, service)
+        info = SnapshotInfo(group, index, term, service, size_bytes, path)
+        return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
 
     def open(self, info: SnapshotInfo) -> Generator[bytes]:
-        """The slices, as they were written.  Raises CorruptSnapshot as soon as something is wrong, OSError."""
+        """Yield the snapshot's slices as they were written.
+
+        Raises `CorruptSnapshotError` on reaching the first corrupt frame, or `OSError`.
+        """
         file = self._disk.open(info.path)
         try:
             yield from read_slices(file, info, info.path)
@@ -111,33 +116,36 @@ class Snapshots:
             file.close()
 
     def open_file(self, info: SnapshotInfo) -> File:
-        """The file as it is, to send its bytes to a peer; close it.  Raises FileNotFoundError, OSError.
+        """Open the raw snapshot file in order to send it to a peer. The caller must close it.
 
-        What was opened stays readable when `remove_older` takes the name away meanwhile.
+        The open file stays readable even if `remove_older` unlinks it. Raises `FileNotFoundError` or another `OSError`.
         """
         return self._disk.open(info.path)
 
-    def remove_older(self, group: int, keep_position: int) -> None:
-        """Remove the group's snapshots of positions before `keep_position`."""
-        for info in self.all(group):
-            if info.position < keep_position:
+    def remove_older(self, group: int, keep_index: int) -> None:
+        """Remove the group's snapshots whose index is less than `keep_index`."""
+        for info in self.list_snapshots(group):
+            if info.index < keep_index:
                 self._disk.remove(info.path)
 
-    def _partial_path(self, info: SnapshotInfo) -> str:
-        """A name that no other unfinished file has: a node may come to write, or get, one snapshot twice at a time."""
-        if not self._disk.exists(self.folder):
-            self._disk.make_folder(self.folder)
+    def _new_partial_path(self, info: SnapshotInfo) -> str:
+        """Return a unique temporary path, because a node may write or receive the same snapshot twice concurrently."""
+        if not self._disk.exists(self.directory):
+            self._disk.make_directory(self.directory)
         self._partial_count += 1
-        return f"{info.path}.{self._partial_count}{_PARTIAL}"
+        return f"{info.path}.{self._partial_count}{_PARTIAL_SUFFIX}"
 
 
 class SnapshotWriter:
-    """Writes one snapshot; nothing is seen of it before `finish`.  End it with `finish` or `abandon`."""
+    """Writes a snapshot of local state to a temporary file, which becomes visible only on `finish`.
 
-    def __init__(self, disk: Disk, folder: str, info: SnapshotInfo, partial_path: str) -> None:
-        """Use `Snapshots.create`."""
+    The caller must end with `finish` or `abort`, and must call `abort` after any `OSError`.
+    """
+
+    def __init__(self, disk: Disk, directory: str, info: SnapshotInfo, partial_path: str) -> None:
+        """Create the temporary file. Use `SnapshotStore.create` instead of calling this directly."""
         self._disk = disk
-        self._folder = folder
+        self._directory = directory
         self._info = info
         self._partial_path = partial_path
         self._file = disk.open(partial_path, create=True)
@@ -147,200 +155,210 @@ class SnapshotWriter:
         self._slice_bytes = 0
         header = _encode_header(info)
         self._crc = value(header)
-        """Of the header and all frames so far: each frame's checksum goes on from the one before, so order counts."""
+        """The checksum of the header and all frames so far. Chaining the checksums detects reordered frames."""
         try:
-            self._put(header + _CRC.pack(self._crc))
+            self._append(header + _CRC.pack(self._crc))
         except OSError:
-            self.abandon()
+            self.abort()
             raise
 
     async def write(self, slice_: bytes) -> None:
-        """Append a slice; now and then wait for the device.  Raises DiskFull, OSError: abandon it then."""
+        """Append a slice, and sync if enough unsynced data has accumulated. Raises `DiskFullError` or `OSError`."""
         if len(slice_) > _MAX_SLICE_BYTES:
-            raise ValueError(f"a slice of {len(slice_)} bytes; at most {_MAX_SLICE_BYTES} are allowed")
-        self._put_frame(_SLICE, slice_)
+            raise ValueError(f"a snapshot slice of {len(slice_)} bytes exceeds the limit of {_MAX_SLICE_BYTES} bytes")
+        self._append_frame(_SLICE_FRAME, slice_)
         self._slice_count += 1
         self._slice_bytes += len(slice_)
         if self._unsynced_bytes >= WRITE_BACK_BYTES:
             self._unsynced_bytes = 0
-            await self._file.sync_aside()
+            await self._file.sync_async()
 
     async def finish(self) -> SnapshotInfo:
-        """Make the snapshot durable and give it its name.  Raises DiskFull, OSError: abandon it then."""
-        self._put_frame(_END, _END_BODY.pack(self._slice_count, self._slice_bytes))
-        await self._file.sync_aside()
+        """Sync the snapshot and rename it to its final path. Raises `DiskFullError` or `OSError`."""
+        self._append_frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))
+        await self._file.sync_async()
         self._file.close()
         self._disk.rename(self._partial_path, self._info.path)
-        await self._disk.sync_folder_aside(self._folder)
+        await self._disk.sync_directory_async(self._directory)
         info = self._info
-        return SnapshotInfo(info.group, info.position, info.generation, info.service, self._offset, info.path)
+        return SnapshotInfo(info.group, info.index, info.term, info.service, self._offset, info.path)
 
-    def abandon(self) -> None:
-        """Remove what was written; after `finish` nothing happens."""
+    def abort(self) -> None:
+        """Delete the temporary file. This has no effect after `finish`."""
         self._file.close()
         if self._disk.exists(self._partial_path):
             self._disk.remove(self._partial_path)
 
-    def _put_frame(self, kind: int, body: bytes) -> None:
-        head = _FRAME.pack(len(body), kind)
-        self._crc = extend(extend(self._crc, head), body)
-        self._put(b"".join((head, _CRC.pack(self._crc), body)))
+    def _append_frame(self, kind: int, body: bytes) -> None:
+        frame_header = _FRAME_HEADER.pack(len(body), kind)
+        self._crc = extend(extend(self._crc, frame_header), body)
+        self._append(b"".join((frame_header, _CRC.pack(self._crc), body)))
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         self._file.write_at(self._offset, data)
         self._offset += len(data)
         self._unsynced_bytes += len(data)
 
 
-class Receiver:
-    """Takes a snapshot file from a peer, chunk by chunk, and believes none of it before `finish`."""
+class SnapshotReceiver:
+    """Saves a snapshot file that arrives from a peer in chunks, and verifies it before making it visible."""
 
-    def __init__(self, disk: Disk, folder: str, info: SnapshotInfo, partial_path: str) -> None:
-        """Use `Snapshots.receive`."""
+    def __init__(self, disk: Disk, directory: str, info: SnapshotInfo, partial_path: str) -> None:
+        """Preallocate the temporary file. Use `SnapshotStore.receive` instead of calling this directly."""
         if info.size_bytes > disk.free_bytes():
-            raise DiskFull(f"no room for a snapshot of {info.size_bytes} bytes")
+            raise DiskFullError(f"not enough disk space for a snapshot of {info.size_bytes} bytes")
         self._disk = disk
-        self._folder = folder
+        self._directory = directory
         self._info = info
         self._partial_path = partial_path
         self._file = disk.open(partial_path, create=True)
         self._unsynced_bytes = 0
-        self._write_back: asyncio.Task[None] | None = None
+        self._sync_task: asyncio.Task[None] | None = None
         try:
             self._file.allocate(info.size_bytes)
         except OSError:
-            self.abandon()
+            self.abort()
             raise
 
     def write(self, offset: int, data: bytes) -> None:
-        """Store a chunk.  Raises OSError.  Chunks that are missing or wrong are found by `finish`."""
+        """Write a chunk at `offset`. Missing or corrupt chunks are detected later, by `finish`. Raises `OSError`."""
         self._file.write_at(offset, data)
         self._unsynced_bytes += len(data)
-        if self._unsynced_bytes >= WRITE_BACK_BYTES and (self._write_back is None or self._write_back.done()):
-            if self._write_back is not None:
-                self._write_back.result()
+        if self._unsynced_bytes >= WRITE_BACK_BYTES and (self._sync_task is None or self._sync_task.done()):
+            if self._sync_task is not None:
+                self._sync_task.result()
             self._unsynced_bytes = 0
-            self._write_back = asyncio.get_running_loop().create_task(self._file.sync_aside())
+            self._sync_task = asyncio.get_running_loop().create_task(self._file.sync_async())
 
     async def finish(self) -> SnapshotInfo:
-        """Verify every checksum, make the file durable and give it its name.
+        """Verify every checksum, sync the file, and rename it to its final path. On any error, delete the temporary
+        file.
 
-        Raises CorruptSnapshot where it is not the announced snapshot, OSError; the file is gone then.
+        Raises:
+            CorruptSnapshotError: The file is corrupt or is not the announced snapshot.
+            OSError: A disk operation failed.
         """
         try:
-            if self._write_back is not None:
-                await self._write_back
+            if self._sync_task is not None:
+                await self._sync_task
             if self._file.size() != self._info.size_bytes:
-                reason = f"{self._file.size()} bytes came, {self._info.size_bytes} were announced"
-                raise CorruptSnapshot(self._partial_path, self._info.size_bytes, reason)
-            seen_bytes = 0
+                reason = f"received {self._file.size()} bytes, expected {self._info.size_bytes}"
+                raise CorruptSnapshotError(self._partial_path, self._info.size_bytes, reason)
+            bytes_since_yield = 0
             for slice_ in read_slices(self._file, self._info, self._partial_path):
-                seen_bytes += len(slice_)
-                if seen_bytes >= _READ_BYTES:
-                    seen_bytes = 0
+                bytes_since_yield += len(slice_)
+                if bytes_since_yield >= _READ_CHUNK_BYTES:
+                    bytes_since_yield = 0
                     await asyncio.sleep(0)
-            await self._file.sync_aside()
+            await self._file.sync_async()
             self._file.close()
             self._disk.rename(self._partial_path, self._info.path)
-            await self._disk.sync_folder_aside(self._folder)
+            await self._disk.sync_directory_async(self._directory)
         except BaseException:
-            self.abandon()
+            self.abort()
             raise
         return self._info
 
-    def abandon(self) -> None:
-        """Remove what came; after `finish` nothing happens."""
-        if self._write_back is not None:
-            self._write_back.cancel()
+    def abort(self) -> None:
+        """Delete the temporary file. This has no effect after `finish`."""
+        if self._sync_task is not None:
+            self._sync_task.cancel()
         self._file.close()
         if self._disk.exists(self._partial_path):
             self._disk.remove(self._partial_path)
 
 
-def snapshot_path(folder: str, group: int, position: int, generation: int, service: str) -> str:
-    name = f"{group}-{position:020d}-{generation:020d}-{service}.snapshot"
-    if _NAME.fullmatch(name) is None:
-        raise ValueError(f"not a snapshot's name: {name!r}")
-    return f"{folder}/{name}"
+def snapshot_path(directory: str, group: int, index: int, term: int, service: str) -> str:
+    name = f"{group}-{index:020d}-{term:020d}-{service}.snapshot"
+    if _FILE_NAME_PATTERN.fullmatch(name) is None:
+        raise ValueError(f"invalid snapshot file name: {name!r}")
+    return f"{directory}/{name}"
 
 
 def _encode_header(info: SnapshotInfo) -> bytes:
-    return _HEADER.pack(
-        _MAGIC, FORMAT_VERSION, info.group, info.position, info.generation, info.service.encode("ascii")
-    )
+    return _HEADER.pack(_MAGIC, FORMAT_VERSION, info.group, info.index, info.term, info.service.encode("ascii"))
 
 
 class Readable(Protocol):
-    """What verifying a snapshot needs of a file."""
+    """The subset of `File` that is needed to read and verify a snapshot."""
 
     def read_at(self, offset: int, size: int) -> bytes: ...
 
 
-class _Reader:
-    """Reads a file forward in large pieces."""
+class _BufferedReader:
+    """Reads a snapshot file sequentially through a large buffer."""
 
     def __init__(self, file: Readable, path: str) -> None:
         self._file = file
         self._path = path
         self._buffer = b""
-        self._at = 0
+        self._buffer_offset = 0
         self.offset = 0
-        """Of the next byte that `take` returns."""
+        """The file offset of the next byte that `read_exactly` returns."""
 
-    def take(self, size: int) -> bytes:
-        if len(self._buffer) - self._at < size:
-            rest = self._buffer[self._at :]
-            more = self._file.read_at(self.offset + len(rest), max(size, _READ_BYTES) - len(rest))
-            self._buffer = rest + more
-            self._at = 0
+    def read_exactly(self, size: int) -> bytes:
+        if len(self._buffer) - self._buffer_offset < size:
+            unread = self._buffer[self._buffer_offset :]
+            new_data = self._file.read_at(self.offset + len(unread), max(size, _READ_CHUNK_BYTES) - len(unread))
+            self._buffer = unread + new_data
+            self._buffer_offset = 0
             if len(self._buffer) < size:
-                raise CorruptSnapshot(self._path, self.offset + len(self._buffer), "the file is cut off")
-        data = self._buffer[self._at : self._at + size]
-        self._at += size
+                raise CorruptSnapshotError(self._path, self.offset + len(self._buffer), "the file is truncated")
+        data = self._buffer[self._buffer_offset : self._buffer_offset + size]
+        self._buffer_offset += size
         self.offset += size
         return data
 
 
 def read_slices(file: Readable, info: SnapshotInfo, path: str) -> Iterator[bytes]:
-    """The slices of a snapshot file; `path` is for errors.
+    """Yield the slices of a snapshot file, verifying each one. `path` is used only in error messages.
 
-    Raises CorruptSnapshot as soon as something is wrong, UnknownFormat.  Every format has such a header.
+    All format versions share the same header layout, so an unknown version can be distinguished from corruption.
+
+    Raises:
+        CorruptSnapshotError: The file is corrupt or does not match `info`. Earlier slices may already have been
+            yielded.
+        UnknownFormatError: This release cannot read the file.
     """
-    reader = _Reader(file, path)
-    header = reader.take(_HEADER.size)
-    magic, version, group, position, generation, service = _HEADER.unpack(header)
+    reader = _BufferedReader(file, path)
+    header = reader.read_exactly(_HEADER.size)
+    magic, version, group, index, term, service = _HEADER.unpack(header)
     crc = value(header)
-    if magic != _MAGIC or reader.take(_CRC.size) != _CRC.pack(crc):
-        raise CorruptSnapshot(path, 0, "the header is damaged")
+    if magic != _MAGIC or reader.read_exactly(_CRC.size) != _CRC.pack(crc):
+        raise CorruptSnapshotError(path, 0, "the header is corrupt")
     format_version.check(path, version, FORMAT_VERSION)
-    found = (group, position, generation, service.rstrip(b"\0").decode("ascii", "replace"))
-    if found != (info.group, info.position, info.generation, info.service):
-        raise CorruptSnapshot(path, 0, f"the header says group, position, generation, service {found}")
+    header_fields = (group, index, term, service.rstrip(b"\0").decode("ascii", "replace"))
+    if header_fields != (info.group, info.index, info.term, info.service):
+        raise CorruptSnapshotError(
+            path, 0, f"the header describes a different snapshot: (group, index, term, service) is {header_fields}"
+        )
     slice_count = slice_bytes = 0
     while True:
-        start = reader.offset
-        head = reader.take(_FRAME.size)
-        length, kind = _FRAME.unpack(head)
-        stated_crc = reader.take(_CRC.size)
+        frame_offset = reader.offset
+        frame_header = reader.read_exactly(_FRAME_HEADER.size)
+        length, kind = _FRAME_HEADER.unpack(frame_header)
+        stored_crc = reader.read_exactly(_CRC.size)
         if length > _MAX_SLICE_BYTES:
-            raise CorruptSnapshot(path, start, "no frame begins here")
+            raise CorruptSnapshotError(path, frame_offset, "invalid frame length")
         if reader.offset + length > info.size_bytes:
-            raise CorruptSnapshot(path, start, f"a frame of {length} bytes goes beyond the end of the file")
-        body = reader.take(length)
-        crc = extend(extend(crc, head), body)
-        if stated_crc != _CRC.pack(crc):
-            raise CorruptSnapshot(path, start, "the frame's checksum is wrong")
-        if kind == _END:
+            raise CorruptSnapshotError(
+                path, frame_offset, f"a frame of {length} bytes extends past the end of the file"
+            )
+        body = reader.read_exactly(length)
+        crc = extend(extend(crc, frame_header), body)
+        if stored_crc != _CRC.pack(crc):
+            raise CorruptSnapshotError(path, frame_offset, "frame checksum mismatch")
+        if kind == _END_FRAME:
             break
-        if kind != _SLICE:
-            raise format_version.undecodable(path, f"unknown frame kind {kind} at offset {start}")
+        if kind != _SLICE_FRAME:
+            raise format_version.undecodable_error(path, f"unknown frame kind {kind} at offset {frame_offset}")
         slice_count += 1
         slice_bytes += length
         yield body
     if body != _END_BODY.pack(slice_count, slice_bytes):
         # The checksums are chained, so no frame is missing: the writer used another layout.
-        raise format_version.undecodable(
-            path, f"the end frame does not count {slice_count} slices of {slice_bytes} bytes"
+        raise format_version.undecodable_error(
+            path, f"the end frame does not match the {slice_count} slices and {slice_bytes} bytes that were read"
         )
     if reader.offset != info.size_bytes:
-        raise CorruptSnapshot(path, reader.offset, "the file goes on after its end frame")
+        raise CorruptSnapshotError(path, reader.offset, "unexpected data after the end frame")

@@ -1,7 +1,8 @@
-"""Servers for the tests of applications (docs/testing.md).
+"""Disposable Quorate servers and clusters for application tests (docs/testing.md).
 
-`quorate.Server` is one node in this process.  `quorate.testing.cluster.Cluster` is three processes that can be killed
-and cut off.  pytest has both as fixtures, `quorate_server` and `quorate_cluster`.
+`quorate.Server` (in `server`, the module to read first) runs one node in the current process.
+`quorate.testing.cluster.Cluster` runs three processes that a test can kill and partition. They are available as the
+pytest fixtures `quorate_server` and `quorate_cluster`, and for unittest through `ServerTestCase` and `ClusterTestCase`.
 """
 
 from quorate.testing.unittest_cases import ClusterTestCase, ServerTestCase

@@ -1,4 +1,4 @@
-"""Three real nodes on this machine, which can be killed, started again and cut off from each other."""
+"""A local three-process cluster for tests, whose nodes can be killed, restarted and partitioned."""
 
 from __future__ import annotations
 
@@ -19,49 +19,60 @@ from quorate.errors import CannotStart
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.statemachine.embedded import loopback_ports
 from quorate.testing.loop_thread import LoopThread
-from quorate.testing.proxy import Relays
+from quorate.testing.proxy import PartitionProxy
 
 HOST: Final = "127.0.0.1"
 NODES: Final = range(3)
-LIMIT_S: Final = 60.0
-"""What takes a second on an idle machine may take this long on a busy one."""
-LOOK_AGAIN_S: Final = 0.02
+TIMEOUT_S: Final = 60.0
+"""Generous, because an operation that takes a second on an idle machine can take this long on a busy one."""
+POLL_INTERVAL_S: Final = 0.02
 
 
 class Cluster:
-    """Nodes 0, 1 and 2: three processes, with durable folders, that serve clients of etcd and of ZooKeeper.
+    """A local cluster of three node processes, for testing how an application handles failures.
 
+    The nodes are numbered 0, 1 and 2 and serve both etcd and ZooKeeper clients. Their data is stored in temporary
+    directories and survives a restart of the node. The nodes never outlive this process.
+
+    Each service has its own leader, so some methods take a `service`: either "etcd", which `quorate.Client` also uses,
+    or "zookeeper".
+
+    Example:
+        ```python
         with Cluster() as cluster:
             client = quorate.Client(cluster.address)
             cluster.kill_leader()
-
-    Each service has a leader, not always the same node.  So some calls take a `service`: "etcd", which is also that of
-    `quorate.Client`, or "zookeeper".  The folders are temporary.  The nodes never outlive this process.
+        ```
     """
 
     def __init__(self) -> None:
-        self._nodes: list[_Process] = []
-        self._cut_off: set[int] = set()
-        self._relays = Relays()
+        self._nodes: list[_NodeProcess] = []
+        self._isolated: set[int] = set()
+        self._proxy = PartitionProxy()
         self._thread: LoopThread | None = None
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
-        """Return once all three serve.  Raises CannotStart."""
+        """Start the nodes and wait until all three are serving.
+
+        Raises:
+            CannotStart: A node exited during startup.
+            TimeoutError: The cluster was not ready within a minute.
+        """
         if self._nodes:
-            raise RuntimeError("a cluster can be used once: make another one")
+            raise RuntimeError("a Cluster can be used only once; create a new one")
         with ExitStack() as stack:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
             ports = stack.enter_context(loopback_ports(4 * len(NODES)))
             thread = self._thread = LoopThread()
             stack.callback(thread.close)
-            stack.callback(lambda: thread.call(self._relays.close()))
-            # The nodes have the reading end: it closes when this process ends, however it ends.
-            reading, writing = os.pipe()
-            stack.callback(os.close, reading)
-            stack.callback(os.close, writing)
-            for config in self._configs(folder, ports, thread):
-                self._nodes.append(_Process(config, folder / f"node-{config.node}.toml", reading))
+            stack.callback(lambda: thread.call(self._proxy.close()))
+            # The nodes inherit the read end and stop at EOF, which they see however this process exits.
+            read_fd, write_fd = os.pipe()
+            stack.callback(os.close, read_fd)
+            stack.callback(os.close, write_fd)
+            for config in self._make_configs(directory, ports, thread):
+                self._nodes.append(_NodeProcess(config, directory / f"node-{config.node}.toml", read_fd))
                 stack.callback(self._nodes[-1].kill)
             for process in self._nodes:
                 process.start()
@@ -70,152 +81,199 @@ class Cluster:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._stack.close()
 
-    # --- for clients -------------------------------------------------------------------------
+    # --- Client addresses ------------------------------------------------------------------------------
 
     @property
     def addresses(self) -> Sequence[str]:
-        """Where each node serves `quorate.Client` and etcd's clients, "127.0.0.1:PORT"."""
+        """Each node's address for `quorate.Client` and etcd clients, as "127.0.0.1:PORT"."""
         return [str(node.config.listen.etcd) for node in self._nodes]
 
     @property
     def address(self) -> str:
-        """All `addresses` with commas between them, as `quorate.Client` takes them."""
+        """All `addresses`, separated by commas, in the form that `quorate.Client` accepts."""
         return ",".join(self.addresses)
 
     @property
     def zookeeper(self) -> str:
-        """Where the nodes serve ZooKeeper's clients, with commas between the addresses."""
+        """The nodes' addresses for ZooKeeper clients, separated by commas."""
         return ",".join(str(node.config.listen.zookeeper) for node in self._nodes)
 
-    # --- what may happen to it ---------------------------------------------------------------
+    # --- Fault injection -------------------------------------------------------------------------------
 
     def leader(self, service: str = "etcd") -> int:
-        """The node that leads, as soon as the others follow it.  Raises as `wait_ready`."""
+        """Wait until the cluster is ready, and return the leader's node number.
+
+        Args:
+            service: "etcd" or "zookeeper".
+
+        Raises:
+            TimeoutError: The cluster was not ready within a minute.
+            CannotStart: A node exited unexpectedly.
+        """
         return self.wait_ready()[service]
 
     def kill_leader(self, service: str = "etcd") -> int:
-        """`kill` the node that leads; returns its number."""
+        """Wait until the cluster is ready, and then `kill` the leader.
+
+        Args:
+            service: "etcd" or "zookeeper".
+
+        Returns:
+            The number of the killed node.
+        """
         node = self.leader(service)
         self.kill(node)
         return node
 
     def kill(self, node: int) -> None:
-        """End the node's process as a crash does (SIGKILL).  Its folder stays."""
+        """Crash a node with SIGKILL. Its data directory is kept.
+
+        Args:
+            node: The node's number: 0, 1 or 2.
+        """
         self._nodes[node].kill()
 
     def start(self, node: int) -> None:
-        """Start a node again that was killed.  `wait_ready` waits until it has caught up."""
+        """Restart a killed node. Call `wait_ready` to wait until it has caught up.
+
+        Args:
+            node: The node's number: 0, 1 or 2.
+
+        Raises:
+            RuntimeError: The node is already running.
+        """
         self._nodes[node].start()
 
     def partition(self, service: str = "etcd") -> Partition:
-        """Cut the leader off from the other two nodes, until `heal` or the end of the `with` block.
+        """Isolate the leader from the other two nodes.
 
-        Clients still reach all nodes.  The others elect a new leader: `wait_ready` waits for that.
+        Clients can still reach every node. Call `wait_ready` to wait until the other nodes have elected a new leader.
+
+        Args:
+            service: "etcd" or "zookeeper".
+
+        Returns:
+            The partition, which lasts until `Partition.heal` is called or its `with` block ends.
         """
         node = self.leader(service)
-        self._cut({*self._cut_off, node})
-        return Partition(node, lambda: self._cut(self._cut_off - {node}))
+        self._isolate({*self._isolated, node})
+        return Partition(node, lambda: self._isolate(self._isolated - {node}))
 
     def wait_ready(self) -> dict[str, int]:
-        """Wait until all nodes that run follow one leader of each service, and have caught up with it.
+        """Wait until each service has a leader and all running nodes have caught up with it.
 
-        Nodes that are cut off are not waited for.  Returns service -> leader.  Raises TimeoutError after a minute, and
-        CannotStart where a node has ended by itself.
+        Isolated nodes are ignored.
+
+        Returns:
+            The leader's node number for each service.
+
+        Raises:
+            TimeoutError: The cluster was not ready within a minute.
+            CannotStart: A node exited unexpectedly.
         """
-        limit_s = time.monotonic() + LIMIT_S
-        while (leaders := self._leaders()) is None:
-            if time.monotonic() > limit_s:
-                raise TimeoutError(f"after {LIMIT_S:g} s the nodes still do not all follow a leader")
-            time.sleep(LOOK_AGAIN_S)
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while (leaders := self._poll_leaders()) is None:
+            if time.monotonic() > deadline_s:
+                raise TimeoutError(f"the nodes did not all catch up with a leader within {TIMEOUT_S:g} s")
+            time.sleep(POLL_INTERVAL_S)
         return leaders
 
-    # --- inside ------------------------------------------------------------------------------
+    # --- Internals -------------------------------------------------------------------------------------
 
-    def _configs(self, folder: Path, ports: Sequence[int], thread: LoopThread) -> Iterator[NodeConfig]:
-        """Each node listens on four of these ports; the others know the relay in front of the first one."""
-        own = [ports[4 * node : 4 * node + 4] for node in NODES]
-        relays = [thread.call(self._relays.open(peer)) for peer, *_ in own]
+    def _make_configs(self, directory: Path, ports: Sequence[int], thread: LoopThread) -> Iterator[NodeConfig]:
+        """Yield each node's configuration. A node uses four of `ports`, and its peers reach it through a proxy."""
+        node_ports = [ports[4 * node : 4 * node + 4] for node in NODES]
+        proxy_ports = [thread.call(self._proxy.open(peer)) for peer, *_ in node_ports]
         for node in NODES:
-            listeners = zip(("peer", "admin", "etcd", "zookeeper"), own[node], strict=True)
+            listeners = zip(("peer", "admin", "etcd", "zookeeper"), node_ports[node], strict=True)
             yield make_config(
                 {
                     "cluster": "tested",
                     "node": node,
-                    "data": str(folder / f"node-{node}"),
-                    "members": {str(member): f"{HOST}:{port}" for member, port in enumerate(relays)},
+                    "data": str(directory / f"node-{node}"),
+                    "members": {str(member): f"{HOST}:{port}" for member, port in enumerate(proxy_ports)},
                     "listen": {listener: f"{HOST}:{port}" for listener, port in listeners},
                     "storage": {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 16 << 20},
                 }
             )
 
-    def _cut(self, nodes: set[int]) -> None:
-        assert self._thread is not None, "the cluster does not run"
-        self._cut_off = nodes
-        self._thread.call(self._relays.cut_off(nodes))
+    def _isolate(self, nodes: set[int]) -> None:
+        assert self._thread is not None, "the cluster is not running"
+        self._isolated = nodes
+        self._thread.call(self._proxy.set_isolated(nodes))
 
-    def _leaders(self) -> dict[str, int] | None:
-        """None where not all nodes follow them yet."""
-        nodes = [node for node in self._nodes if node.runs() and node.config.node not in self._cut_off]
-        before, now = ([node.groups() for node in nodes] for _ in range(2))
+    def _poll_leaders(self) -> dict[str, int] | None:
+        """Return each service's leader, or `None` if some running, connected node has not caught up with it."""
+        nodes = [node for node in self._nodes if node.is_running() and node.config.node not in self._isolated]
+        first_poll, second_poll = ([node.fetch_group_statuses() for node in nodes] for _ in range(2))
         leaders = {}
         for service in ("etcd", "zookeeper"):
-            # Of a moment ago, since writes may go on.
-            known = [groups[service] for groups in before if service in groups]
-            led = next((group for group in known if group["role"] == "leader" and group["ready"]), None)
-            if led is None or not all(_follows(groups.get(service), led) for groups in now):
+            # Use the leader's earlier status as the target, since ongoing writes keep advancing its commit index.
+            statuses = [groups[service] for groups in first_poll if service in groups]
+            leader_status = next((group for group in statuses if group["role"] == "leader" and group["ready"]), None)
+            if leader_status is None or not all(
+                _has_caught_up(groups.get(service), leader_status) for groups in second_poll
+            ):
                 return None
-            leaders[service] = led["leader"]
+            leaders[service] = leader_status["leader"]
         return leaders
 
 
 class Partition:
-    """One node is cut off from the others."""
+    """A network partition that isolates one node of a test `Cluster` until it is healed.
+
+    Example:
+        ```python
+        with cluster.partition() as partition:
+            assert cluster.leader() != partition.node
+        ```
+    """
 
     def __init__(self, node: int, heal: Callable[[], None]) -> None:
         self.node = node
-        """The one that is cut off."""
+        """The number of the isolated node."""
         self._heal = heal
 
     def heal(self) -> None:
-        """Connect the node again.  `Cluster.wait_ready` waits until it has caught up."""
+        """Reconnect the node. Call `Cluster.wait_ready` to wait until it has caught up."""
         self._heal()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.heal()
 
 
-class _Process:
-    """One node."""
+class _NodeProcess:
+    """Starts, kills and queries the subprocess of one node."""
 
-    def __init__(self, config: NodeConfig, file: Path, stop_with: int) -> None:
+    def __init__(self, config: NodeConfig, config_path: Path, stop_fd: int) -> None:
         self.config = config
-        self._file = file
-        self._stop_with = stop_with
+        self._config_path = config_path
+        self._stop_fd = stop_fd
         self._process: subprocess.Popen[bytes] | None = None
-        """None before it is started, and once it was killed."""
-        file.write_text(render_config(config), encoding="utf-8")
+        """`None` before the node is started and after it is killed."""
+        config_path.write_text(render_config(config), encoding="utf-8")
 
     def start(self) -> None:
         if self._process is not None:
-            raise RuntimeError(f"node {self.config.node} runs already")
-        command = [sys.executable, "-m", "quorate", "node", "--config", str(self._file)]
-        with self._log.open("ab") as log:
+            raise RuntimeError(f"node {self.config.node} is already running")
+        command = [sys.executable, "-m", "quorate", "node", "--config", str(self._config_path)]
+        with self._log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                [*command, "--stop-with-fd", str(self._stop_with)],
+                [*command, "--stop-with-fd", str(self._stop_fd)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                pass_fds=(self._stop_with,),
-                # Ctrl-C in the terminal is for the tests.
+                pass_fds=(self._stop_fd,),
+                # Keep Ctrl-C in the terminal from reaching the node. It is meant for the test runner.
                 start_new_session=True,
             )
 
@@ -225,18 +283,18 @@ class _Process:
             process.kill()
             process.wait()
 
-    def runs(self) -> bool:
-        """False where it was killed.  Raises CannotStart where it ended by itself."""
+    def is_running(self) -> bool:
+        """Return whether the node is running. Raise `CannotStart` if it exited without being killed."""
         if self._process is not None and self._process.poll() is not None:
-            last = self._log.read_text(encoding="utf-8", errors="replace")[-2000:]
-            raise CannotStart(f"node {self.config.node} has ended by itself; its last words:\n{last}")
+            log_tail = self._log_path.read_text(encoding="utf-8", errors="replace")[-2000:]
+            raise CannotStart(f"node {self.config.node} exited unexpectedly; its log ends with:\n{log_tail}")
         return self._process is not None
 
-    def groups(self) -> dict[str, dict[str, Any]]:
-        """What it says of each service's group; empty where it does not answer."""
+    def fetch_group_statuses(self) -> dict[str, dict[str, Any]]:
+        """Return the node's group status for each service, or an empty dict if the node does not respond."""
         address = self.config.listen.admin
         try:
-            with closing(HTTPConnection(address.host, address.port, timeout=LIMIT_S)) as connection:
+            with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
                 connection.request("GET", "/status")
                 status = json.load(connection.getresponse())
         except (OSError, HTTPException, ValueError):
@@ -244,13 +302,13 @@ class _Process:
         return {group["service"]: group for group in status["groups"]}
 
     @property
-    def _log(self) -> Path:
-        return self._file.with_suffix(".log")
+    def _log_path(self) -> Path:
+        return self._config_path.with_suffix(".log")
 
 
-def _follows(group: dict[str, Any] | None, led: dict[str, Any]) -> bool:
-    """Whether a node, by what it says, has caught up with this leader."""
+def _has_caught_up(group: dict[str, Any] | None, leader_status: dict[str, Any]) -> bool:
+    """Return whether a node's status shows that it follows this leader and has caught up with it."""
     if group is None:
         return False
-    same = (group["leader"], group["term"]) == (led["leader"], led["term"])
-    return same and bool(group["serving"] and group["applied_index"] >= led["commit_index"])
+    same_leader = (group["leader"], group["term"]) == (leader_status["leader"], leader_status["term"])
+    return same_leader and bool(group["serving"] and group["applied_index"] >= leader_status["commit_index"])

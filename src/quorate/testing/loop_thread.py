@@ -1,4 +1,4 @@
-"""An event loop in a thread of its own, which any thread may give work to."""
+"""An asyncio event loop on a background thread, to which any thread can submit coroutines."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ R = TypeVar("R")
 
 
 class LoopThread:
-    """Runs from the moment that it is made until `close`."""
+    """Runs an event loop on a daemon thread from construction until `close` is called."""
 
     def __init__(self) -> None:
         self._loop = new_background_loop(asyncio.SelectorEventLoop)
         self._thread = threading.Thread(target=self._loop.run_forever, name="quorate-testing", daemon=True)
         self._thread.start()
 
-    def call(self, work: Coroutine[Any, Any, R]) -> R:
-        """Wait for what `work` returns or raises."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+    def call(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        """Run `coroutine` on the loop, block until it finishes, and return its result or raise its exception."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def close(self) -> None:
-        """End what still runs on the loop, its helper threads, and the thread."""
+        """Cancel the remaining tasks, shut down the loop's executor, and stop the thread."""
         try:
-            self.call(_end())
+            self.call(_cancel_all_tasks())
         finally:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
 
 
-async def _end() -> None:
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
+async def _cancel_all_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
         task.cancel()
-    await asyncio.gather(*others, return_exceptions=True)
+    await asyncio.gather(*tasks, return_exceptions=True)
     await asyncio.get_running_loop().shutdown_default_executor()

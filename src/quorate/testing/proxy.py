@@ -1,7 +1,7 @@
-"""The network between nodes on one machine: connections that can be held up as a partition does it.
+"""A TCP proxy between local nodes that simulates network partitions by pausing their connections.
 
-What is sent meanwhile is not lost: TCP would send it again, so it arrives when the partition is over, if both ends are
-still there.
+Data that is sent during a partition is delayed rather than lost, as it would be with TCP retransmission. It arrives
+when the partition heals, if both ends are still connected.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from quorate.net.framing import HEADER_BYTES
 from quorate.net.peer.handshake_messages import Hello
 
 HOST = "127.0.0.1"
-READ_BYTES = 1 << 16
+READ_CHUNK_BYTES = 1 << 16
 
 
-class Relays:
-    """One listener for each node, which the others take for the node itself."""
+class PartitionProxy:
+    """Proxies the peer connections of a test cluster, with one listener per node, and can isolate nodes."""
 
     def __init__(self) -> None:
-        self._cut_off: frozenset[int] = frozenset()
+        self._isolated: frozenset[int] = frozenset()
         self._changed = asyncio.Event()
         self._servers: list[asyncio.Server] = []
 
     async def open(self, port: int) -> int:
-        """A new listener in front of the node that listens on `port`; returns the listener's port."""
+        """Start a listener that forwards to the node on `port`, and return the listener's port."""
 
-        async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
                 await self._relay(reader, writer, port)
 
-        server = await asyncio.start_server(connected, HOST, 0)
+        server = await asyncio.start_server(on_connection, HOST, 0)
         self._servers.append(server)
         return int(server.sockets[0].getsockname()[1])
 
-    async def cut_off(self, nodes: Collection[int]) -> None:
-        """From now on these hear nobody and nobody hears them; all others are connected."""
-        self._cut_off = frozenset(nodes)
+    async def set_isolated(self, nodes: Collection[int]) -> None:
+        """Pause all traffic to and from `nodes`, and resume traffic between all other nodes."""
+        self._isolated = frozenset(nodes)
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -50,33 +50,38 @@ class Relays:
             server.close()
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
-        """Raises OSError, IncompleteReadError."""
+        """Identify both nodes from the handshake, and then forward data in both directions until one side closes.
+
+        Raises:
+            OSError: A connection failed.
+            IncompleteReadError: The connection closed during the handshake.
+        """
         header = await reader.readexactly(HEADER_BYTES)
         body = await reader.readexactly(*struct.unpack(">I", header))
         hello = msgspec.msgpack.decode(body, type=Hello)
-        ends = {hello.node, hello.to_node}
-        await self._connected(ends)
-        far_reader, far_writer = await asyncio.open_connection(HOST, port)
-        with contextlib.closing(far_writer):
-            far_writer.write(header + body)
-            there = asyncio.ensure_future(self._pass_on(reader, far_writer, ends))
-            back = asyncio.ensure_future(self._pass_on(far_reader, writer, ends))
+        endpoints = {hello.node, hello.to_node}
+        await self._wait_until_connected(endpoints)
+        upstream_reader, upstream_writer = await asyncio.open_connection(HOST, port)
+        with contextlib.closing(upstream_writer):
+            upstream_writer.write(header + body)
+            to_upstream = asyncio.ensure_future(self._forward(reader, upstream_writer, endpoints))
+            from_upstream = asyncio.ensure_future(self._forward(upstream_reader, writer, endpoints))
             try:
-                # Nodes never close one direction alone.
-                await asyncio.wait([there, back], return_when=asyncio.FIRST_COMPLETED)
+                # Nodes never half-close a connection, so the end of either direction ends both.
+                await asyncio.wait([to_upstream, from_upstream], return_when=asyncio.FIRST_COMPLETED)
             finally:
-                await _cancel(there, back)
+                await _cancel(to_upstream, from_upstream)
 
-    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: set[int]) -> None:
-        while data := await reader.read(READ_BYTES):
-            await self._connected(ends)
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, endpoints: set[int]) -> None:
+        while data := await reader.read(READ_CHUNK_BYTES):
+            await self._wait_until_connected(endpoints)
             writer.write(data)
             await writer.drain()
-        await self._connected(ends)
+        await self._wait_until_connected(endpoints)
 
-    async def _connected(self, ends: set[int]) -> None:
-        """Until nothing keeps the two nodes apart."""
-        while ends & self._cut_off:
+    async def _wait_until_connected(self, endpoints: set[int]) -> None:
+        """Wait until neither of the two nodes is isolated."""
+        while endpoints & self._isolated:
             await self._changed.wait()
 
 

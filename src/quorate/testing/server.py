@@ -1,4 +1,4 @@
-"""A server in this process: `quorate.Server`."""
+"""`quorate.Server`, a single-node server that runs inside the current process."""
 
 from __future__ import annotations
 
@@ -16,45 +16,48 @@ from quorate.errors import CannotStart, NodeStopped
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig
 from quorate.node.host.environment import Environment
-from quorate.node.main import host_services
+from quorate.node.main import build_services
 from quorate.node.node import HostedService, Node
-from quorate.node.rejoin import DAMAGED, start_node
+from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.objects.model.loader import Code
-from quorate.objects.worker.environment import real_world
+from quorate.objects.model.loader import UserCode
+from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
-from quorate.runtime.format_version import UnknownFormat
-from quorate.services.etcd.frontend import EtcdDoor
+from quorate.runtime.format_version import UnknownFormatError
+from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
-from quorate.services.objects.frontend import ObjectsDoor
-from quorate.services.objects.http import HttpFront
+from quorate.services.objects.frontend import ObjectsFrontend
+from quorate.services.objects.http import HttpListener
 from quorate.services.objects.service import make_service
-from quorate.services.zookeeper.frontend import ZooKeeperDoor
-from quorate.storage.datadir.metadata import IdentityMismatch
+from quorate.services.zookeeper.frontend import ZooKeeperFrontend
+from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.memory import MemoryDisk
-from quorate.storage.disk.posix import RealDisk
-from quorate.storage.wal.errors import LogSyncFailed
+from quorate.storage.disk.posix import PosixDisk
+from quorate.storage.wal.errors import WalSyncError
 from quorate.testing.loop_thread import LoopThread
 
 HOST: Final = "127.0.0.1"
-LOOK_AGAIN_S: Final = 0.001
-_NOBODY: Final = Address(HOST, 1)
-"""Every member has an address.  Nobody listens at this one, since the only member has no peers."""
-_CANNOT_START: Final = (*DAMAGED, IdentityMismatch, UnknownFormat, LogSyncFailed)
+POLL_INTERVAL_S: Final = 0.001
+_UNUSED_PEER_ADDRESS: Final = Address(HOST, 1)
+"""Every member needs a peer address. This one is never used, because the only member has no peers."""
+_STARTUP_ERRORS: Final = (*CORRUPTION_ERRORS, IdentityMismatchError, UnknownFormatError, WalSyncError)
 
 
 class Server:
-    """One node that serves clients of etcd and of ZooKeeper, for tests and small programs.
+    """An in-process, single-node server for etcd and ZooKeeper clients, intended for tests and small programs.
 
+    The server listens only on 127.0.0.1. It runs its event loop on its own thread, so both blocking and asynchronous
+    programs can use it, and its methods can be called from any thread. It does not change signal handlers, garbage
+    collector settings, logging or other event loops.
+
+    After a fork, the server keeps running in the parent. The child's clients can connect to it, but the child must not
+    call its methods.
+
+    Example:
+        ```python
         with quorate.Server() as server:
             client = quorate.Client(server.address)
-
-    The data is in memory, or in the directory `data_dir`, which only one server at a time can use.  Ports that are
-    left at 0 are free ones.  It listens on 127.0.0.1 only.
-
-    The server has an event loop in a thread of its own: blocking and asynchronous programs can use it, and any thread
-    may call.  It does not touch signal handlers, the garbage collector's settings, logging, or other event loops.
-    After a fork it goes on in the parent, where the child's clients can reach it; the child must not call it.
+        ```
     """
 
     def __init__(
@@ -65,44 +68,64 @@ class Server:
         zookeeper_port: int = 0,
         objects: Sequence[object] = (),
     ) -> None:
-        """`objects`: classes and transactions to serve as well, as `quorate serve` does.
+        """Configure the server. Call `start`, or use `with` or `async with`, to run it.
 
-        They run in this process, which a method that never ends would stop.
+        Args:
+            data_dir: Directory for durable data, which only one server can use at a time. `None` keeps the data in
+                memory.
+            port: Port for `quorate.Client` and etcd clients. 0 picks a free port.
+            zookeeper_port: Port for ZooKeeper clients. 0 picks a free port.
+            objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
+                method that never returns blocks the server.
         """
-        self._code = Code(objects) if objects else None
-        self._objects = Address(HOST, 0)
-        self._folder = None if data_dir is None else Path(data_dir).absolute()
-        self._disk: MemoryDisk | RealDisk = MemoryDisk()
-        self._etcd = Address(HOST, port)
-        self._zookeeper = Address(HOST, zookeeper_port)
+        self._code = UserCode(objects) if objects else None
+        self._objects_address = Address(HOST, 0)
+        self._data_dir = None if data_dir is None else Path(data_dir).absolute()
+        self._disk: MemoryDisk | PosixDisk = MemoryDisk()
+        self._etcd_address = Address(HOST, port)
+        self._zookeeper_address = Address(HOST, zookeeper_port)
         self._thread: LoopThread | None = None
-        """None while the server does not run."""
+        """`None` while the server is not running."""
         self._node: Node | None = None
-        self._starting: asyncio.Task[Any] | None = None
-        self._closing: asyncio.Task[None] | None = None
+        self._start_task: asyncio.Task[Any] | None = None
+        self._close_task: asyncio.Task[None] | None = None
 
     @property
     def address(self) -> str:
-        """Where `quorate.Client` and etcd's clients connect, "127.0.0.1:PORT".  Raises NodeStopped before the start."""
-        return _known(self._etcd)
+        """The address for `quorate.Client` and etcd clients, as "127.0.0.1:PORT".
+
+        Raises:
+            NodeStopped: The port is not known because the server has not been started.
+        """
+        return _bound_address(self._etcd_address)
 
     @property
     def zookeeper(self) -> str:
-        """Where ZooKeeper's clients connect, "127.0.0.1:PORT".  Raises NodeStopped before the start."""
-        return _known(self._zookeeper)
+        """The address for ZooKeeper clients, as "127.0.0.1:PORT".
+
+        Raises:
+            NodeStopped: The port is not known because the server has not been started.
+        """
+        return _bound_address(self._zookeeper_address)
 
     @property
     def objects(self) -> str:
-        """Where `quorate.Objects` connects, "http://127.0.0.1:PORT".  Raises NodeStopped before the start."""
-        return f"http://{_known(self._objects)}"
+        """The URL for `quorate.Objects`, as "http://127.0.0.1:PORT".
+
+        Raises:
+            NodeStopped: The server has not been started, or was created without `objects`.
+        """
+        return f"http://{_bound_address(self._objects_address)}"
 
     def start(self) -> None:
-        """Return once clients are served.  After `stop`, the server goes on with the same data and the same ports.
+        """Start the server and wait until it serves clients. After `stop`, it restarts with the same data and ports.
 
-        Raises CannotStart where a port is taken or the folder cannot be used.
+        Raises:
+            CannotStart: A port is in use, or the data directory cannot be used.
+            RuntimeError: The server is already running.
         """
         if self._thread is not None:
-            raise RuntimeError("the server runs already")
+            raise RuntimeError("the server is already running")
         self._thread = LoopThread()
         try:
             self._thread.call(self._start())
@@ -111,9 +134,10 @@ class Server:
             raise
 
     def stop(self) -> None:
-        """Close all connections, and stop.  No effect where the server does not run.
+        """Close all connections and stop the server. Do nothing if it is not running.
 
-        Raises NodeStopped where the node had failed meanwhile.
+        Raises:
+            NodeStopped: The node failed while it was running.
         """
         thread, self._thread = self._thread, None
         if thread is not None:
@@ -123,13 +147,16 @@ class Server:
                 thread.close()
 
     def expire_sessions(self) -> None:
-        """End all leases and all sessions, as if their clients had not been heard from for too long.
+        """Expire all etcd leases and ZooKeeper sessions, as if their clients had stopped responding.
 
-        Returns once they have ended: their keys and ephemeral znodes are gone, and locks that hung on them are free.
-        For clients in this process, `lock.held` is then false.  Other clients learn of it a moment later.
+        When this returns, their keys and ephemeral znodes have been deleted and their locks released. For clients in
+        this process, `lock.held` is already false. Other clients find out shortly afterwards.
+
+        Raises:
+            NodeStopped: The server is not running or has failed.
         """
         if self._thread is None:
-            raise NodeStopped("the server does not run")
+            raise NodeStopped("the server is not running")
         self._thread.call(self._expire())
 
     def __enter__(self) -> Self:
@@ -137,132 +164,133 @@ class Server:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.stop()
 
     async def __aenter__(self) -> Self:
-        starting = asyncio.ensure_future(asyncio.to_thread(self.start))
+        start_task = asyncio.ensure_future(asyncio.to_thread(self.start))
         try:
-            await asyncio.shield(starting)
+            await asyncio.shield(start_task)
         except asyncio.CancelledError:
-            # The thread cannot be cancelled, and `__aexit__` will not be called.
-            await asyncio.wait([starting])
-            if not starting.cancelled() and starting.exception() is None:
+            # The thread cannot be cancelled and `__aexit__` will not be called, so wait for the start and undo it.
+            await asyncio.wait([start_task])
+            if not start_task.cancelled() and start_task.exception() is None:
                 await asyncio.to_thread(self.stop)
             raise
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await asyncio.to_thread(self.stop)
 
-    # --- in the server's thread --------------------------------------------------------------
+    # --- Methods that run on the server's thread -------------------------------------------------------
 
     async def _start(self) -> None:
-        self._starting = asyncio.current_task()
+        self._start_task = asyncio.current_task()
         try:
-            if self._folder is not None:
-                self._disk = RealDisk(self._folder)
+            if self._data_dir is not None:
+                self._disk = PosixDisk(self._data_dir)
             environment = Environment(
                 self._disk,
                 _wall_ms,
                 time.monotonic,
                 random.SystemRandom(),
                 os.getpid(),
-                watch_loop=False,
+                monitor_loop_lag=False,
                 owns_loop=True,
             )
-            config = self._config()
-            services = [*host_services(config), *self._host_objects()]
+            config = self._make_config()
+            services = [*build_services(config), *self._object_services()]
             node = await start_node(config, self._disk, lambda settings: Node(settings, environment, services))
         except OSError as error:
-            where = f" ({error.filename})" if error.filename else ""
-            raise CannotStart(f"the server cannot start: {error.strerror or error}{where}") from error
-        except _CANNOT_START as error:
+            path_suffix = f" ({error.filename})" if error.filename else ""
+            raise CannotStart(f"the server cannot start: {error.strerror or error}{path_suffix}") from error
+        except _STARTUP_ERRORS as error:
             raise CannotStart(f"the server cannot start: {error}") from error
         self._node = node
         node.failed.add_done_callback(lambda _: self._close(node))
         for group in node.groups():
-            await _served(group, node)
-            if isinstance(group.door, EtcdDoor):
-                self._etcd = Address(HOST, group.door.port)
-            elif isinstance(group.door, ZooKeeperDoor):
-                self._zookeeper = Address(HOST, group.door.port)
-            elif isinstance(group.door, ObjectsDoor) and isinstance(group.door.front, HttpFront):
-                self._objects = Address(HOST, group.door.front.port)
+            await _wait_until_serving(group, node)
+            if isinstance(group.frontend, EtcdFrontend):
+                self._etcd_address = Address(HOST, group.frontend.port)
+            elif isinstance(group.frontend, ZooKeeperFrontend):
+                self._zookeeper_address = Address(HOST, group.frontend.port)
+            elif isinstance(group.frontend, ObjectsFrontend) and isinstance(group.frontend.listener, HttpListener):
+                self._objects_address = Address(HOST, group.frontend.listener.port)
 
-    def _host_objects(self) -> list[HostedService]:
+    def _object_services(self) -> list[HostedService]:
         code = self._code
         if code is None:
             return []
-        service = make_service(lambda: InlineWorker(code, real_world()), HttpFront)
-        return [HostedService(SERVICE_GROUPS["objects"], service, *self._objects)]
+        service = make_service(lambda: InlineWorker(code, real_environment()), HttpListener)
+        return [HostedService(SERVICE_GROUPS["objects"], service, *self._objects_address)]
 
-    def _config(self) -> NodeConfig:
-        listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, self._zookeeper, self._etcd)
+    def _make_config(self) -> NodeConfig:
+        listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, self._zookeeper_address, self._etcd_address)
         storage = StorageConfig()
-        if self._folder is None:
+        if self._data_dir is None:
             storage = StorageConfig(segment_bytes=1 << 20, snapshot_threshold_bytes=16 << 20)
-        return NodeConfig("quorate", 0, self._folder or Path(), {0: _NOBODY}, listen, storage=storage)
+        return NodeConfig("quorate", 0, self._data_dir or Path(), {0: _UNUSED_PEER_ADDRESS}, listen, storage=storage)
 
     async def _expire(self) -> None:
         node = self._node
         assert node is not None
         for group in node.groups():
-            door = group.door
-            if isinstance(door, EtcdDoor | ZooKeeperDoor):
-                expired = ending = {*_alive(group.store)}
-                # Again and again, since a session that its client takes up meanwhile has all its time before it.
-                while ending := ending & _alive(group.store):
-                    _check(node)
-                    door.expire(ending)
-                    await asyncio.sleep(LOOK_AGAIN_S)
-                if isinstance(door, EtcdDoor):
+            frontend = group.frontend
+            if isinstance(frontend, EtcdFrontend | ZooKeeperFrontend):
+                expired = remaining = {*_live_ids(group.store)}
+                # Repeat until all are gone, because a client that resumes its session in the meantime resets its
+                # timeout.
+                while remaining := remaining & _live_ids(group.store):
+                    _raise_if_failed(node)
+                    frontend.expire(remaining)
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                if isinstance(frontend, EtcdFrontend):
                     mark_expired(expired)
 
     def _close(self, node: Node) -> asyncio.Task[None]:
-        if self._closing is None:
-            self._closing = asyncio.get_running_loop().create_task(node.stop())
-        return self._closing
+        if self._close_task is None:
+            self._close_task = asyncio.get_running_loop().create_task(node.stop())
+        return self._close_task
 
     async def _stop(self) -> None:
-        if self._starting is not None and self._starting.cancel():  # Ctrl-C has interrupted `start`
-            await asyncio.wait([self._starting])
+        if self._start_task is not None and self._start_task.cancel():  # Ctrl-C interrupted `start`.
+            await asyncio.wait([self._start_task])
         node, self._node = self._node, None
         try:
             if node is not None:
                 await self._close(node)
-                _check(node)
+                _raise_if_failed(node)
         finally:
-            self._closing = None
-            if isinstance(self._disk, RealDisk):
+            self._close_task = None
+            if isinstance(self._disk, PosixDisk):
                 self._disk.close()
 
 
-def _known(address: Address) -> str:
+def _bound_address(address: Address) -> str:
     if not address.port:
         raise NodeStopped("the server has not been started, so it has no address yet")
     return str(address)
 
 
-async def _served(group: ReplicatedGroup, node: Node) -> None:
-    """Until the group's clients are served.  Raises NodeStopped."""
+async def _wait_until_serving(group: ReplicatedGroup, node: Node) -> None:
+    """Wait until the group serves clients. Raise `NodeStopped` if the node fails first."""
     while not group.opened.is_set():
-        _check(node)
-        await asyncio.sleep(LOOK_AGAIN_S)
+        _raise_if_failed(node)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _check(node: Node) -> None:
-    """Raises NodeStopped where the node has failed."""
+def _raise_if_failed(node: Node) -> None:
+    """Raise `NodeStopped` if the node has failed."""
     if node.failed.done():
         failure = node.failed.result()
         raise NodeStopped(f"the server failed: {failure}") from failure
 
 
-def _alive(store: Any) -> set[int]:
-    """Leases or sessions."""
+def _live_ids(store: Any) -> set[int]:
+    """Return the IDs of an etcd store's leases or of a ZooKeeper store's sessions."""
     return {*(store.leases if isinstance(store, EtcdStore) else store.sessions)}
 
 

@@ -1,4 +1,4 @@
-"""The servers of this package for unittest."""
+"""Base classes that give each unittest test its own Quorate server or cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class _IsolatedTestCase(TestCase):
-    """Keeps `quorate.Client()` away from real clusters, also before the test has started its own server."""
+    """A test case that keeps `quorate.Client()` away from real clusters, even before the test starts its own server."""
 
     def run(self, result: TestResult | None = None) -> TestResult | None:
         address = invalid_address("use self.server or self.cluster before creating a Client() without an address")
@@ -27,13 +27,23 @@ class _IsolatedTestCase(TestCase):
 
 
 class ServerTestCase(_IsolatedTestCase):
-    """Each test has an empty `quorate.Server` of its own, from when it asks for `self.server` until its end.
+    """A unittest base class that gives each test its own empty `quorate.Server`.
 
-    For asynchronous tests, derive from this and from `unittest.IsolatedAsyncioTestCase`.
+    The server starts on the first access to `self.server` and stops when the test ends. For asynchronous tests, also
+    inherit from `unittest.IsolatedAsyncioTestCase`.
+
+    Example:
+        ```python
+        class LockTest(ServerTestCase):
+            def test_lock(self):
+                with quorate.Client(self.server.address) as client, client.lock("job") as lock:
+                    self.assertTrue(lock.held)
+        ```
     """
 
     @cached_property
     def server(self) -> Server:
+        """This test's server. After the first access, `quorate.Client()` connects to it by default."""
         from quorate.testing.server import Server
 
         server = self.enterContext(Server())
@@ -42,10 +52,22 @@ class ServerTestCase(_IsolatedTestCase):
 
 
 class ClusterTestCase(_IsolatedTestCase):
-    """Each test has a new cluster of three nodes, from when it asks for `self.cluster` until its end."""
+    """A unittest base class that gives each test its own three-node `Cluster`.
+
+    The cluster starts on the first access to `self.cluster` and stops when the test ends.
+
+    Example:
+        ```python
+        class FailoverTest(ClusterTestCase):
+            def test_failover(self):
+                old_leader = self.cluster.kill_leader()
+                self.assertNotEqual(self.cluster.leader(), old_leader)
+        ```
+    """
 
     @cached_property
     def cluster(self) -> Cluster:
+        """This test's cluster. After the first access, `quorate.Client()` connects to it by default."""
         from quorate.testing.cluster import Cluster
 
         cluster = self.enterContext(Cluster())

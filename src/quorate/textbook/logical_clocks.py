@@ -1,50 +1,44 @@
-"""Logical clocks: what happened before what, where no two machines agree on the time.
+"""Lamport clocks and vector clocks, which order the events of a distributed system without physical time.
 
-**Happens before** (L. Lamport, "Time, Clocks, and the Ordering of Events in a Distributed
-System", CACM 21(7), 1978).  A run is a set of events, each at one process.  Event a
-*happens before* event b, written a → b, where
+**Happens before** (L. Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", CACM 21(7), 1978).
+An execution is a set of events, each of which occurs at one process. Event a *happens before* event b, written a → b,
+if
 
-1. both are at the same process and a comes first, or
+1. both occur at the same process and a comes first, or
 2. a is the sending of a message and b is the receipt of that message, or
 3. there is an event c with a → c and c → b.
 
-Two different events of which neither happens before the other are *concurrent*.  That is
-no statement about time: concurrent events may lie an hour apart.  It says that neither can
-have influenced the other, whatever the processes do, because no chain of messages leads
-from one to the other.  Conversely a → b says that a *may* have influenced b, not that it did.
+Two distinct events are *concurrent* if neither happens before the other. This says nothing about physical time:
+concurrent events may be an hour apart. It means that neither can have influenced the other, because no chain of
+messages connects them. Conversely, a → b means that a *may* have influenced b, not that it did. The relation → is a
+partial order, and the two clocks in this module assign timestamps that are consistent with it.
 
-→ is a partial order.  The two clocks of this module are two ways to number its events.
-
-**A Lamport clock** is one number per process.  Each event adds one; each message carries
-its sender's number, and the receiver first raises its own to it.  So
+**A Lamport clock** is one counter per process. Every event increments the counter. Every message carries the sender's
+counter, and the receiver first advances its own counter to at least that value. This gives the clock condition:
 
     a → b   implies   L(a) < L(b).
 
-The converse does not hold: from L(a) < L(b) follows only that b did *not* happen before a.
-Equal numbers mean concurrent events, different numbers mean nothing by themselves.  With
-the process as tie-break the stamps (time, process) order all events totally, in one of the
-many ways that do not contradict →.  That is what a Lamport clock is good for: an order
-that all agree on, at the price of one integer, where any order that respects causes will do
-(Lamport's own example is a lock without a server).
+The converse does not hold: L(a) < L(b) implies only that b did *not* happen before a. Distinct events with equal
+timestamps are concurrent, but events with different timestamps may be concurrent too. With the process name as a
+tie-breaker, the stamps (time, process) form one of the many total orders that are consistent with →. A Lamport clock is
+useful when all processes must agree on an order and any causal order will do, since it costs only one integer.
+Lamport's own example is mutual exclusion without a server.
 
-**A vector clock** is one number per process *at each* process (C. Fidge, "Timestamps in
-Message-Passing Systems That Preserve the Partial Ordering", 1988; F. Mattern, "Virtual Time
-and Global States of Distributed Systems", 1988).  V(a)[p] is how many events of p are a
-itself or happened before it: it says exactly how much of everyone's history a can know of.
-An event adds one to its own process's number; a receipt first takes the larger number
-everywhere.  Where V ≤ W means "at no process larger",
+**A vector clock** is one counter per process, kept *at every* process (C. Fidge, "Timestamps in Message-Passing Systems
+That Preserve the Partial Ordering", 1988; F. Mattern, "Virtual Time and Global States of Distributed Systems", 1988).
+V(a)[p] is the number of events at process p that happened before a, counting a itself. Every event increments the
+component of its own process, and a receive event first takes the componentwise maximum with the vector of the message.
+With V ≤ W defined componentwise,
 
     a → b   if and only if   V(a) ≤ V(b) and V(a) ≠ V(b),
 
-so two vectors tell whether a happened before b, after it, or concurrently with it.  (To
-ask only that of an event a of process p one number is enough: a → b exactly where
-V(a)[p] ≤ V(b)[p] and a is not b.)  The price is a number per process in every message, and
-it cannot be had for less: vectors that tell → exactly need as many components as there
-are processes (B. Charron-Bost, 1991).
+so two vectors show whether a happened before b, after b, or concurrently with b. If a is known to occur at process p,
+one component is enough: a → b if and only if V(a)[p] ≤ V(b)[p] and a is not b. The cost is one integer per process in
+every message. This is optimal, because vectors that characterize → exactly need as many components as there are
+processes (B. Charron-Bost, 1991).
 
-**What neither can tell.**  How much time passed.  What went by another way than the
-messages that carry stamps: two processes that share a disk, or people who telephone, have a
-common past that these clocks do not see.  Whether a possible cause was a real one.
+**Limitations.** Neither clock measures elapsed time or shows whether a possible cause was a real one. They also miss
+causality that bypasses the timestamped messages, for example through a shared disk or a phone call between users.
 """
 
 from __future__ import annotations
@@ -55,11 +49,11 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple, final
 
-_NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
+_NO_COUNTS: Final[Mapping[str, int]] = MappingProxyType({})
 
 
-class Order(enum.Enum):
-    """How one event, or its vector clock, stands to another."""
+class CausalOrder(enum.Enum):
+    """The happens-before relation between two events, as determined from their vector clocks."""
 
     BEFORE = "before"
     AFTER = "after"
@@ -68,7 +62,7 @@ class Order(enum.Enum):
 
 
 class LamportStamp(NamedTuple):
-    """The number of one event.  Stamps are ordered by time, then process: a total order that respects →."""
+    """The Lamport timestamp of an event. Comparing by time and then process gives a total order consistent with →."""
 
     time: int
     process: str
@@ -77,68 +71,67 @@ class LamportStamp(NamedTuple):
 @final
 @dataclass(slots=True)
 class LamportClock:
-    """The Lamport clock of one process.  `time` is that of its last event; 0 where there was none."""
+    """The Lamport clock of one process. `time` is the timestamp of its latest event, initially 0."""
 
     process: str
     time: int = 0
 
     def tick(self) -> LamportStamp:
-        """The stamp of the next event of this process.  If the event sends messages, its stamp goes with them."""
+        """Advance the clock for a local or send event and return its timestamp, which any sent messages must carry."""
         self.time += 1
         return LamportStamp(self.time, self.process)
 
-    def receive(self, sent: LamportStamp) -> LamportStamp:
-        """The stamp of the event in which a message with stamp `sent` arrives."""
-        self.time = max(self.time, sent.time)
+    def receive(self, message_stamp: LamportStamp) -> LamportStamp:
+        """Advance the clock for the receipt of a message and return the timestamp of the receive event."""
+        self.time = max(self.time, message_stamp.time)
         return self.tick()
 
 
 @final
 class VectorClock:
-    """How many events of each process are in the past of an event, the event itself among them.
+    """An immutable vector timestamp that counts, per process, the events in an event's causal history.
 
-    An immutable value.  Processes that are not named have the number 0, so clocks of
-    different sets of processes can be compared and merged, and processes may be added
-    during a run.
+    The count includes the event itself. A missing process counts as 0, so clocks over different sets of processes can
+    be compared and merged, and processes can join during an execution.
     """
 
     __slots__ = ("_counts",)
 
-    def __init__(self, counts: Mapping[str, int] = _NOTHING) -> None:
-        """Raises ValueError where a number is negative."""
+    def __init__(self, counts: Mapping[str, int] = _NO_COUNTS) -> None:
+        """Create a clock from event counts by process. Raise `ValueError` if a count is negative."""
         for process, count in counts.items():
             if count < 0:
-                raise ValueError(f"the number of events of {process} is {count}, below 0")
+                raise ValueError(f"the event count of {process} must not be negative, got {count}")
         self._counts: Final = {process: count for process, count in counts.items() if count}
 
     def __getitem__(self, process: str) -> int:
         return self._counts.get(process, 0)
 
     def counts(self) -> dict[str, int]:
-        """The numbers that are not 0, by process name in alphabetical order."""
+        """Return the nonzero components, sorted by process name."""
         return dict(sorted(self._counts.items()))
 
     def increment(self, process: str) -> VectorClock:
-        """The clock of the next event of `process`, where this is the clock of its last one."""
+        """Return the clock of the next event at `process`, given that this is the clock of its latest event."""
         return VectorClock({**self._counts, process: self[process] + 1})
 
     def merge(self, other: VectorClock) -> VectorClock:
-        """The past of both: at each process the larger number."""
-        ahead = {process: count for process, count in other._counts.items() if count > self[process]}
-        return VectorClock({**self._counts, **ahead})
+        """Return the componentwise maximum, which represents the union of both causal histories."""
+        larger_counts = {process: count for process, count in other._counts.items() if count > self[process]}
+        return VectorClock({**self._counts, **larger_counts})
 
-    def compare(self, other: VectorClock) -> Order:
-        """BEFORE where the event with this clock happened before the one with the other clock."""
+    def compare(self, other: VectorClock) -> CausalOrder:
+        """Return the causal order of two events: `BEFORE` means that this clock's event happened before the other's."""
         if self == other:
-            return Order.EQUAL
+            return CausalOrder.EQUAL
         if self <= other:
-            return Order.BEFORE
+            return CausalOrder.BEFORE
         if other <= self:
-            return Order.AFTER
-        return Order.CONCURRENT
+            return CausalOrder.AFTER
+        return CausalOrder.CONCURRENT
 
     def __le__(self, other: VectorClock) -> bool:
-        """Whether the other past holds this one.  A partial order: `not a <= b` does not imply `b <= a`."""
+        """Compare componentwise. This is a partial order: `not a <= b` does not imply `b <= a`."""
         return all(count <= other[process] for process, count in self._counts.items())
 
     def __eq__(self, other: object) -> bool:

@@ -1,11 +1,11 @@
-"""Files of the web pages.  They are written by hand and served as they are.
+"""The static files of the web interfaces, which are written by hand and served without a build step.
 
-    base/       what all pages stand on: colours, forms, elements made from data
-    console/    the page of a cluster, on the admin listener of each node
-    objects/    the page to try objects
+- `base/` has the colors, form controls and DOM helpers that all pages share.
+- `console/` is the cluster console, which each node serves on its admin listener.
+- `objects/` is the page for trying out replicated objects.
 
-`index.html` of a page is at /, and its other files are under /-/, with those of `base`.  `POLICY` tells browsers that a
-page runs only scripts from here, and talks only to the node that it came from.
+A page's `index.html` is served at `/`. Its other files, and those in `base/`, are served under `/-/`.
+`CONTENT_SECURITY_POLICY` allows a page to run only these scripts, and to connect only to the node that served it.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from importlib.resources import files
 from types import MappingProxyType
 from typing import Final
 
-from quorate.net.http1.messages import Answer
+from quorate.net.http1.messages import Response
 
-POLICY: Final = (
+CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-HEADERS: Final = (
-    ("content-security-policy", POLICY),
+RESPONSE_HEADERS: Final = (
+    ("content-security-policy", CONTENT_SECURITY_POLICY),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "no-referrer"),
     ("cache-control", "no-cache"),
 )
-TYPES: Final[Mapping[str, str]] = MappingProxyType(
+CONTENT_TYPES: Final[Mapping[str, str]] = MappingProxyType(
     {
         "css": "text/css; charset=utf-8",
         "html": "text/html; charset=utf-8",
@@ -37,15 +37,15 @@ TYPES: Final[Mapping[str, str]] = MappingProxyType(
         "svg": "image/svg+xml",
     }
 )
-"""By the ending of a file's name."""
+"""The content type for each file name extension."""
 
 
-def read_page(name: str) -> Mapping[str, Answer]:
-    """Answers to GET, by path."""
-    found = {}
-    for folder in ("base", name):
-        for file in files("quorate.web").joinpath(folder).iterdir():
+def load_page(name: str) -> Mapping[str, Response]:
+    """Read the files of the page `name` and of `base/`, and return the GET response for each URL path."""
+    responses = {}
+    for directory in ("base", name):
+        for file in files("quorate.web").joinpath(directory).iterdir():
             path = "/" if file.name == "index.html" else f"/-/{file.name}"
-            kind = TYPES[file.name.rpartition(".")[2]]
-            found[path] = Answer(HTTPStatus.OK, kind, file.read_bytes(), HEADERS)
-    return MappingProxyType(found)
+            content_type = CONTENT_TYPES[file.name.rpartition(".")[2]]
+            responses[path] = Response(HTTPStatus.OK, content_type, file.read_bytes(), RESPONSE_HEADERS)
+    return MappingProxyType(responses)

@@ -1,1 +1,1 @@
-"""Protocol definitions shared by clients and servers."""
+"""Protocol definitions that clients and servers share. The `etcd` package defines the etcd v3 API."""

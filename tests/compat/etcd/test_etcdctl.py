@@ -1,4 +1,4 @@
-"""etcdctl 3.4 against a real etcd and against Quorate: every command says the same, apart from ids and times."""
+"""Tests that etcdctl 3.4 prints the same output against etcd and Quorate, apart from IDs and times."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
-from tests.support.etcd.etcdctl_sessions import Running, Session, begin, compare
-from tests.support.etcd.servers import Peer, etcdctl
+from tests.support.etcd.etcdctl_sessions import RunningCommand, Session, compare, start_sessions
+from tests.support.etcd.servers import EtcdApiCluster, etcdctl
 
 pytestmark = pytest.mark.processes
 
@@ -18,12 +18,14 @@ CHECK_PERF = os.environ.get("ETCDCTL_CHECK_PERF")
 
 
 @pytest.fixture
-def sessions(etcd: Peer, quorate: Peer) -> list[Session]:
-    return begin([etcd, quorate])
+def sessions(etcd: EtcdApiCluster, quorate: EtcdApiCluster) -> list[Session]:
+    return start_sessions([etcd, quorate])
 
 
 def run_all(sessions: list[Session], commands: str) -> None:
-    """A command a line; what stands behind ` <<< ` is its input, with `|` for the ends of lines."""
+    """Run one command per line in each session, and compare. Text after ` <<< ` is standard input, with `|` for
+    newlines.
+    """
     for session in sessions:
         for line in commands.strip().splitlines():
             command, _, stdin = line.strip().partition(" <<< ")
@@ -67,7 +69,7 @@ def test_put(sessions: list[Session]) -> None:
     )
 
 
-def test_get_in_all_forms(sessions: list[Session]) -> None:
+def test_get_with_all_options(sessions: list[Session]) -> None:
     run_all(
         sessions,
         """
@@ -239,15 +241,15 @@ def test_leases(sessions: list[Session]) -> None:
     )
 
 
-def test_a_lease_is_kept_alive_until_it_is_revoked(sessions: list[Session]) -> None:
+def test_keep_alive_runs_until_lease_is_revoked(sessions: list[Session]) -> None:
     for session in sessions:
         session.run("lease grant 5")
-        with session.start("lease keep-alive {lease}") as keeping:
-            keeping.wait_for("keepalived with TTL(5)")
+        with session.start("lease keep-alive {lease}") as keep_alive:
+            keep_alive.wait_for("keepalived with TTL(5)")
             session.run("lease revoke {lease}")
-            code = keeping.end()
-        lines = sorted(set(keeping.output.splitlines()))
-        session.note("lease keep-alive", *lines, keeping.errors, f"exit code {code}")
+            code = keep_alive.wait_for_exit()
+        lines = sorted(set(keep_alive.output.splitlines()))
+        session.record("lease keep-alive", *lines, keep_alive.errors, f"exit code {code}")
     compare(sessions)
 
 
@@ -306,8 +308,8 @@ def test_endpoints_and_members(sessions: list[Session]) -> None:
     )
 
 
-def changes(session: Session) -> None:
-    """What the watches below are told of."""
+def write_changes(session: Session) -> None:
+    """Make the changes that the watch tests observe."""
     session.run("put foo 1")
     session.run("put foo 2")
     session.run("put foobar 3")
@@ -332,74 +334,74 @@ def changes(session: Session) -> None:
         ("--rev={r1} foox foo", ""),
     ],
 )
-def test_watch_of_the_past(sessions: list[Session], options: str, last: str) -> None:
+def test_watch_from_past_revision(sessions: list[Session], options: str, last: str) -> None:
     for session in sessions:
-        changes(session)
+        write_changes(session)
         with session.start(f"watch {options}") as watch:
             watch.wait_for(last)
-            code = watch.interrupt() if "exit" not in options else watch.end()
-        session.note(f"watch {options}", watch.output, watch.errors, str(code))
+            code = watch.interrupt() if "exit" not in options else watch.wait_for_exit()
+        session.record(f"watch {options}", watch.output, watch.errors, str(code))
     compare(sessions)
 
 
 @pytest.mark.parametrize("options", ["foo", "--prefix foo", "--prefix foo --prev-kv"])
-def test_watch_of_what_comes(sessions: list[Session], options: str) -> None:
+def test_watch_from_current_revision(sessions: list[Session], options: str) -> None:
     for session in sessions:
         with session.start(f"watch {options}") as watch:
-            watch_has_begun(session, watch)
-            changes(session)
+            wait_for_watch_start(session, watch)
+            write_changes(session)
             session.run("put foo END")
             watch.wait_for("foo\nEND\n")
             watch.interrupt()
-        session.note(f"watch {options}", watch.output.partition("MARK\n")[2], watch.errors)
+        session.record(f"watch {options}", watch.output.partition("MARK\n")[2], watch.errors)
     compare(sessions)
 
 
-def watch_has_begun(session: Session, watch: Running) -> None:
-    """Write foo until the watch tells of it, then the value MARK."""
+def wait_for_watch_start(session: Session, watch: RunningCommand) -> None:
+    """Write foo until the watch reports it, and then write the value MARK and wait for it."""
 
-    def told() -> bool:
+    def received_event() -> bool:
         etcdctl(session.peer.endpoints, "put", "foo", "start")
-        return watch.says("start", 0.2)
+        return watch.read_until("start", 0.2)
 
-    eventually(told, "a watch tells of what is written")
+    eventually(received_event, "the watch reports a write")
     etcdctl(session.peer.endpoints, "put", "foo", "MARK")
     watch.wait_for("MARK\n")
 
 
 def test_interactive_watch(sessions: list[Session]) -> None:
     for session in sessions:
-        changes(session)
+        write_changes(session)
         with session.start("watch -i") as watch:
-            # One after the other: each prints when its events come.
-            watch.write(f"watch --rev={session.base + 1} foo")
+            # Start the watches one at a time, because each prints its events as soon as they arrive.
+            watch.write(f"watch --rev={session.base_revision + 1} foo")
             watch.wait_for("PUT\nfoo\n2\nDELETE\nfoo\n\n")
-            watch.write(f"watch --rev={session.base + 1} --prev-kv --prefix fooe")
+            watch.write(f"watch --rev={session.base_revision + 1} --prev-kv --prefix fooe")
             watch.wait_for("END\n")
-            watch.write(f"watch --rev={session.base + 2} foo -- printenv ETCD_WATCH_EVENT_TYPE")
+            watch.write(f"watch --rev={session.base_revision + 2} foo -- printenv ETCD_WATCH_EVENT_TYPE")
             watch.wait_for('"DELETE"\n')
             watch.write("nonsense")
             watch.write("watch")
             watch.write("progress")
             watch.wait_for("progress notify: ")
-            watch.write(f"watch --rev={session.base + 4} other")
+            watch.write(f"watch --rev={session.base_revision + 4} other")
             watch.wait_for("PUT\nother\n4\n")
             code = watch.close_input()
-        session.note("watch -i", watch.output, watch.errors, f"exit code {code}")
+        session.record("watch -i", watch.output, watch.errors, f"exit code {code}")
     compare(sessions)
 
 
-def test_a_running_watch_is_cancelled_by_nothing_but_its_past(sessions: list[Session]) -> None:
+def test_compaction_does_not_cancel_synced_watch(sessions: list[Session]) -> None:
     for session in sessions:
-        changes(session)
+        write_changes(session)
         with session.start("watch --prefix foo") as watch:
-            watch_has_begun(session, watch)
+            wait_for_watch_start(session, watch)
             session.run(f"compaction {session.revision()}")
             session.run("put foo END")
             watch.wait_for("foo\nEND\n")
             watch.interrupt()
-        session.note("watch", watch.output.partition("MARK\n")[2], watch.errors)
-        session.said = [said for said in session.said if "compaction" not in said]
+        session.record("watch", watch.output.partition("MARK\n")[2], watch.errors)
+        session.transcript = [entry for entry in session.transcript if "compaction" not in entry]
     compare(sessions)
 
 
@@ -410,19 +412,19 @@ def test_lock(sessions: list[Session]) -> None:
         with session.start("lock mutex") as first:
             first.wait_for("mutex/")
             with session.start("lock mutex") as second:
-                keys = eventually(functools.partial(waiting_for_lock, session, 2), "the second waits")
-                assert not second.says("mutex", 0.1)
+                keys = eventually(functools.partial(lock_keys, session, 2), "the second client is waiting for the lock")
+                assert not second.read_until("mutex", 0.1)
                 first_code = first.interrupt()
                 second.wait_for("mutex/")
                 second_code = second.interrupt()
-        session.note("lock", str(len(keys)), first.output, first.errors, f"exit codes {first_code}, {second_code}")
-        session.note("lock", second.output, second.errors)
+        session.record("lock", str(len(keys)), first.output, first.errors, f"exit codes {first_code}, {second_code}")
+        session.record("lock", second.output, second.errors)
         session.run("get --prefix mutex")
     compare(sessions)
 
 
-def waiting_for_lock(session: Session, count: int) -> list[str]:
-    """The keys of those who hold or want the lock, once they are so many."""
+def lock_keys(session: Session, count: int) -> list[str]:
+    """Return the keys of the lock's holder and waiters if there are exactly `count`, or else an empty list."""
     keys = etcdctl(session.peer.endpoints, "get", "--prefix", "mutex/", "--keys-only").stdout.split()
     return keys if len(keys) == count else []
 
@@ -438,14 +440,14 @@ def test_elect(sessions: list[Session]) -> None:
                 observer.wait_for("two\n")
                 second_code = second.interrupt()
                 observer.interrupt()
-        session.note("elect", first.output, first.errors, f"exit codes {first_code}, {second_code}")
-        session.note("elect", second.output, second.errors)
-        session.note("elect -l", observer.output)
+        session.record("elect", first.output, first.errors, f"exit codes {first_code}, {second_code}")
+        session.record("elect", second.output, second.errors)
+        session.record("elect -l", observer.output)
         session.run("get --prefix chair")
     compare(sessions)
 
 
-def test_what_is_wrong_is_said_alike(sessions: list[Session]) -> None:
+def test_error_messages_match_etcd(sessions: list[Session]) -> None:
     run_all(
         sessions,
         """
@@ -463,9 +465,9 @@ def test_what_is_wrong_is_said_alike(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.skipif(not CHECK_PERF, reason="takes a minute for each server: ETCDCTL_CHECK_PERF=1 to run it")
-def test_check_perf(quorate: Peer) -> None:
-    answer = etcdctl(quorate.endpoints, "check", "perf", "--load=s", within_s=180)
-    assert answer.returncode == 0, answer.stdout + answer.stderr
-    passed = [line for line in answer.stdout.splitlines() if line.startswith("PASS")]
-    assert passed and "FAIL" not in answer.stdout, answer.stdout
+@pytest.mark.skipif(not CHECK_PERF, reason="takes a minute per server; set ETCDCTL_CHECK_PERF=1 to run it")
+def test_check_perf(quorate: EtcdApiCluster) -> None:
+    result = etcdctl(quorate.endpoints, "check", "perf", "--load=s", timeout_s=180)
+    assert result.returncode == 0, result.stdout + result.stderr
+    passed = [line for line in result.stdout.splitlines() if line.startswith("PASS")]
+    assert passed and "FAIL" not in result.stdout, result.stdout

@@ -1,4 +1,4 @@
-"""etcdctl's `user`, `role` and `auth`, of 3.4 and of 3.5: a real etcd of that release and Quorate say the same."""
+"""Tests that the `user`, `role` and `auth` commands of etcdctl 3.4 and 3.5 print the same against etcd and Quorate."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.processes
 
-BEFORE = """
+SETUP_COMMANDS = """
 auth status
 auth enable
 user add root:rootpw
@@ -58,7 +58,7 @@ put a 1
 put b 2
 auth enable
 """
-AFTER = """
+AUTH_ENABLED_COMMANDS = """
 get a
 put a 2
 user list
@@ -106,19 +106,22 @@ user list
 ONLY_3_5 = ("auth status",)
 
 
-def test_the_session_on_the_page() -> None:
+def test_documented_auth_session_matches_real_output() -> None:
     require_etcd("etcdctl")
     page = (DOCS / "services" / "etcd.md").read_text(encoding="utf-8")
     session = re.findall(r"## Users and roles\n.*?```console\n(.*?)```", page, re.DOTALL)[0]
     with quorate.Server() as server:
         for command, output in re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE):
-            said = etcdctl([server.address], *command.split()[1:])
-            assert set(output.splitlines()) <= {*said.stdout.splitlines(), *said.stderr.splitlines()}, (command, said)
+            result = etcdctl([server.address], *command.split()[1:])
+            assert set(output.splitlines()) <= {*result.stdout.splitlines(), *result.stderr.splitlines()}, (
+                command,
+                result,
+            )
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", [*thorough("3.4"), "3.5"])
-def test_users_and_roles(version: str, tmp_path: Path) -> None:
+def test_user_and_role_commands_match_etcd(version: str, tmp_path: Path) -> None:
     if version == "3.5":
         program, client = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
     else:
@@ -130,7 +133,7 @@ def test_users_and_roles(version: str, tmp_path: Path) -> None:
     ):
         sessions = [Session(etcd, client), Session(quorate, client)]
         for session in sessions:
-            for line in (BEFORE + AFTER).strip().splitlines():
+            for line in (SETUP_COMMANDS + AUTH_ENABLED_COMMANDS).strip().splitlines():
                 command, _, stdin = line.partition(" <<< ")
                 if command and (version != "3.4" or command not in ONLY_3_5):
                     session.run(command, stdin.replace("|", "\n"))

@@ -1,4 +1,4 @@
-"""What operators ask with etcdctl 3.5: a real etcd 3.5 and Quorate say the same."""
+"""Tests that the maintenance commands of etcdctl 3.5 print the same output against etcd 3.5 and Quorate."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd.etcdctl_sessions import Session, compare
-from tests.support.etcd.servers import Etcd, Peer, Quorate, etcdctl
+from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, etcdctl
 from tests.support.fixtures.client_servers import etcd_35
 
 ETCD_HEALTH_INTERVAL_S = 5.0
-"""etcd refuses to remove a member until its peers have been connected for this long."""
+"""etcd rejects the removal of a member until its peers have been connected for this long."""
 
 pytestmark = pytest.mark.processes
 
-ONE_NODE = """
+SINGLE_NODE_COMMANDS = """
 put a 1
 put a 2
 del a
@@ -64,65 +64,65 @@ endpoint hashkv -w json
 """
 
 
-def run(peer: Peer, program: str, commands: str) -> Session:
-    session = Session(peer, program)
-    session.base = session.revision()
+def run_session(server: EtcdApiCluster, program: str, commands: str) -> Session:
+    session = Session(server, program)
+    session.base_revision = session.revision()
     for command in commands.strip().splitlines():
         session.run(command)
     return session
 
 
-def test_one_node(tmp_path: Path) -> None:
-    program, tool = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
-    commands = ONE_NODE.replace("{file}", str(tmp_path / "saved.db"))
+def test_maintenance_commands_match_etcd_on_one_node(tmp_path: Path) -> None:
+    program, etcdctl_path = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
+    commands = SINGLE_NODE_COMMANDS.replace("{file}", str(tmp_path / "saved.db"))
     with Etcd(tmp_path / "etcd", program=program) as etcd, Quorate(tmp_path / "quorate") as quorate:
-        compare([run(peer, tool, commands) for peer in (etcd, quorate)])
+        compare([run_session(server, etcdctl_path, commands) for server in (etcd, quorate)])
 
 
-def leader_and_follower(peer: Peer, program: str) -> tuple[str, str]:
-    """Ids of the leader and of another member, as etcdctl takes them."""
-    statuses = json.loads(etcdctl(peer.endpoints, "endpoint", "status", "-w", "json", program=program).stdout)
+def leader_and_follower(server: EtcdApiCluster, program: str) -> tuple[str, str]:
+    """Return the IDs of the leader and of one follower, in hexadecimal as etcdctl expects."""
+    statuses = json.loads(etcdctl(server.endpoints, "endpoint", "status", "-w", "json", program=program).stdout)
     leader = statuses[0]["Status"]["leader"]
-    others = [status["Status"]["header"]["member_id"] for status in statuses]
-    return f"{leader:x}", next(f"{other:x}" for other in others if other != leader)
+    member_ids = [status["Status"]["header"]["member_id"] for status in statuses]
+    return f"{leader:x}", next(f"{member_id:x}" for member_id in member_ids if member_id != leader)
 
 
 @pytest.mark.thorough
-def test_three_nodes(tmp_path: Path) -> None:
-    program, tool = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
+def test_move_leader_and_member_remove_match_etcd(tmp_path: Path) -> None:
+    program, etcdctl_path = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
     sessions = []
     with Etcd(tmp_path / "etcd", 3, program=program) as etcd, Quorate(tmp_path / "quorate", 3) as quorate:
-        for peer in (etcd, quorate):
-            leader, follower = leader_and_follower(peer, tool)
-            sessions.append(session := Session(peer, tool))
+        for server in (etcd, quorate):
+            leader, follower = leader_and_follower(server, etcdctl_path)
+            sessions.append(session := Session(server, etcdctl_path))
             session.member = follower
             session.run("move-leader {member}")
-            assert leader_and_follower(peer, tool)[0] == follower
+            assert leader_and_follower(server, etcdctl_path)[0] == follower
             session.run("endpoint health --cluster")
             session.member = leader
             deadline_s = time.monotonic() + 4 * ETCD_HEALTH_INTERVAL_S
-            while "unhealthy cluster" in session.run("member remove {member}").stderr and peer is etcd:
+            while "unhealthy cluster" in session.run("member remove {member}").stderr and server is etcd:
                 assert time.monotonic() < deadline_s, "etcd never allowed the removal"
-                session.said.pop()
+                session.transcript.pop()
     compare(sessions)
 
 
 @pytest.mark.thorough
 def test_check_datascale(tmp_path: Path) -> None:
-    """It puts 10,000 keys and looks at the memory in /metrics."""
-    tool = str(etcd_35().with_name("etcdctl"))
+    """`etcdctl check datascale` puts 10,000 keys and reads the memory usage from /metrics."""
+    etcdctl_path = str(etcd_35().with_name("etcdctl"))
     with Quorate(tmp_path) as quorate:
-        answer = etcdctl(quorate.endpoints, "check", "datascale", program=tool, within_s=120)
-    assert "PASS: Approximate system memory used" in answer.stdout, answer.stdout + answer.stderr
+        result = etcdctl(quorate.endpoints, "check", "datascale", program=etcdctl_path, timeout_s=120)
+    assert "PASS: Approximate system memory used" in result.stdout, result.stdout + result.stderr
 
 
 @pytest.mark.thorough
-def test_a_node_that_was_added_votes_by_itself(tmp_path: Path) -> None:
+def test_added_member_becomes_voter_automatically(tmp_path: Path) -> None:
     with Quorate(tmp_path) as quorate:
-        late = quorate.cluster.new_node(7)
-        quorate.cluster.start_node(late)
-        late.require_status()
-        added = etcdctl(quorate.endpoints[:1], "member", "add", "late", f"--peer-urls=http://{late.peer}")
+        new_node = quorate.cluster.new_node(7)
+        quorate.cluster.start_node(new_node)
+        new_node.require_status()
+        added = etcdctl(quorate.endpoints[:1], "member", "add", "late", f"--peer-urls=http://{new_node.peer}")
         assert added.returncode == 0, added.stderr
         quorate.cluster.wait_settled([0, 7])
         listed = etcdctl(quorate.endpoints[:1], "member", "list").stdout

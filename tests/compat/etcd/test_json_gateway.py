@@ -1,4 +1,4 @@
-"""etcd's API as JSON: the same requests to etcd 3.5 and to Quorate, answer by answer."""
+"""Tests for the JSON gateway, several of which compare its responses with those of etcd 3.5."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ import pytest
 
 from quorate.net.grpc.alpn import server_context
 from quorate.net.tls.credentials import Credentials
-from quorate.security.ca import Authority
+from quorate.security.ca import CertificateAuthority
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.gateway.call import HttpCall
-from quorate.services.etcd.gateway.gateway import SHORT_BYTES
+from quorate.services.etcd.gateway.gateway import MAX_UNCHUNKED_BYTES
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
-from tests.support.etcd.differential import REVISIONS
-from tests.support.etcd.frontend_cluster import Doors, serving
-from tests.support.etcd.json_client import answer, ask, results
-from tests.support.etcd.servers import Etcd, Peer, require_etcd
+from tests.support.etcd.differential import REVISION_FIELDS
+from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
+from tests.support.etcd.json_client import fetch, read_results, send_request
+from tests.support.etcd.servers import Etcd, EtcdApiCluster, require_etcd
 from tests.support.fixtures.client_servers import etcd_35
 from tests.support.gc_checks import alive, without_collector
 
 PUT, RANGE, TXN, WATCH = "/v3/kv/put", "/v3/kv/range", "/v3/kv/txn", "/v3/watch"
-OWN = ("cluster_id", "member_id", "raft_term")
-"""Numbers that are each server's own."""
+IDENTITY_FIELDS = ("cluster_id", "member_id", "raft_term")
+"""Fields whose values differ between servers."""
 
 CALLS = [
     ("/v3/kv/range", "{'key':'Zm9v'}"),
@@ -47,12 +47,18 @@ CALLS = [
     (RANGE, '{"key":"Zm\\n9v","key":"Zm9v"}'),
     (RANGE, '{"key":"AA==","range_end":"AA==","count_only":true,"keysOnly":null}'),
     *(
-        (RANGE, f'{{"key":{wrong}}}')
-        for wrong in ('"foo!"', '"abc"', '"Zm9vY"', "5", "null", "[102,111,111]", "[256]", "true", '""')
+        (RANGE, f'{{"key":{invalid}}}')
+        for invalid in ('"foo!"', '"abc"', '"Zm9vY"', "5", "null", "[102,111,111]", "[256]", "true", '""')
     ),
-    *((RANGE, f'{{"key":"Zm9v","limit":{wrong}}}') for wrong in ("1.0", '"x"', '""', "99999999999999999999999", "{}")),
-    *((RANGE, f'{{"key":"Zm9v","sort_order":{wrong}}}') for wrong in ('"descend"', '"0"')),
-    *((RANGE, wrong) for wrong in ('{"key":"Zm9v"', '{"key":"Zm', "[]", "null", "", "7", '{"serializable":"true"}')),
+    *(
+        (RANGE, f'{{"key":"Zm9v","limit":{invalid}}}')
+        for invalid in ("1.0", '"x"', '""', "99999999999999999999999", "{}")
+    ),
+    *((RANGE, f'{{"key":"Zm9v","sort_order":{invalid}}}') for invalid in ('"descend"', '"0"')),
+    *(
+        (RANGE, invalid)
+        for invalid in ('{"key":"Zm9v"', '{"key":"Zm', "[]", "null", "", "7", '{"serializable":"true"}')
+    ),
     (
         TXN,
         '{"compare":[{"key":"Zm9v","target":"CREATE","create_revision":0}],"success":[{"request_put":{"key":"YQ=="}}],'
@@ -98,169 +104,188 @@ CALLS = [
 
 
 @pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdApiCluster]:
     require_etcd()
     with Etcd(tmp_path_factory.mktemp("etcd"), program=str(etcd_35())) as peer:
         yield peer
 
 
 @pytest.fixture
-def doors() -> Iterator[Doors]:
-    with serving() as running:
+def frontends() -> Iterator[ClusterHarness]:
+    with running_frontends() as running:
         yield running
 
 
-def at(doors: Doors, node: int = 0) -> str:
-    return f"127.0.0.1:{doors.cluster.nodes[node].door.port}"
+def endpoint_of(frontends: ClusterHarness, node: int = 0) -> str:
+    return f"127.0.0.1:{frontends.cluster.nodes[node].frontend.port}"
 
 
-def without_own(said: Any, first: int = 0) -> Any:
-    """`first`: the revision that counts as 0."""
-    if isinstance(said, list):
-        return [without_own(item, first) for item in said]
-    if not isinstance(said, dict):
-        return said
+def normalize(payload: Any, base_revision: int = 0) -> Any:
+    """Blank out the identity fields and make revisions relative to `base_revision`."""
+    if isinstance(payload, list):
+        return [normalize(item, base_revision) for item in payload]
+    if not isinstance(payload, dict):
+        return payload
     return {
-        name: None if name in OWN else int(value) - first if name in REVISIONS else without_own(value, first)
-        for name, value in said.items()
+        name: None
+        if name in IDENTITY_FIELDS
+        else int(value) - base_revision
+        if name in REVISION_FIELDS
+        else normalize(value, base_revision)
+        for name, value in payload.items()
     }
 
 
 @pytest.mark.processes
-def test_json_is_taken_and_answered_as_by_etcd(etcd: Peer, doors: Doors) -> None:
+def test_json_responses_match_etcd(etcd: EtcdApiCluster, frontends: ClusterHarness) -> None:
     differences = []
     for path, body in CALLS:
-        theirs, ours = (
+        expected, actual = (
             (response.status, response.headers["content-type"], response.headers["allow"], [*map(_parse, response)])
-            for response in (ask(server, path, body) for server in (etcd.endpoints[0], at(doors)))
+            for response in (send_request(server, path, body) for server in (etcd.endpoints[0], endpoint_of(frontends)))
         )
-        if theirs != ours:
-            differences.append(f"{path} {body}\n  etcd     {theirs}\n  Quorate  {ours}")
+        if expected != actual:
+            differences.append(f"{path} {body}\n  etcd     {expected}\n  Quorate  {actual}")
     assert not differences, "\n".join(differences)
 
 
 def _parse(line: bytes) -> Any:
     try:
-        return without_own(json.loads(line))
+        return normalize(json.loads(line))
     except ValueError:
         return line
 
 
 @pytest.mark.processes
-def test_a_watch_is_told_in_json_as_by_etcd(etcd: Peer, doors: Doors) -> None:
-    """Several requests in one body, events of the past and of now."""
-    told = []
-    for server in (etcd.endpoints[0], at(doors)):
-        first = answer(server, PUT, '{"key":"dw==","value":"MQ=="}')[1]["header"]["revision"]
+def test_json_watch_stream_matches_etcd(etcd: EtcdApiCluster, frontends: ClusterHarness) -> None:
+    """The body contains several requests, and the watch receives both historical and new events."""
+    transcripts = []
+    for server in (etcd.endpoints[0], endpoint_of(frontends)):
+        first = fetch(server, PUT, '{"key":"dw==","value":"MQ=="}')[1]["header"]["revision"]
         watches = (
             f'{{"create_request":{{"key":"dw==","start_revision":{first},"prev_kv":true}}}}'
             '{"create_request":{"key":"dw==","range_end":"YQ=="}}'
             '{"create_request":{"key":"eA==","watch_id":5,"filters":["NOPUT",1]}}{"cancel_request":{"watch_id":"5"}}'
         )
-        stream = ask(server, WATCH, watches)
-        before = results(stream, 5)
-        answer(server, PUT, '{"key":"dw==","value":"Mg=="}')
-        answer(server, "/v3/kv/deleterange", '{"key":"dw=="}')
-        happened = [event for line in before + results(stream, 2) for event in line["result"].get("events", ())]
+        stream = send_request(server, WATCH, watches)
+        before = read_results(stream, 5)
+        fetch(server, PUT, '{"key":"dw==","value":"Mg=="}')
+        fetch(server, "/v3/kv/deleterange", '{"key":"dw=="}')
+        events = [event for line in before + read_results(stream, 2) for event in line["result"].get("events", ())]
         controls = [line["result"] for line in before if "events" not in line["result"]]
-        told.append(without_own([happened, controls], int(first)))
+        transcripts.append(normalize([events, controls], int(first)))
         stream.close()
-    assert told[0] == told[1]
+    assert transcripts[0] == transcripts[1]
 
 
 @pytest.mark.processes
-def test_a_header_says_who_asks(etcd: Peer, doors: Doors) -> None:
-    """Last of those that ask etcd: it has users now."""
+def test_authorization_header_authenticates_the_caller(etcd: EtcdApiCluster, frontends: ClusterHarness) -> None:
+    """This must be the last test that uses the shared etcd, because it leaves users behind."""
     login = '{"name":"root","password":"secret"}'
-    made = [("user/add", login), ("role/add", '{"name":"root"}'), ("user/grant", '{"user":"root","role":"root"}')]
-    asked = [(RANGE, '{"key":"bm9uZQ=="}'), ("/v3/maintenance/snapshot", "")]
-    told = []
-    for server in (etcd.endpoints[0], at(doors)):
-        assert [answer(server, f"/v3/auth/{path}", body)[0] for path, body in (*made, ("enable", ""))] == [200] * 4
-        token = answer(server, "/v3/auth/authenticate", login)[1]["token"]
-        heard: list[Any] = [answer(server, RANGE, asked[0][1], Authorization=said) for said in ("no", token)]
-        for path, body in asked:
-            response = ask(server, path, body)
-            heard.append((response.status, json.loads(response.readline())))
+    setup_calls = [
+        ("user/add", login),
+        ("role/add", '{"name":"root"}'),
+        ("user/grant", '{"user":"root","role":"root"}'),
+    ]
+    requests = [(RANGE, '{"key":"bm9uZQ=="}'), ("/v3/maintenance/snapshot", "")]
+    transcripts = []
+    for server in (etcd.endpoints[0], endpoint_of(frontends)):
+        assert [fetch(server, f"/v3/auth/{path}", body)[0] for path, body in (*setup_calls, ("enable", ""))] == [
+            200
+        ] * 4
+        token = fetch(server, "/v3/auth/authenticate", login)[1]["token"]
+        responses: list[Any] = [
+            fetch(server, RANGE, requests[0][1], Authorization=payload) for payload in ("no", token)
+        ]
+        for path, body in requests:
+            response = send_request(server, path, body)
+            responses.append((response.status, json.loads(response.readline())))
             response.close()
-        heard += [answer(server, "/health"), answer(server, "/v3/auth/disable", "", Authorization=token)]
-        told.append([(status, _without_revision(said)) for status, said in heard])
-    assert told[0] == told[1]
+        responses += [fetch(server, "/health"), fetch(server, "/v3/auth/disable", "", Authorization=token)]
+        transcripts.append([(status, _without_revision(payload)) for status, payload in responses])
+    assert transcripts[0] == transcripts[1]
 
 
-def _without_revision(said: Any) -> Any:
-    if isinstance(said, dict):
-        return {name: _without_revision(value) for name, value in said.items() if name not in (*OWN, "revision")}
-    return said
+def _without_revision(payload: Any) -> Any:
+    if isinstance(payload, dict):
+        return {
+            name: _without_revision(value)
+            for name, value in payload.items()
+            if name not in (*IDENTITY_FIELDS, "revision")
+        }
+    return payload
 
 
-def test_a_client_that_goes_takes_its_watch_along(doors: Doors) -> None:
-    stream = ask(at(doors), WATCH, '{"create_request":{"key":"Zm9v"}}')
-    assert results(stream, 1)[0]["result"]["created"]
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["watches"] == 1, "it watches")
+def test_client_disconnect_cancels_its_watch(frontends: ClusterHarness) -> None:
+    stream = send_request(endpoint_of(frontends), WATCH, '{"create_request":{"key":"Zm9v"}}')
+    assert read_results(stream, 1)[0]["result"]["created"]
+    frontends.wait_for(lambda cluster: cluster.nodes[0].frontend.stats()["watches"] == 1, "the watch is registered")
     stream.close()
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["watches"] == 0, "it is forgotten")
+    frontends.wait_for(lambda cluster: cluster.nodes[0].frontend.stats()["watches"] == 0, "the watch is removed")
 
 
-def test_a_long_answer_comes_in_pieces_and_whole(doors: Doors) -> None:
+def test_large_response_is_chunked_and_complete(frontends: ClusterHarness) -> None:
     for first in range(0, 3_000, 100):
         puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"%05d" % (first + i), value=b"v" * 50)) for i in range(100)]
-        doors.ask("/etcdserverpb.KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
+        frontends.call("/etcdserverpb.KV/Txn", pb.TxnRequest(success=puts), pb.TxnResponse)
     inner = '{"request_range":{"key":"AA==","range_end":"AA=="}}'
-    response = ask(at(doors), TXN, f'{{"success":[{inner},{inner}]}}')
+    response = send_request(endpoint_of(frontends), TXN, f'{{"success":[{inner},{inner}]}}')
     assert response.headers["transfer-encoding"] == "chunked"
-    said = response.read()
-    assert len(said) > 4 * SHORT_BYTES
-    for part in json.loads(said)["responses"]:
-        found = part["response_range"]
-        assert found["count"] == "3000" and len({each["key"] for each in found["kvs"]}) == 3_000
+    payload = response.read()
+    assert len(payload) > 4 * MAX_UNCHUNKED_BYTES
+    for part in json.loads(payload)["responses"]:
+        range_response = part["response_range"]
+        assert range_response["count"] == "3000" and len({kv["key"] for kv in range_response["kvs"]}) == 3_000
 
 
-def test_calls_that_cannot_be_made_say_why() -> None:
-    with serving(options=EtcdOptions(max_request_bytes=10_000)) as doors:
-        server = at(doors)
-        status, said = answer(server, PUT, json.dumps({"key": "YQ==", "value": "AAAA" * 4_000}))
-        assert (status, said["message"]) == (400, "etcdserver: request is too large")
-        status, said = answer(server, PUT, json.dumps({"key": "YQ==", "value": "AAAA" * 200_000}))
-        assert (status, said["code"]) == (429, 8) and "larger than max" in said["message"]
-        assert answer(server, PUT, b" " * 2_000_000)[0] == 413
-        assert "elements" in answer(server, TXN, '{"compare":[' + "{}," * 20_000 + "{}]}")[1]["message"]
-        for depth, why in ((300, "unmarshalling"), (5_000, "nested too deeply")):
+def test_rejected_calls_report_the_reason() -> None:
+    with running_frontends(options=EtcdOptions(max_request_bytes=10_000)) as frontends:
+        server = endpoint_of(frontends)
+        status, payload = fetch(server, PUT, json.dumps({"key": "YQ==", "value": "AAAA" * 4_000}))
+        assert (status, payload["message"]) == (400, "etcdserver: request is too large")
+        status, payload = fetch(server, PUT, json.dumps({"key": "YQ==", "value": "AAAA" * 200_000}))
+        assert (status, payload["code"]) == (429, 8) and "larger than max" in payload["message"]
+        assert fetch(server, PUT, b" " * 2_000_000)[0] == 413
+        assert "elements" in fetch(server, TXN, '{"compare":[' + "{}," * 20_000 + "{}]}")[1]["message"]
+        for depth, expected_message in ((300, "unmarshalling"), (5_000, "nested too deeply")):
             nested = '{"success":[{"request_txn":' * depth + "{}" + "}]}" * depth
-            assert why in answer(server, TXN, nested)[1]["message"]
-        doors.pull(doors.cluster.hold)
-        late = (504, {"error": "context deadline exceeded", "code": 4, "message": "context deadline exceeded"})
-        assert answer(server, RANGE, '{"key":"YQ=="}', **{"Grpc-Timeout": "50m"}) == late
-        doors.pull(doors.cluster.release)
-        assert answer(server, RANGE, '{"key":"YQ=="}', Origin="http://anywhere")[0] == 403
+            assert expected_message in fetch(server, TXN, nested)[1]["message"]
+        frontends.run_on_loop(frontends.cluster.pause)
+        timeout_response = (
+            504,
+            {"error": "context deadline exceeded", "code": 4, "message": "context deadline exceeded"},
+        )
+        assert fetch(server, RANGE, '{"key":"YQ=="}', **{"Grpc-Timeout": "50m"}) == timeout_response
+        frontends.run_on_loop(frontends.cluster.resume)
+        assert fetch(server, RANGE, '{"key":"YQ=="}', Origin="http://anywhere")[0] == 403
 
 
-def test_probes_hear_what_is_wrong() -> None:
+def test_health_probes_report_failing_checks() -> None:
     options = EtcdOptions(quota_bytes=4_000, max_request_bytes=4_000)
-    with serving(options=options) as doors:
-        server = at(doors)
-        assert answer(server, "/readyz?verbose")[1].splitlines()[-1] == "ok"
-        assert answer(server, "/readyz/linearizable_read") == (200, "ok\n")
-        doors.pull(setattr, doors.cluster, "learners", [0])
-        assert answer(server, "/readyz") == (
+    with running_frontends(options=options) as frontends:
+        server = endpoint_of(frontends)
+        assert fetch(server, "/readyz?verbose")[1].splitlines()[-1] == "ok"
+        assert fetch(server, "/readyz/linearizable_read") == (200, "ok\n")
+        frontends.run_on_loop(setattr, frontends.cluster, "learners", [0])
+        assert fetch(server, "/readyz") == (
             503,
             "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n"
             "[-]non_learner failed: not supported for learner\n\n",
         )
-        assert answer(server, "/readyz?exclude=non_learner") == (200, "ok\n")
-        doors.ask("/etcdserverpb.KV/Put", pb.PutRequest(key=b"a", value=bytes(500)), pb.PutResponse)
-        assert answer(server, "/health") == (503, '{"health":"false","reason":"ALARM NOSPACE"}\n')
-        assert answer(server, "/health?exclude=NOSPACE") == (200, '{"health":"true","reason":""}')
-        doors.pull(doors.cluster.lead, None)
-        assert answer(server, "/health?exclude=NOSPACE")[1] == '{"health":"false","reason":"RAFT NO LEADER"}\n'
-        assert answer(server, "/health?exclude=NOSPACE&serializable=true")[0] == 200
-        assert answer(server, "/livez") == (200, "ok\n")
+        assert fetch(server, "/readyz?exclude=non_learner") == (200, "ok\n")
+        frontends.call("/etcdserverpb.KV/Put", pb.PutRequest(key=b"a", value=bytes(500)), pb.PutResponse)
+        assert fetch(server, "/health") == (503, '{"health":"false","reason":"ALARM NOSPACE"}\n')
+        assert fetch(server, "/health?exclude=NOSPACE") == (200, '{"health":"true","reason":""}')
+        frontends.run_on_loop(frontends.cluster.set_leader, None)
+        assert fetch(server, "/health?exclude=NOSPACE")[1] == '{"health":"false","reason":"RAFT NO LEADER"}\n'
+        assert fetch(server, "/health?exclude=NOSPACE&serializable=true")[0] == 200
+        assert fetch(server, "/livez") == (200, "ok\n")
 
 
-def test_metrics_have_etcds_names(doors: Doors) -> None:
+def test_metrics_use_etcd_names(frontends: ClusterHarness) -> None:
     with pytest.raises(grpc.RpcError):
-        doors.ask("/etcdserverpb.KV/Put", b"", pb.PutResponse)
-    page = answer(at(doors), "/metrics")[1]
+        frontends.call("/etcdserverpb.KV/Put", b"", pb.PutResponse)
+    page = fetch(endpoint_of(frontends), "/metrics")[1]
     for line in (
         "etcd_server_has_leader 1.0",
         "etcd_server_is_leader 1.0",
@@ -272,46 +297,49 @@ def test_metrics_have_etcds_names(doors: Doors) -> None:
         assert line in page.splitlines()
 
 
-def test_a_failed_call_is_freed_at_once() -> None:
-    with serving() as doors, without_collector():
-        assert b"lease not found" in ask(at(doors), PUT, '{"key":"YQ==","lease":5}').read()
+def test_failed_call_is_freed_without_garbage_collection() -> None:
+    with running_frontends() as frontends, without_collector():
+        assert b"lease not found" in send_request(endpoint_of(frontends), PUT, '{"key":"YQ==","lease":5}').read()
         eventually(lambda: not alive(HttpCall), "the call is freed")
 
 
-def test_one_port_speaks_all_of_it_by_tls(tmp_path: Path) -> None:
-    """gRPC, HTTP/1.1, and HTTP/2 without gRPC, as curl has it wherever it is offered."""
-    authority = Authority.create(tmp_path, "paris", 10)
+def test_one_tls_port_serves_grpc_http1_and_http2(tmp_path: Path) -> None:
+    """The port must also serve HTTP/2 without gRPC, because curl uses HTTP/2 whenever the server offers it."""
+    authority = CertificateAuthority.create(tmp_path, "paris", 10)
     certificate = authority.issue("node", "0", ["127.0.0.1"], 10)
     credentials = Credentials(server_context(certificate, certificate.with_suffix(".key")))
-    with serving(credentials=credentials) as doors:
-        server, ca = at(doors), tmp_path / "ca.pem"
+    with running_frontends(credentials=credentials) as frontends:
+        server, ca = endpoint_of(frontends), tmp_path / "ca.pem"
         with grpc.secure_channel(server, grpc.ssl_channel_credentials(ca.read_bytes())) as channel:
             put: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/etcdserverpb.KV/Put")
             put(b"\x0a\x01a\x12\x01b", timeout=20)
         context = ssl.create_default_context(cafile=str(ca))
         context.set_alpn_protocols(["http/1.1"])
         client = HTTPSConnection(server, timeout=20, context=context)
-        assert b'"value":"Yg=="' in ask(server, RANGE, '{"key":"YQ=="}', client).read()
+        assert b'"value":"Yg=="' in send_request(server, RANGE, '{"key":"YQ=="}', client).read()
         client.close()
         if shutil.which("curl") is None:
-            pytest.skip("HTTP/2 NOT TRIED: no curl")
+            pytest.skip("HTTP/2 NOT TESTED: curl is not installed")
         curl = ["curl", "-sS", "--max-time", "20", "--cacert", str(ca), "-w", " by HTTP/%{http_version}"]
-        asked = [*curl, f"https://{server}{RANGE}", "-d", '{"key":"YQ=="}']
-        said = subprocess.run(asked, capture_output=True, text=True, timeout=30, check=False)
-        assert '"value":"Yg=="' in said.stdout and said.stdout.endswith("by HTTP/2"), said
+        command = [*curl, f"https://{server}{RANGE}", "-d", '{"key":"YQ=="}']
+        result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        assert '"value":"Yg=="' in result.stdout and result.stdout.endswith("by HTTP/2"), result
 
 
-def test_the_response_fields_of_etcd_3_6() -> None:
-    with serving() as doors:
+def test_responses_include_etcd_3_6_fields() -> None:
+    with running_frontends() as frontends:
         for _ in range(3):
-            doors.ask("/etcdserverpb.KV/Put", pb.PutRequest(key=b"k"), pb.PutResponse)
-        endpoint = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
-        _, status = answer(endpoint, "/v3/maintenance/status", "{}")
+            frontends.call("/etcdserverpb.KV/Put", pb.PutRequest(key=b"k"), pb.PutResponse)
+        endpoint = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
+        _, status = fetch(endpoint, "/v3/maintenance/status", "{}")
         assert (status["storageVersion"], status["dbSizeQuota"], status["downgradeInfo"]) == ("3.5.0", str(2 << 30), {})
-        for asked, hashed in ((0, "4"), (2, "2")):
+        for revision, hash_revision in ((0, "4"), (2, "2")):
             assert (
-                answer(endpoint, "/v3/maintenance/hashkv", json.dumps({"revision": asked}))[1]["hash_revision"]
-                == hashed
+                fetch(endpoint, "/v3/maintenance/hashkv", json.dumps({"revision": revision}))[1]["hash_revision"]
+                == hash_revision
             )
-        assert json.loads(ask(endpoint, "/v3/maintenance/snapshot", "{}").readline())["result"]["version"] == "3.5.0"
-        assert answer(endpoint, "/version")[1] == {"etcdserver": "3.5.33", "etcdcluster": "3.5.0", "storage": "3.5.0"}
+        assert (
+            json.loads(send_request(endpoint, "/v3/maintenance/snapshot", "{}").readline())["result"]["version"]
+            == "3.5.0"
+        )
+        assert fetch(endpoint, "/version")[1] == {"etcdserver": "3.5.33", "etcdcluster": "3.5.0", "storage": "3.5.0"}

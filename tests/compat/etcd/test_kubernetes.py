@@ -1,4 +1,4 @@
-"""Kubernetes 1.34 with a three-node Quorate cluster as its external etcd."""
+"""Tests for Kubernetes 1.34 with a three-node Quorate cluster as its external etcd."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ import pytest
 
 from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.e2e.kubernetes import TIMEOUT_S, ApiError, ApiServer, find_program
-from tests.support.etcd.json_client import answer
+from tests.support.etcd.json_client import fetch
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 SETTINGS = {"timing": {"election_timeout_ms": 3_000}}
-"""The API server competes with the nodes for the processors."""
+"""The election timeout is long because the API server competes with the nodes for CPU time."""
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 SECRETS = "/api/v1/namespaces/default/secrets"
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
@@ -151,7 +151,7 @@ def test_compaction_expires_old_versions_but_not_open_watches(cluster: Cluster, 
     with api.watch(CONFIG_MAPS, start) as events:
         create(api, CONFIG_MAPS, "before")
         eventually(has_expired, "the old resource version has expired", TIMEOUT_S, every_s=0.5)
-        _, error = answer(str(cluster.leader().config.listen.etcd), "/v3/kv/range", old_range)
+        _, error = fetch(str(cluster.leader().config.listen.etcd), "/v3/kv/range", old_range)
         assert "compacted" in error["message"]
         create(api, CONFIG_MAPS, "after")
         assert take(events, 2) == [("ADDED", "before"), ("ADDED", "after")]
@@ -218,8 +218,10 @@ def test_kubeadm_accepts_the_version(cluster: Cluster, tmp_path: Path) -> None:
         options = ["--dry-run", "--ignore-preflight-errors=all", f"--config={config}", "--v=1"]
         command = [find_program("kubeadm"), "init", "phase", "preflight", *options]
         environment = {"KUBEADM_INIT_DRYRUN_DIR": str(tmp_path)}
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False)
-        return done.stdout + done.stderr
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False
+        )
+        return result.stdout + result.stderr
 
     output = preflight(etcd_urls(cluster))
     assert "validating the external etcd version" in output and "ExternalEtcdVersion" not in output, output

@@ -1,8 +1,8 @@
-"""python-etcd3's own test suite, unmodified: what passes against etcd passes against Quorate.
+"""Tests that every test of python-etcd3's unmodified suite that passes against etcd also passes against Quorate.
 
-    PYTHON_ETCD3=1 pytest tests/compat/etcd/test_python_etcd3.py      runs the suite against Quorate, some minutes
+    PYTHON_ETCD3=1 pytest tests/compat/etcd/test_python_etcd3.py      run the suite against Quorate (takes minutes)
 
-The document is written by `python -m tests.support.etcd.python_etcd3`, which runs it against etcd too.
+`python -m tests.support.etcd.python_etcd3` also runs the suite against etcd and generates the compatibility document.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import pytest
 
 from tests.support.etcd.python_etcd3 import (
     DOCUMENT,
-    SUITE_S,
+    SUITE_TIMEOUT_S,
     listed_as_passing,
-    outcomes,
-    quorate_for_the_suite,
+    make_quorate_cluster,
+    parse_outcomes,
     render,
     run_suite,
 )
@@ -31,15 +31,15 @@ REPORT = """<testsuites><testsuite>
 </testsuite></testsuites>"""
 
 
-def test_a_test_whose_fixture_failed_has_failed() -> None:
-    assert outcomes(REPORT) == {
+def test_fixture_failure_counts_as_test_failure() -> None:
+    assert parse_outcomes(REPORT) == {
         "TestEtcd3.test_a": "passed",
         "TestEtcd3.test_b": "failed",
         "TestEtcd3.test_c": "skipped",
     }
 
 
-def test_the_document_names_what_passes_and_marks_what_differs() -> None:
+def test_document_lists_passing_tests_and_marks_differences() -> None:
     etcd = {"TestEtcd3.test_a": "passed", "TestEtcd3.test_b": "passed"}
     quorate = {"TestEtcd3.test_a": "passed", "TestEtcd3.test_b": "failed"}
     document = render(etcd, quorate)
@@ -47,17 +47,17 @@ def test_the_document_names_what_passes_and_marks_what_differs() -> None:
     assert "| `TestEtcd3.test_b` | passed | failed | **differs** |" in document
 
 
-def test_nothing_in_the_document_differs_without_a_reason() -> None:
-    assert listed_as_passing(DOCUMENT.read_text()), "the document lists no test: write it anew"
+def test_document_has_no_unexplained_differences() -> None:
+    assert listed_as_passing(DOCUMENT.read_text()), "the document lists no passing tests; regenerate it"
     assert "**differs**" not in DOCUMENT.read_text()
 
 
-@pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="takes minutes: PYTHON_ETCD3=1 to run it")
+@pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="takes minutes; set PYTHON_ETCD3=1 to run it")
 @pytest.mark.processes
-@pytest.mark.timeout(SUITE_S + 60)
-def test_the_document_lists_no_test_as_passing_that_fails(tmp_path: Path) -> None:
+@pytest.mark.timeout(SUITE_TIMEOUT_S + 60)
+def test_all_tests_documented_as_passing_still_pass(tmp_path: Path) -> None:
     require_etcd("etcdctl")
-    with quorate_for_the_suite(tmp_path) as quorate:
-        found = run_suite(quorate)
-    failed = {name for name in listed_as_passing(DOCUMENT.read_text()) if found.get(name) != "passed"}
+    with make_quorate_cluster(tmp_path) as quorate:
+        outcomes = run_suite(quorate)
+    failed = {name for name in listed_as_passing(DOCUMENT.read_text()) if outcomes.get(name) != "passed"}
     assert not failed, "\n".join(sorted(failed))

@@ -1,4 +1,4 @@
-"""Recipes of Apache Curator, the library that most Java programs use with ZooKeeper, on three nodes."""
+"""Tests for the recipes of Apache Curator, the most common ZooKeeper library for Java, on a three-node cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.support.e2e.cluster import READY_S, Cluster, succeed
 
 JARS = [Path("/usr/share/java") / name for name in ("curator-recipes.jar", "slf4j-nop.jar")]
-"""The first one's manifest names all others that it needs."""
+"""The manifest of the first JAR lists all of its dependencies."""
 
 pytestmark = [
     pytest.mark.processes,
@@ -22,14 +22,14 @@ pytestmark = [
 ]
 
 
-def test_recipes_of_curator(cluster: Cluster) -> None:
+def test_curator_recipes_work(cluster: Cluster) -> None:
     command = ["java", "-XX:TieredStopAtLevel=1", "-cp", ":".join(map(str, JARS))]
     program = Path(__file__).with_name("CuratorRecipes.java")
     servers = [node.address for node in cluster.nodes]
-    answer = subprocess.run(
+    result = subprocess.run(
         [*command, str(program), *servers], capture_output=True, text=True, timeout=3 * READY_S, check=False
     )
-    assert succeed(answer).splitlines() == [
+    assert succeed(result).splitlines() == [
         "lock: 15",
         "leader latch: 3",
         "shared count: 7",

@@ -1,4 +1,6 @@
-"""kazoo, unmodified, against the door over real sockets: its recipes and its way of resuming sessions."""
+"""Tests for unmodified kazoo against the ZooKeeper frontend over real sockets, including recipes and session
+resumption.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +22,20 @@ Connect = Callable[..., Any]
 
 
 @pytest.fixture
-def three() -> Iterator[ClusterThread]:
+def cluster_thread() -> Iterator[ClusterThread]:
     with ClusterThread(3) as thread:
         yield thread
 
 
 @pytest.fixture
-def connect(three: ClusterThread) -> Iterator[Connect]:
-    """(node or None, timeout in seconds) -> a started KazooClient."""
+def connect(cluster_thread: ClusterThread) -> Iterator[Connect]:
+    """Yield a function that starts a `KazooClient`, given a node index (None for all nodes) and a timeout in
+    seconds.
+    """
     with ExitStack() as stack:
 
         def start(node: int | None = None, timeout: float = 4.0) -> Any:
-            hosts = three.hosts if node is None else three.cluster.endpoints[node]
+            hosts = cluster_thread.hosts if node is None else cluster_thread.cluster.endpoints[node]
             client = KazooClient(hosts=hosts, timeout=timeout)
             client.start(timeout=10)
             stack.callback(client.close)
@@ -42,15 +46,15 @@ def connect(three: ClusterThread) -> Iterator[Connect]:
 
 
 def eventually(condition: Callable[[], bool], seconds: float = 10) -> None:
-    """Wait for what another thread does; fails after `seconds`."""
+    """Wait until another thread makes `condition` true, and fail after `seconds`."""
     done = threading.Event()
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "it did not happen"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         done.wait(0.01)
 
 
-def test_the_basic_calls(connect: Connect) -> None:
+def test_basic_operations_work(connect: Connect) -> None:
     client = connect()
     assert client.server_version() == (3, 8, 0)
     assert client.create("/a/b/c", b"data", makepath=True) == "/a/b/c"
@@ -73,15 +77,15 @@ def test_the_basic_calls(connect: Connect) -> None:
     client.delete("/a", recursive=True)
 
 
-def test_transactions(connect: Connect) -> None:
+def test_transactions_commit_or_roll_back_atomically(connect: Connect) -> None:
     client = connect()
     client.create("/a")
-    done = client.transaction()
-    done.check("/a", 0)
-    done.create("/b", b"x")
-    done.set_data("/a", b"y")
-    done.delete("/b")
-    assert [type(result) for result in done.commit()] == [bool, str, type(client.exists("/a")), bool]
+    successful = client.transaction()
+    successful.check("/a", 0)
+    successful.create("/b", b"x")
+    successful.set_data("/a", b"y")
+    successful.delete("/b")
+    assert [type(result) for result in successful.commit()] == [bool, str, type(client.exists("/a")), bool]
     failed = client.transaction()
     failed.create("/c")
     failed.delete("/none")
@@ -91,34 +95,34 @@ def test_transactions(connect: Connect) -> None:
     assert client.exists("/c") is None
 
 
-def test_lock_excludes_and_passes_on_in_order(connect: Connect) -> None:
+def test_lock_is_exclusive_and_every_contender_acquires_it(connect: Connect) -> None:
     clients = [connect(node % 3) for node in range(4)]
-    inside = 0
-    most_inside = 0
+    holders = 0
+    max_holders = 0
     entered: list[int] = []
     guard = threading.Lock()
 
     def contend(number: int) -> None:
-        nonlocal inside, most_inside
+        nonlocal holders, max_holders
         for _ in range(5):
             with clients[number].Lock("/lock", str(number)):
                 with guard:
-                    inside += 1
-                    most_inside = max(most_inside, inside)
+                    holders += 1
+                    max_holders = max(max_holders, holders)
                     entered.append(number)
                 with guard:
-                    inside -= 1
+                    holders -= 1
 
     threads = [threading.Thread(target=contend, args=(number,)) for number in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(30)
-    assert most_inside == 1
+    assert max_holders == 1
     assert sorted(entered) == sorted(list(range(4)) * 5)
 
 
-def test_a_lock_is_free_when_its_holder_has_gone(connect: Connect) -> None:
+def test_lock_is_released_when_its_holder_stops(connect: Connect) -> None:
     holder, waiter = connect(0), connect(1)
     assert holder.Lock("/lock").acquire(timeout=5)
     lock = waiter.Lock("/lock")
@@ -128,12 +132,12 @@ def test_a_lock_is_free_when_its_holder_has_gone(connect: Connect) -> None:
     assert lock.acquire(timeout=5)
 
 
-def test_election(connect: Connect) -> None:
+def test_every_candidate_is_elected_once(connect: Connect) -> None:
     clients = [connect(node) for node in range(3)]
-    led: list[int] = []
+    leaders: list[int] = []
 
     def lead(number: int) -> None:
-        led.append(number)
+        leaders.append(number)
 
     threads = [
         threading.Thread(target=clients[number].Election("/election", str(number)).run, args=(lead, number))
@@ -143,10 +147,10 @@ def test_election(connect: Connect) -> None:
         thread.start()
     for thread in threads:
         thread.join(30)
-    assert sorted(led) == [0, 1, 2]
+    assert sorted(leaders) == [0, 1, 2]
 
 
-def test_counter(connect: Connect) -> None:
+def test_concurrent_counter_increments_are_not_lost(connect: Connect) -> None:
     clients = [connect(node) for node in range(3)]
 
     def count(client: Any) -> None:
@@ -163,7 +167,7 @@ def test_counter(connect: Connect) -> None:
     assert clients[0].Counter("/counter").value == 60
 
 
-def test_data_and_children_watchers_see_every_state_to_the_last(connect: Connect) -> None:
+def test_data_and_children_watchers_reach_the_final_state_in_order(connect: Connect) -> None:
     writer, watcher = connect(0), connect(1)
     writer.create("/a", b"0")
     data: list[bytes] = []
@@ -178,38 +182,38 @@ def test_data_and_children_watchers_see_every_state_to_the_last(connect: Connect
 
 
 @pytest.mark.parametrize("how", ["same", "other"])
-def test_a_dropped_connection_resumes_its_session(three: ClusterThread, connect: Connect, how: str) -> None:
+def test_a_dropped_connection_resumes_its_session(cluster_thread: ClusterThread, connect: Connect, how: str) -> None:
     client = connect(0 if how == "same" else None, timeout=10.0)
     states: list[str] = []
     client.add_listener(states.append)
     client.create("/e", ephemeral=True)
     session = client.client_id[0]
-    seen: list[Any] = []
-    client.exists("/later", watch=seen.append)
+    events: list[Any] = []
+    client.exists("/later", watch=events.append)
 
-    three.call(three.cluster.cut_connections)
+    cluster_thread.call(cluster_thread.cluster.abort_connections)
     eventually(lambda: KazooState.SUSPENDED in states and client.connected)
     assert client.client_id[0] == session
     assert client.exists("/e").ephemeralOwner == session
     assert KazooState.LOST not in states
-    # kazoo itself sets no watches again; the recipes that need them ask anew.
+    # kazoo does not restore watches after reconnecting. Recipes that need them register them again.
     client.create("/later")
 
 
-def test_an_expired_session_is_reported_as_lost(three: ClusterThread, connect: Connect) -> None:
+def test_an_expired_session_is_reported_as_lost(cluster_thread: ClusterThread, connect: Connect) -> None:
     client = connect(timeout=1.0)
     states: list[str] = []
     client.add_listener(states.append)
     client.create("/e", ephemeral=True)
     session = client.client_id[0]
 
-    three.call(three.cluster.expire, session)
+    cluster_thread.call(cluster_thread.cluster.expire, session)
     eventually(lambda: KazooState.LOST in states and client.connected)
     assert client.client_id[0] != session
     assert client.exists("/e") is None
 
 
-def test_queue_and_barrier_recipes(connect: Connect) -> None:
+def test_queue_and_barrier_recipes_work(connect: Connect) -> None:
     client = connect()
     queue = client.Queue("/queue")
     for number in range(5):

@@ -1,4 +1,4 @@
-"""kazoo's recipes, unmodified, while leaders are killed: the promise on the first page of the README."""
+"""Tests that kazoo's unmodified recipes keep working while leaders are killed, as the README guarantees."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ UNKNOWN_OUTCOME = (ConnectionLoss, OperationTimeoutError, SessionExpiredError)
 
 
 class CountingClient(KazooClient):  # type: ignore[misc]
-    """Counts the sets whose outcome a recipe cannot know; kazoo's recipes repeat them without a word."""
+    """A kazoo client that counts `set` calls with an unknown outcome, which kazoo's recipes retry silently."""
 
     unknown_sets = 0
 
@@ -43,8 +43,8 @@ class CountingClient(KazooClient):  # type: ignore[misc]
             raise
 
 
-class Guarded:
-    """What a lock protects.  `use` raises AssertionError where two holders meet, or an older one comes late."""
+class GuardedResource:
+    """A resource protected by a lock. `use` raises AssertionError on concurrent use or a stale fencing token."""
 
     def __init__(self) -> None:
         self._busy = threading.Lock()
@@ -53,10 +53,12 @@ class Guarded:
         self.users: set[str] = set()
 
     def use(self, user: str, token: int) -> None:
-        """`token` is the zxid of the user's claim: it grows from holder to holder."""
-        assert self._busy.acquire(blocking=False), f"{user} holds the lock, and somebody else does too"
+        """Use the resource. `token` is the zxid that created the holder's lock znode, so it increases with each
+        holder.
+        """
+        assert self._busy.acquire(blocking=False), f"{user} holds the lock at the same time as another client"
         try:
-            assert token > self._last_token, f"{user} came with token {token} after {self._last_token}"
+            assert token > self._last_token, f"{user} used token {token} after {self._last_token}"
             self._last_token = token
             pause(0.002)
             self.uses += 1
@@ -65,8 +67,8 @@ class Guarded:
             self._busy.release()
 
 
-class GapWatch:
-    """A client of the nodes that stay, which writes as fast as it can and notes when."""
+class WriteGapMonitor:
+    """Writes to the cluster as fast as possible and records when each write is acknowledged."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -84,30 +86,30 @@ class GapWatch:
                 self.acknowledged_s.append(time.monotonic())
 
     def longest_gap_since(self, moment_s: float) -> float:
-        """The longest time (s) between two acknowledgements, from the last one before a moment on."""
+        """Return the longest gap between acknowledgements in seconds, starting from the last one before `moment_s`."""
         acknowledged_s = list(self.acknowledged_s)
         first = bisect.bisect(acknowledged_s, moment_s) - 1
         return max(after - before for before, after in itertools.pairwise(acknowledged_s[first:]))
 
 
-def kill_leaders(cluster: Cluster, watch: GapWatch) -> list[float]:
-    """Kill one leader after the other, each time with all nodes there; returns the gaps between writes (s)."""
+def kill_leaders(cluster: Cluster, monitor: WriteGapMonitor) -> list[float]:
+    """Kill the leader repeatedly, restarting it each time, and return the resulting write gaps in seconds."""
     gaps = []
     for _ in range(KILLS):
         leader = cluster.wait_ready()
-        count = len(watch.acknowledged_s)
-        eventually(lambda count=count: len(watch.acknowledged_s) > count + 10, "writes are acknowledged")  # type: ignore[misc]
+        count = len(monitor.acknowledged_s)
+        eventually(lambda count=count: len(monitor.acknowledged_s) > count + 10, "writes are acknowledged")  # type: ignore[misc]
         killed_s = time.monotonic()
         leader.kill()
-        count = len(watch.acknowledged_s)
-        eventually(lambda count=count: len(watch.acknowledged_s) > count + 20, "writes go on")  # type: ignore[misc]
-        gaps.append(watch.longest_gap_since(killed_s))
+        count = len(monitor.acknowledged_s)
+        eventually(lambda count=count: len(monitor.acknowledged_s) > count + 20, "writes resume")  # type: ignore[misc]
+        gaps.append(monitor.longest_gap_since(killed_s))
         cluster.start_node(leader)
     return gaps
 
 
-def test_recipes_go_on_when_leaders_are_killed(cluster: Cluster) -> None:
-    guarded, elected = Guarded(), Guarded()
+def test_recipes_keep_working_when_leaders_are_killed(cluster: Cluster) -> None:
+    guarded, elected = GuardedResource(), GuardedResource()
     counters: list[CountingClient] = []
     increments: list[int] = []
 
@@ -120,17 +122,17 @@ def test_recipes_go_on_when_leaders_are_killed(cluster: Cluster) -> None:
                 token = client.retry(client.exists, f"/printer/{lock.node}").czxid
                 guarded.use(name, token)
 
-    def stand_for_election(stopping: threading.Event) -> None:
+    def campaign(stopping: threading.Event) -> None:
         client = cluster.client()
         name = f"candidate-{client.client_id[0]:x}"
         election = client.Election("/president", name)
 
-        def govern() -> None:
+        def lead() -> None:
             token = client.retry(client.exists, f"/president/{election.lock.node}").czxid
             elected.use(name, token)
 
         while not stopping.is_set():
-            election.run(govern)
+            election.run(lead)
 
     def count(stopping: threading.Event) -> None:
         client = cluster.client(kind=CountingClient)
@@ -140,15 +142,15 @@ def test_recipes_go_on_when_leaders_are_killed(cluster: Cluster) -> None:
             counter += 1
             increments.append(1)
 
-    watch = GapWatch(cluster)
+    monitor = WriteGapMonitor(cluster)
     with (
         running(lock_and_use, count=4),
-        running(stand_for_election, count=2),
+        running(campaign, count=2),
         running(count, count=2),
-        running(watch.write),
+        running(monitor.write),
     ):
         eventually(lambda: guarded.uses > 10 and elected.uses > 5 and len(increments) > 10, "all recipes work")
-        gaps = kill_leaders(cluster, watch)
+        gaps = kill_leaders(cluster, monitor)
         uses = guarded.uses, elected.uses, len(increments)
         eventually(
             lambda: guarded.uses > uses[0] + 8 and elected.uses > uses[1] + 4 and len(increments) > uses[2] + 4,
@@ -162,48 +164,50 @@ def test_recipes_go_on_when_leaders_are_killed(cluster: Cluster) -> None:
         f"gaps {', '.join(f'{gap:.3f}' for gap in gaps)} s; {guarded.uses} uses of the lock by {len(guarded.users)}, "
         f"{elected.uses} terms, {len(increments)} increments, {unknown} sets of unknown outcome, counter {values}"
     )
-    assert statistics.median(gaps) < 1.0, f"writes stood still for {gaps} s"
-    assert len(guarded.users) == 4 and len(elected.users) == 2, "everybody had a turn"
+    assert statistics.median(gaps) < 1.0, f"writes stalled for {gaps} s"
+    assert len(guarded.users) == 4 and len(elected.users) == 2, (
+        "every contender must have held the lock or the leadership"
+    )
     assert len(set(values)) == 1, "the nodes disagree"
     assert len(increments) <= values[0] <= len(increments) + unknown
 
 
 def synced_clients(cluster: Cluster, path: str) -> Iterator[Any]:
-    """One client a node, each of them up to date."""
+    """Yield one client per node, after syncing that node."""
     for node in cluster.nodes:
         client = cluster.client([node])
         client.sync(path)
         yield client
 
 
-def test_a_queue_of_waiters_is_served_in_the_order_of_its_claims_across_a_kill(cluster: Cluster) -> None:
+def test_lock_waiters_keep_fifo_order_across_failover(cluster: Cluster) -> None:
     first = cluster.client()
-    held = first.Lock("/queue", "first")
-    held.acquire()
+    held_lock = first.Lock("/queue", "first")
+    held_lock.acquire()
     served: list[str] = []
     threads = []
     for i in range(4):
         name = f"waiter-{i}"
         lock = cluster.client().Lock("/queue", name)
 
-        def wait_and_leave(lock: Any = lock, name: str = name) -> None:
+        def acquire_and_release(lock: Any = lock, name: str = name) -> None:
             with lock:
                 served.append(name)
 
-        thread = threading.Thread(target=wait_and_leave, daemon=True)
+        thread = threading.Thread(target=acquire_and_release, daemon=True)
         thread.start()
         threads.append(thread)
         eventually(lambda i=i: len(first.Lock("/queue").contenders()) == i + 2, f"{name} waits")  # type: ignore[misc]
     leader = cluster.leader()
     leader.kill()
-    assert served == [], "the lock is held, so nobody may be served"
-    held.release()
+    assert served == [], "no waiter may acquire the lock while it is held"
+    held_lock.release()
     for thread in threads:
         thread.join(READY_S)
     assert served == [f"waiter-{i}" for i in range(4)]
 
 
-def test_a_lock_of_a_client_that_died_goes_to_the_next(cluster: Cluster) -> None:
+def test_lock_of_killed_client_passes_to_next_contender(cluster: Cluster) -> None:
     program = (
         "import sys, threading; from kazoo.client import KazooClient; c = KazooClient(sys.argv[1], timeout=2); "
         "c.start(); c.Lock('/shared', 'dies').acquire(); print('held', flush=True); threading.Event().wait()"
@@ -219,10 +223,10 @@ def test_a_lock_of_a_client_that_died_goes_to_the_next(cluster: Cluster) -> None
     assert lock.contenders() == ["heir"]
 
 
-def test_a_conditional_write_is_never_done_twice(cluster: Cluster) -> None:
-    """A compare-and-set loop as people write it: what it acknowledges adds up, whoever leads."""
+def test_conditional_write_is_never_applied_twice(cluster: Cluster) -> None:
+    """In a typical compare-and-set loop, every acknowledged write counts exactly once, even across a failover."""
     cluster.client().create("/balance", b"0")
-    moved: list[int] = []
+    acknowledged: list[int] = []
     unknown: list[int] = []
 
     def deposit(stopping: threading.Event) -> None:
@@ -231,7 +235,7 @@ def test_a_conditional_write_is_never_done_twice(cluster: Cluster) -> None:
             try:
                 data, stat = client.get("/balance")
                 client.set("/balance", str(int(data) + 1).encode(), stat.version)
-                moved.append(1)
+                acknowledged.append(1)
             except BadVersionError:
                 continue
             except UNKNOWN_OUTCOME:
@@ -239,37 +243,37 @@ def test_a_conditional_write_is_never_done_twice(cluster: Cluster) -> None:
                 pause(0.01)
 
     with running(deposit, count=3):
-        eventually(lambda: len(moved) > 30, "deposits are made")
+        eventually(lambda: len(acknowledged) > 30, "deposits are made")
         cluster.leader().kill()
-        count = len(moved)
-        eventually(lambda: len(moved) > count + 30, "deposits go on")
+        count = len(acknowledged)
+        eventually(lambda: len(acknowledged) > count + 30, "deposits resume")
     data, stat = cluster.client().get("/balance")
-    assert stat.version == int(data), "each deposit is one version"
-    assert len(moved) <= int(data) <= len(moved) + len(unknown)
+    assert stat.version == int(data), "each deposit must increment the version once"
+    assert len(acknowledged) <= int(data) <= len(acknowledged) + len(unknown)
 
 
-# --- the README's session, through `quorate up` -----------------------------------------------
+# --- the README example, run with `quorate up` ------------------------------------------------
 
 
 @pytest.fixture
 def up(tmp_path: Path) -> Iterator[UpCommand]:
-    running = UpCommand(tmp_path)
-    running.start()
-    yield running
-    running.stop()
+    command = UpCommand(tmp_path)
+    command.start()
+    yield command
+    command.stop()
 
 
-def test_what_up_prints_works_as_it_stands(up: UpCommand, capsys: pytest.CaptureFixture[str]) -> None:
+def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.CaptureFixture[str]) -> None:
     text = up.what_to_try()
     program = "\n".join(re.findall(r"^  ((?:import quorate|with|    print).*)$", text, re.MULTILINE))
-    exec(compile(program, "what `quorate up` prints", "exec"), {})
+    exec(compile(program, "<example printed by quorate up>", "exec"), {})
     assert "the lock is mine" in capsys.readouterr().out
 
     [address] = re.findall(r"Client\((.*?)\)", program)
     [victim] = re.findall(r"kill -9 (\d+)", text)
     with quorate.Client(address.strip('"')) as client, client.lock("printer") as lock:
         os.kill(int(victim), signal.SIGKILL)
-        assert [holder.token for holder in lock.holders()] == [lock.token], "the lock survives"
-        eventually(lambda: "runs again" in up.said(), "up starts the node again")
+        assert [holder.token for holder in lock.holders()] == [lock.token], "the lock must survive the failover"
+        eventually(lambda: "runs again" in up.said(), "`quorate up` restarts the node")
     assert up.stop(signal.SIGINT) == 0, up.said()
     assert "All nodes are stopped." in up.said()

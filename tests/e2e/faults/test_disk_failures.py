@@ -15,7 +15,7 @@ import pytest
 from kazoo.exceptions import ConnectionLoss, SystemZookeeperError
 
 from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
-from quorate.storage.wal.segments import walk
+from quorate.storage.wal.segments import iter_blocks
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -39,7 +39,7 @@ def flip(path: Path, offset: int) -> None:
 
 def blocks_of(segment: Path) -> list[Block]:
     sequence = int(segment.name.partition(".")[0])
-    return [block for block in walk(segment.read_bytes(), sequence) if isinstance(block, Block)]
+    return [block for block in iter_blocks(segment.read_bytes(), sequence) if isinstance(block, Block)]
 
 
 def newest_begun(node: Node) -> Path:

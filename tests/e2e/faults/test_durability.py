@@ -23,7 +23,7 @@ from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import hard_state as paxos_state
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft.hard_state import encode_hard_state
-from quorate.consensus.raft.messages import Appended, RequestVote, Vote
+from quorate.consensus.raft.messages import AppendEntriesResponse, RequestVote, RequestVoteResponse
 from quorate.consensus.zab import hard_state as zab_state
 from quorate.consensus.zab import messages as zab
 from quorate.net.framing import FrameEncoder
@@ -210,14 +210,14 @@ def test_a_vote_waits_for_its_sync(tracer: Tracer, synced: bool) -> None:
     tracer.write(VOTE_RECORD)
     if synced:
         tracer.sync()
-    tracer.message(Vote(1, True, False))
+    tracer.message(RequestVoteResponse(1, True, False))
     assert bool(tracer.violations()) is not synced
 
 
 def test_a_vote_must_be_the_one_that_is_durable(tracer: Tracer) -> None:
     tracer.write(SaveState(encode_hard_state(1, 0)))
     tracer.sync()
-    tracer.message(Vote(1, True, False))
+    tracer.message(RequestVoteResponse(1, True, False))
     assert "vote for 0" in tracer.violations()[0]
 
 
@@ -225,12 +225,12 @@ def test_what_one_group_made_durable_says_nothing_of_another(tracer: Tracer) -> 
     tracer.write(VOTE_RECORD, entry(1))
     tracer.write(SaveState(encode_hard_state(7, 1)), group=0)
     tracer.sync()
-    tracer.message(Appended(1, 1, 1))
+    tracer.message(AppendEntriesResponse(1, 1, 1))
     assert tracer.violations() == []
     tracer.write(entry(2), group=0)
     tracer.sync()
-    tracer.message(Appended(1, 1, 2))
-    tracer.message(Vote(7, True, False))
+    tracer.message(AppendEntriesResponse(1, 1, 2))
+    tracer.message(RequestVoteResponse(7, True, False))
     assert len(tracer.violations()) == 3, "no entry, a term and a vote that are another group's"
 
 
@@ -243,7 +243,7 @@ def test_a_candidate_votes_for_itself_durably_before_it_asks(tracer: Tracer) -> 
 
 def test_a_pre_vote_needs_no_disk(tracer: Tracer) -> None:
     tracer.message(RequestVote(1, 0, 0, True))
-    tracer.message(Vote(1, True, True))
+    tracer.message(RequestVoteResponse(1, True, True))
     assert tracer.violations() == []
 
 
@@ -285,7 +285,7 @@ def test_claims_that_no_record_of_the_node_bears_out(tracer: Tracer) -> None:
 
 def test_what_binds_nobody_in_paxos_needs_no_disk(tracer: Tracer) -> None:
     tracer.message(paxos.PreVote(3_000_000_002, 0))
-    tracer.message(paxos.PreVoted(3_000_000_002, True))
+    tracer.message(paxos.PreVoteResponse(3_000_000_002, True))
     assert tracer.violations() == []
 
 
@@ -296,7 +296,7 @@ def test_an_acknowledgement_and_a_reply_wait_for_the_entry(tracer: Tracer, synce
     tracer.write(entry(2))
     if synced:
         tracer.sync()
-    tracer.message(Appended(1, 1, 2))
+    tracer.message(AppendEntriesResponse(1, 1, 2))
     tracer.reply(102)
     assert len(tracer.violations()) == (0 if synced else 2)
 
@@ -305,7 +305,7 @@ def test_an_earlier_zxid_may_be_shown_before_a_later_write_is_durable(tracer: Tr
     tracer.write(VOTE_RECORD, entry(1))
     tracer.sync()
     tracer.write(entry(2))
-    tracer.message(Appended(1, 1, 1))
+    tracer.message(AppendEntriesResponse(1, 1, 1))
     tracer.reply(101)
     assert tracer.violations() == []
 
@@ -313,7 +313,7 @@ def test_an_earlier_zxid_may_be_shown_before_a_later_write_is_durable(tracer: Tr
 def test_a_sync_that_failed_makes_nothing_durable(tracer: Tracer) -> None:
     tracer.write(VOTE_RECORD, entry(1))
     tracer.sync("-1 EIO (Input/output error)")
-    tracer.message(Appended(1, 1, 1))
+    tracer.message(AppendEntriesResponse(1, 1, 1))
     assert tracer.violations()
 
 
@@ -323,15 +323,15 @@ def test_a_sync_covers_what_was_written_before_it_began(tracer: Tracer) -> None:
     tracer.write(entry(2))
     tracer.message(RequestVote(2, 0, 0, True))
     tracer.sync_ends()
-    tracer.message(Appended(1, 1, 1))
+    tracer.message(AppendEntriesResponse(1, 1, 1))
     assert tracer.violations() == []
-    tracer.message(Appended(1, 1, 2))
+    tracer.message(AppendEntriesResponse(1, 1, 2))
     assert len(tracer.violations()) == 1
 
 
 def test_a_sync_under_way_has_not_returned(tracer: Tracer) -> None:
     tracer.write(VOTE_RECORD, entry(1))
     tracer.sync_begins()
-    tracer.message(Appended(1, 1, 1))
+    tracer.message(AppendEntriesResponse(1, 1, 1))
     tracer.sync_ends()
     assert tracer.violations()

@@ -16,7 +16,7 @@ import pytest
 
 from quorate.net.framing import FrameEncoder
 from quorate.net.peer.handshake import WIRE_VERSION
-from quorate.net.peer.handshake_messages import Hello, Purpose, Unwelcome
+from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello, HelloReject
 from quorate.node.config.address import Address
 from quorate.runtime.format_version import NEWEST, OLDEST
 from tests.support.e2e.cluster import READY_S, Cluster, Node, eventually, pause, running
@@ -167,7 +167,7 @@ def hello(target: Node, **changes: Any) -> bytes:
         node=other,
         incarnation="0" * 32,
         to_node=target.node,
-        purpose=Purpose.MESSAGES,
+        purpose=ConnectionPurpose.MESSAGES,
         admin="127.0.0.1:1",
         address=str(target.config.members[other]),
         formation={},
@@ -196,7 +196,7 @@ def test_a_stranger_on_the_port_for_peers_is_refused_logged_and_told_why(cluster
     for data, complaint in cases:
         since = len(node.log_text())
         answer = send_and_see_it_closed(node.config.listen.peer, data)
-        unwelcome = msgspec.msgpack.decode(answer[4:], type=Unwelcome)
+        unwelcome = msgspec.msgpack.decode(answer[4:], type=HelloReject)
         assert complaint in unwelcome.reason
         assert complaint in node.wait_for_log("refused a peer connection from ('127.0.0.1'", since)
 

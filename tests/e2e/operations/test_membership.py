@@ -19,7 +19,7 @@ import pytest
 
 from quorate.net.framing import FrameEncoder
 from quorate.net.peer.handshake import WIRE_VERSION
-from quorate.net.peer.handshake_messages import Portrait, RefusalCode, Unwelcome
+from quorate.net.peer.handshake_messages import HelloReject, NodeInfo, RejectionCode
 from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, written
 from tests.support.e2e.cluster import READY_S, SMALL_STORAGE, Cluster, Node, eventually, fail, pause, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -281,10 +281,10 @@ def test_a_member_that_cannot_be_added_is_refused_with_the_reason(cluster: Clust
 
 def test_a_member_of_another_version_is_refused(cluster: Cluster) -> None:
     encoder = FrameEncoder()
-    portrait = Portrait(WIRE_VERSION + 1, "99.0", cluster.name, "", "raft", 7, "0" * 32, "127.0.0.1:1")
+    portrait = NodeInfo(WIRE_VERSION + 1, "99.0", cluster.name, "", "raft", 7, "0" * 32, "127.0.0.1:1")
     with answering(bytes(encoder.encode(portrait))) as address:
         assert "version" in refused(cluster, "member", "add", "7", address)
-    other = Unwelcome("this node speaks wire version 99", RefusalCode.INCOMPATIBLE)
+    other = HelloReject("this node speaks wire version 99", RejectionCode.INCOMPATIBLE)
     with answering(bytes(encoder.encode(other))) as address:
         assert "wire version 99" in refused(cluster, "member", "add", "7", address)
     with answering(b"HTTP/1.0 400 Bad Request\r\n\r\n") as address:

@@ -17,7 +17,7 @@ import pytest
 from kazoo.exceptions import ConnectionLoss
 
 import quorate
-from quorate.node.main import EXIT_WRONG_CONFIGURATION
+from quorate.node.main import EXIT_BAD_CONFIG
 from quorate.runtime.format_version import NEWEST
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, running
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -112,7 +112,7 @@ def test_a_cluster_goes_to_the_next_release_under_load(make_cluster: MakeCluster
         assert third.stop(signal.SIGTERM) == 0
         third.source, before = None, files_in(third.data)
         cluster.start_node(third)
-        assert third.exit_code() == EXIT_WRONG_CONFIGURATION  # ... until all nodes have gone it
+        assert third.exit_code() == EXIT_BAD_CONFIG  # ... until all nodes have gone it
         assert files_in(third.data) == before
         third.wait_for_log(f"cannot start: identity.json has format {NEXT}, and Quorate {quorate.__version__} reads")
         third.source = next_release

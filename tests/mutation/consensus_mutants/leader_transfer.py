@@ -1,5 +1,7 @@
-"""Bugs in handing the leadership over: Raft thesis section 3.10, and what nodes hold meanwhile
-(`node.replication.leader_transfer`)."""
+"""Mutants of leadership transfer (Raft thesis, section 3.10).
+
+They also cover the proposals that nodes hold back during a transfer (`node.replication.leader_transfer`).
+"""
 
 from __future__ import annotations
 
@@ -7,89 +9,89 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_LEADER: Final = "quorate.consensus.common.base_leader"
+_BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 _REPLICA: Final = "quorate.consensus.raft.replica"
 _PROPOSALS: Final = "quorate.node.replication.proposals"
 
 MUTANTS: Final = (
     Mutant(
         "transfer_to_lagging_node",
-        "Leader Completeness: the leader's word makes up for what its successor's log lacks",
+        "Leader Completeness: a transfer target is elected although its log lacks committed entries",
         (
             Change(
-                _LEADER,
-                "        if self._match_positions.get(target) == self.core.log.last_position:\n",
-                "        if target in self._match_positions:\n",
+                _BASE_LEADER,
+                "if self._match_indexes.get(target) == self.state.log.last_index:",
+                "if target in self._match_indexes:",
             ),
             Change(
-                _LEADER,
+                _BASE_LEADER,
                 """        if not self._has_caught_up(target):
-            return Refusal.NOT_CAUGHT_UP
+            return Rejection.NOT_CAUGHT_UP
 """,
                 "",
             ),
             Change(
                 _REPLICA,
-                "        return (message.last_term, message.last_position) >=",
-                "        return message.transfer or (message.last_term, message.last_position) >=",
+                "return (message.last_term, message.last_index) >= (state.log.last_term, state.log.last_index)\n",
+                """return message.transfer or (message.last_term, message.last_index) >= (
+            state.log.last_term,
+            state.log.last_index,
+        )
+""",
             ),
         ),
     ),
     Mutant(
         "successor_told_before_it_has_caught_up",
-        "a hand-over interrupts nobody: who is told too early is elected by nobody",
+        "Leadership transfer causes no outage: the target campaigns before it has caught up, and loses",
         (
             Change(
-                _LEADER,
-                "        if self._match_positions.get(target) == self.core.log.last_position:\n",
-                "        if target in self._match_positions:\n",
+                _BASE_LEADER,
+                "if self._match_indexes.get(target) == self.state.log.last_index:",
+                "if target in self._match_indexes:",
             ),
         ),
     ),
     Mutant(
         "held_commands_forgotten",
-        "every request is answered: what was held while the leadership was handed over is nobody's afterwards",
+        "Every request gets a response: commands held back during a leadership transfer are dropped",
         (
             Change(
                 _PROPOSALS,
-                """        self._hold = None
-        # Refused""",
-                """        if self._hold is not None:
+                "self._pause = None\n",
+                """if self._pause is not None:
             self._pending.clear()
-        self._hold = None
-        # Refused""",
+        self._pause = None
+""",
             ),
         ),
     ),
     Mutant(
         "held_commands_proposed_twice",
-        "at most once: what was held is still waiting when it has gone its way",
+        "At-most-once execution: commands held back during a transfer stay queued after they are proposed",
         (
             Change(
                 _PROPOSALS,
-                """        self._outstanding[self._sequence] = _Outstanding(waiters, weight_bytes, first.generation)
-""",
-                """        self._outstanding[self._sequence] = _Outstanding(waiters, weight_bytes, first.generation)
-        if self._held:
-            pending.appendleft(_Pending(commands, waiters, weight_bytes, first.generation))
+                "self._in_flight_bytes += weight_bytes\n",
+                """if self._held_until:
+            pending.appendleft(_Submission(commands, waiters, weight_bytes, first.term))
             self._waiting_bytes += weight_bytes
-            self._held = False
+            self._held_until = False
+        self._in_flight_bytes += weight_bytes
 """,
             ),
             Change(
                 _PROPOSALS,
-                """            self._hold = _Hold(self._host.now_ms() + MAX_HOLD_MS, (sender, hold.generation))
-""",
-                """            self._hold = _Hold(self._host.now_ms() + MAX_HOLD_MS, (sender, hold.generation))
-            self._held = True
+                "            self._confirm_pause_if_drained()\n",
+                """            self._held_until = True
+            self._confirm_pause_if_drained()
 """,
             ),
             Change(
                 _PROPOSALS,
-                """        self._sequence = 0
-""",
-                """        self._sequence = 0
-        self._held = False
+                "self._last_sent_commands = 0\n",
+                """self._held_until = False
+        self._last_sent_commands = 0
 """,
             ),
         ),

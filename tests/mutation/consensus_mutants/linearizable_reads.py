@@ -1,4 +1,4 @@
-"""Bugs in linearizable reads: thesis section 6.4."""
+"""Mutants of linearizable reads (Raft thesis, section 6.4)."""
 
 from __future__ import annotations
 
@@ -6,98 +6,111 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_BARRIERS: Final = "quorate.consensus.common.read_index"
-_FOLLOWER: Final = "quorate.consensus.common.base_follower"
-_LEADER: Final = "quorate.consensus.common.base_leader"
-_RAFT: Final = "quorate.consensus.raft.replica"
+_READ_INDEX: Final = "quorate.consensus.common.read_index"
+_BASE_FOLLOWER: Final = "quorate.consensus.common.base_follower"
+_BASE_LEADER: Final = "quorate.consensus.common.base_leader"
+_RAFT_REPLICA: Final = "quorate.consensus.raft.replica"
 _GROUP: Final = "quorate.node.replication.group"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 
 MUTANTS: Final = (
     Mutant(
         "skip_opening_entry_before_barrier",
-        "a new leader does not know yet what is committed, and lets reads pass at an older position",
-        (Change(_LEADER, "return self.core.commit_position >= self.opening_position", "return True"),),
+        "Linearizable reads: a new leader serves reads at a stale index before its no-op entry commits",
+        (Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),),
     ),
     Mutant(
         "deposed_leader_serves_reads",
-        "barriers pass without the round: a leader that was deposed without knowing it shows old data",
+        "Linearizable reads: a deposed leader serves stale data because it skips the heartbeat round",
         (
             Change(
-                _BARRIERS,
-                "while self._rides and self._rides[0].round <= quorum_round:",
-                "while self._rides:",
+                _READ_INDEX,
+                "while self._batches and self._batches[0].round <= quorum_round:",
+                "while self._batches:",
             ),
         ),
     ),
     Mutant(
         "barrier_rides_on_an_older_round",
-        "answers to a round that began before the barrier was asked say nothing of the time since",
-        (Change(_BARRIERS, "_Ride(self.current, barrier_position,", "_Ride(self.current - 1, barrier_position,"),),
+        "Linearizable reads: a read index is confirmed by a heartbeat round that began before the request",
+        (
+            Change(
+                _READ_INDEX,
+                "self._batches.append(_ReadBatch(self.current, read_index, self._waiting))",
+                "self._batches.append(_ReadBatch(self.current - 1, read_index, self._waiting))",
+            ),
+        ),
     ),
     Mutant(
         "barrier_at_handed_position",
-        "while the leader's own disk is slow others have committed, and applied, what its reads do not wait for",
+        "Linearizable reads: a leader with a slow disk uses a read index below what followers have applied",
         (
             Change(
-                _LEADER,
-                "position = core.commit_position if self._is_opened() else None",
-                "position = core.handed_position if self._is_opened() else None",
+                _BASE_LEADER,
+                "index = state.commit_index if self._is_noop_committed() else None",
+                "index = state.delivered_index if self._is_noop_committed() else None",
             ),
         ),
     ),
     Mutant(
         "barrier_passes_before_apply",
-        "reads are let through before the local store has applied what the barrier stands for",
+        "Linearizable reads: a read is served before the local store has applied up to the read index",
         (
             Change(
                 _GROUP,
-                "ready = [item for item in self._passed_barriers if item[0] <= self.applied_position]",
-                "ready = list(self._passed_barriers)",
+                "ready = [item for item in self._confirmed_reads if item[0] <= self.applied_index]",
+                "ready = list(self._confirmed_reads)",
             ),
             Change(
                 _GROUP,
-                "self._passed_barriers = [item for item in self._passed_barriers if item[0] > self.applied_position]",
-                "self._passed_barriers = []",
+                "self._confirmed_reads = [item for item in self._confirmed_reads if item[0] > self.applied_index]",
+                "self._confirmed_reads = []",
             ),
         ),
     ),
     Mutant(
         "failed_barrier_taken_for_passed",
-        "a node that is cut off answers a sync, and the read behind it shows old data",
-        (Change(_GROUP, "done(False)", "done(True)"),),
+        "Linearizable reads: a partitioned node treats a failed read index as confirmed and serves stale data",
+        (Change(_GROUP, "callback(False)", "callback(True)"),),
     ),
     Mutant(
         "follower_passes_barriers_itself",
-        "a follower takes its own commit position for the cluster's, and reads there see the past",
+        "Linearizable reads: a follower uses its own commit index as the read index",
         (
             Change(
-                _FOLLOWER,
-                """        self.barriers.add(barrier_id, core.now_ms + core.timing.election_timeout_ms)
-        self._request_barrier(leader, barrier_id)
+                _BASE_FOLLOWER,
+                """self.forwarded_reads.add(read_id, state.now_ms + state.timing.election_timeout_ms)
+        self._send_read_index_request(leader, read_id)
 """,
-                """        core.effects.barriers_passed.append(BarrierPassed(barrier_id, core.commit_position))
-""",
+                "state.effects.reads_confirmed.append(ReadIndexConfirmed(read_id, state.commit_index))\n",
             ),
         ),
     ),
     Mutant(
         "barrier_passed_by_an_answer_to_the_former_process",
-        "barrier ids begin anew with a process: what its former one had asked for is taken for the answer, too old",
-        (Change(_FOLLOWER, "if asker != self.asker or not self", "if not self"),),
-        service="etcd",  # whose reads have barriers, most of them
+        "Linearizable reads: a restarted follower accepts a read index meant for its previous process",
+        (
+            Change(
+                _BASE_FOLLOWER,
+                "if read_nonce != self.read_nonce or not self.forwarded_reads.pop(read_id):",
+                "if not self.forwarded_reads.pop(read_id):",
+            ),
+        ),
+        service="etcd",  # most etcd reads use a read index
     ),
     Mutant(
         "answers_of_an_earlier_leadership_counted",
-        "an answer speaks for its term: who leads again counts what it was told when it led before",
+        "Linearizable reads: a re-elected leader counts acknowledgements from its earlier term",
         (
             Change(
-                _RAFT,
-                """                self._answer_stale(sender, message)
+                _RAFT_REPLICA,
+                """self._reject_stale(sender, message)
+                return
 """,
-                """                self._answer_stale(sender, message)
-                if isinstance(message, Appended) and isinstance(self._role, Leader):
-                    self._role.acknowledged(sender, message.round, message.match_position)
+                """self._reject_stale(sender, message)
+                if isinstance(message, AppendEntriesResponse) and isinstance(self._role, Leader):
+                    self._role.on_ack(sender, message.round, message.match_index)
+                return
 """,
             ),
         ),
@@ -105,16 +118,16 @@ MUTANTS: Final = (
     ),
     Mutant(
         "resigning_leader_forgets_barriers",
-        "every request is answered: who asked a leader for a barrier waits on when its leadership is over",
-        (Change(_LEADER, "for barrier in self.rounds.fail_all():", "for barrier in list[Barrier]():"),),
+        "Every request gets a response: a leader that steps down leaves read index requests unanswered",
+        (Change(_BASE_LEADER, "for read in self.rounds.fail_all():", "for read in list[PendingRead]():"),),
     ),
     Mutant(
         "sync_without_barrier",
-        "a sync is answered at once: the read behind it shows whatever this node has applied",
+        "A read after sync is up to date: sync returns immediately, without a read index",
         (
             Change(
                 _CONNECTION,
-                "self.context.group.barrier(partial(self._finish_sync, xid, body))",
+                "self.context.group.read_index(partial(self._finish_sync, xid, body))",
                 "self._finish_sync(xid, body, True)",
             ),
         ),

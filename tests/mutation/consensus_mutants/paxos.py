@@ -1,4 +1,4 @@
-"""Bugs in Multi-Paxos: Paxos Made Simple, sections 2.2, 2.4 and 3, and the order of one leader's proposals."""
+"""Mutants of Multi-Paxos (Paxos Made Simple, sections 2.2, 2.4 and 3) and of the order of a leader's proposals."""
 
 from __future__ import annotations
 
@@ -7,128 +7,143 @@ from typing import Final
 from tests.mutation.mutant import Change, Mutant
 
 _CANDIDATE: Final = "quorate.consensus.paxos.candidate"
-_CORE: Final = "quorate.consensus.paxos.state"
+_STATE: Final = "quorate.consensus.paxos.state"
 _FOLLOWER: Final = "quorate.consensus.paxos.follower"
 _LEADER: Final = "quorate.consensus.paxos.leader"
 _REPLICA: Final = "quorate.consensus.paxos.replica"
-_STABLE_LEADER: Final = "quorate.consensus.common.base_leader"
+_BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
-_SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._holds(message)):"
+_SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._is_durable(message)):"
 
 _PROMISED: Final = "promised = {node: heard.incarnation for node, heard in self.heard.items() if heard.complete}"
 
 
-def _paxos(name: str, breaks: str, *changes: Change, service: str = "zookeeper") -> Mutant:
-    return Mutant(f"paxos_{name}", breaks, changes, service, "paxos")
+def _paxos(name: str, description: str, *changes: Change, service: str = "zookeeper") -> Mutant:
+    return Mutant(f"paxos_{name}", description, changes, service, "paxos")
 
 
-def _at_once(message: str) -> Change:
-    return Change(_CORE, _SEND, f"if type(message).__name__ == {message!r} or ({_SEND[3:-1]}):")
+def _send_before_durable(message: str) -> Change:
+    return Change(_STATE, _SEND, f"if type(message).__name__ == {message!r} or ({_SEND[3:-1]}):")
 
 
 MUTANTS: Final = (
-    # --- what must survive a crash ---
+    # --- Durability ------------------
     _paxos(
         "forget_promise",
-        "a promise binds: after a restart what is proposed under a lower ballot is accepted again",
-        Change(_CORE, "self.promised = state.promised", "self.promised = 0"),
-        Change(_CORE, "self.seen_round = round_of(state.promised)", "self.seen_round = 0"),
+        "Promises are binding: a restarted acceptor forgets its promise and accepts lower ballots",
+        Change(_STATE, "self.promised = hard_state.promised", "self.promised = 0"),
+        Change(_STATE, "self.max_seen_round = round_of(hard_state.promised)", "self.max_seen_round = 0"),
     ),
     _paxos(
         "reuse_ballot",
-        "a ballot is used once: the hard state is one round too old, so a restarted server proposes under its last one",
+        "Ballots are unique: the saved ballot is one round too low, so a restarted server reuses its last one",
         Change(
-            _CORE,
-            "return encode_hard_state(self.promised, mark, self._reaccepted)",
-            "return encode_hard_state(max(self.promised - 1_000_000_000, 0), mark, self._reaccepted)",
+            _STATE,
+            "return encode_hard_state(self.promised, chosen_index, self._reaccepted)",
+            "return encode_hard_state(max(self.promised - 1_000_000_000, 0), chosen_index, self._reaccepted)",
         ),
     ),
     _paxos(
         "prepare_before_durable",
-        "a ballot is used once: a candidate asks for promises under one that a crash lets it forget",
-        _at_once("Prepare"),
+        "Ballots are unique: a candidate sends Prepare before its ballot is durable",
+        _send_before_durable("Prepare"),
     ),
     _paxos(
         "promise_before_durable",
-        "a promise binds: it leaves before it is durable, and a crash takes it back",
-        _at_once("Promise"),
+        "Promises are binding: an acceptor sends Promise before it is durable",
+        _send_before_durable("Promise"),
     ),
     _paxos(
         "accepted_before_durable",
-        "what is chosen is durable on a quorum: an acceptor vouches for values that a power loss takes away",
-        _at_once("Accepted"),
+        "Chosen values are durable on a quorum: an acceptor sends Accepted before the values are durable",
+        _send_before_durable("Accepted"),
     ),
     _paxos(
         "leader_counts_itself_before_durable",
-        "what is chosen is durable on a quorum: one acceptor and a leader that has written nothing make none",
+        "Chosen values are durable on a quorum: the leader counts itself before its own write is durable",
         Change(
-            _STABLE_LEADER,
-            "        self._append(payload)\n        for progress",
-            "        self._append(payload)\n"
-            "        self._match_positions[self.core.node_id] = self.core.log.last_position\n        for progress",
+            _BASE_LEADER,
+            """self._append(payload)
+        for progress in self._progress_by_id.values():
+""",
+            """self._append(payload)
+        self._match_indexes[self.state.node_id] = self.state.log.last_index
+        for progress in self._progress_by_id.values():
+""",
         ),
     ),
     _paxos(
         "forget_ballot_of_acceptance",
-        "a promise tells under which ballot was accepted: of a value that was proposed again it is the first one",
+        "A promise reports the ballot of acceptance: a re-proposed value is reported with its original ballot",
         Change(
-            _FOLLOWER, "AcceptedValue(entry, core.accepted_ballot(entry))", "AcceptedValue(entry, entry.generation)"
+            _FOLLOWER,
+            "chunk.append(AcceptedValue(entry, state.accepted_ballot(entry)))",
+            "chunk.append(AcceptedValue(entry, entry.term))",
         ),
     ),
-    # --- phase 1 ---
+    # --- Phase 1 -------------
     _paxos(
         "own_value_preferred",
-        "the value of the highest ballot is proposed: a candidate prefers its own to what a promise carried",
-        Change(_CANDIDATE, "(known is None or ballot > known[0])", "known is None"),
+        "The value with the highest ballot is proposed: a candidate prefers its own value to one in a promise",
+        Change(
+            _CANDIDATE,
+            "if index >= self.first_index and (best is None or ballot > best[0]):",
+            "if index >= self.first_index and best is None:",
+        ),
     ),
     _paxos(
         "value_of_lowest_ballot",
-        "the value of the highest ballot is proposed: that of the lowest is",
-        Change(_CANDIDATE, "(known is None or ballot > known[0])", "(known is None or ballot < known[0])"),
+        "The value with the highest ballot is proposed: a candidate picks the one with the lowest ballot",
+        Change(
+            _CANDIDATE,
+            "if index >= self.first_index and (best is None or ballot > best[0]):",
+            "if index >= self.first_index and (best is None or ballot < best[0]):",
+        ),
     ),
     _paxos(
         "gap_filled_though_told",
-        "a gap is filled with a no-op where nobody accepted: a candidate fills its own gaps, whatever it was told",
+        "Only empty slots get a no-op: a candidate ignores reported values for the gaps in its own log",
         Change(
             _CANDIDATE,
-            "known = self._values.get(position)\n            found",
-            "known = self._values.get(position) if self.core.log.get(position) else None\n            found",
+            "best = self._values.get(index)",
+            "best = self._values.get(index) if self.state.log.get(index) else None",
         ),
     ),
     _paxos(
         "promise_stops_at_gap",
-        "a promise tells all that was accepted: it ends at the first slot in which nothing was",
+        "A promise reports every accepted value: the report stops at the first empty slot",
         Change(
             _FOLLOWER,
-            "first_position, end_position = message.first_position, core.log.last_position",
-            "first_position, end_position = message.first_position, core.durable_position",
+            "first_index, end_index = message.first_index, state.log.last_index",
+            "first_index, end_index = message.first_index, state.durable_index",
         ),
     ),
     _paxos(
         "phase_1_one_short",
-        "every quorum of phase 1 meets every quorum of phase 2: one promise less will do",
+        "Phase 1 and phase 2 quorums intersect: phase 1 completes with one promise too few",
         Change(
             _CANDIDATE,
-            "return core.quorum_of(latest).phase_1.is_quorum(counted)",
-            "return len(counted) >= len(core.voters) // 2",
+            "return state.quorum_of(latest).phase_1.is_quorum(valid_voters)",
+            "return len(valid_voters) >= len(state.voters) // 2",
         ),
     ),
     _paxos(
         "promise_of_an_emptied_folder",
-        "a promise binds: that of a node that lost its folder is counted, by who has not heard before that it votes",
+        "Promises are binding: a candidate counts a wiped node that it did not previously know as a voter",
         Change(
             _CANDIDATE,
-            _PROMISED,
-            "promised = {\n"
-            "            node: heard.incarnation if node in core.known_as else latest.incarnation(node)\n"
-            "            for node, heard in self.heard.items()\n"
-            "            if heard.complete\n"
-            "        }",
+            "promised = {node: promise.incarnation for node, promise in self.promises.items() if promise.complete}\n",
+            """promised = {
+            node: promise.incarnation if node in state.incarnations else latest.incarnation(node)
+            for node, promise in self.promises.items()
+            if promise.complete
+        }
+""",
         ),
     ),
     _paxos(
         "pre_votes_taken_for_promises",
-        "a quorum has promised: those that only said that they would are counted, and bound by nothing",
+        "Phase 1 needs a quorum of promises: non-binding pre-votes are counted as promises",
         Change(
             _CANDIDATE,
             "if self.pre_vote and (not message.granted or message.ballot == self.ballot):",
@@ -136,105 +151,109 @@ MUTANTS: Final = (
         ),
         Change(
             _CANDIDATE,
-            _PROMISED,
-            "promised = {node: latest.incarnation(node) for node in self._voters(granted=True)}",
+            "promised = {node: promise.incarnation for node, promise in self.promises.items() if promise.complete}",
+            "promised = {node: latest.incarnation(node) for node in self._voters_with(granted=True)}",
         ),
     ),
     _paxos(
         "accept_under_lower_ballot",
-        "who promised a ballot accepts nothing under lower ones: it goes back to a leader of the past",
-        Change(_REPLICA, "            if message.ballot > core.promised:\n", "            if message.ballot > 0:\n"),
+        "Promises are binding: an acceptor accepts values from an old leader with a lower ballot",
+        Change(_REPLICA, "if message.ballot > state.promised:", "if message.ballot > 0:"),
         Change(
             _REPLICA,
-            """                if self._follow(sender, message.ballot) is not None:
-                    self._receive_under_promise(sender, message)
+            """if self._follow(sender, message.ballot) is not None:
+                    self._receive_current_ballot(sender, message)
 """,
-            """                follower = self._follow(sender, message.ballot)
+            """follower = self._follow(sender, message.ballot)
                 if isinstance(message, Accept) and follower is not None:
                     follower.receive_accept(message)
 """,
         ),
         Change(
             _FOLLOWER,
-            "Accepted(core.promised, message.round, first_position, last_position)",
-            "Accepted(message.ballot, message.round, first_position, last_position)",
+            "state.send(self.leader, Accepted(state.promised, message.round, first_index, last_index))",
+            "state.send(self.leader, Accepted(message.ballot, message.round, first_index, last_index))",
         ),
     ),
-    # --- phase 2 ---
+    # --- Phase 2 -------------
     _paxos(
         "phase_2_one_short",
-        "every quorum of phase 2 meets every quorum of phase 1: one acceptor less will do",
+        "Phase 1 and phase 2 quorums intersect: a value is chosen with one acceptor too few",
         Change(
             _LEADER,
-            "chosen_position = core.quorum.phase_2.highest_quorum_value(self._match_positions)",
-            "chosen_position = sorted([self._match_positions[node] for node in core.voters])[len(core.voters) // 2]",
+            "chosen_index = state.quorum.phase_2.highest_quorum_value(self._match_indexes)",
+            "chosen_index = sorted([self._match_indexes[node] for node in state.voters])[len(state.voters) // 2]",
         ),
     ),
     _paxos(
         "commit_beyond_agreed",
-        "a follower learns as far as it accepted under that leader's ballot: it takes its own older values for chosen",
+        "Only chosen values are learned: a follower commits old values not accepted in the leader's ballot",
         Change(
-            _CORE,
-            "if position > self.agreed_position:\n            position = self.agreed_position\n",
-            "if position > self.agreed_position:\n"
-            "            self.agreed_position = max(self.agreed_position, min(position, self.durable_position))\n"
-            "            position = self.agreed_position\n",
+            _STATE,
+            "if index > self.contiguous_index:\n",
+            """if index > self.contiguous_index:
+            self.contiguous_index = max(self.contiguous_index, min(index, self.durable_index))
+""",
         ),
     ),
     _paxos(
         "agreed_under_former_ballot",
-        "a follower learns as far as it accepted under that leader's ballot: what it accepted from the last one counts",
+        "Only chosen values are learned: a follower keeps its agreed index from the previous ballot",
         Change(
-            _CORE, "        self.agreed_position = self.commit_position\n        self._state", "        self._state"
+            _STATE,
+            """self.contiguous_index = self.commit_index
+        self._state_changed = self._promise_changed = True
+""",
+            "self._state_changed = self._promise_changed = True\n",
         ),
     ),
     _paxos(
         "gaps_acknowledged",
-        "an acceptor vouches for what it accepted: with a later slot for all before it",
+        "An acceptor acknowledges only accepted slots: acknowledging one slot also covers gaps before it",
         Change(
             _FOLLOWER,
-            "first_position = 1 if last_position <= core.agreed_position else entries[0].position",
-            "first_position = 1",
+            "first_index = 1 if last_index <= state.contiguous_index else entries[0].index",
+            "first_index = 1",
         ),
     ),
     _paxos(
         "counts_by_the_members_it_knew",
-        "a candidate needs a quorum of the latest members: it goes by its own log, though a promise told of others",
-        Change(_CANDIDATE, "latest = self._latest_configuration()", "latest = core.configuration"),
+        "A candidate needs a quorum of the latest members: it ignores a newer configuration in a promise",
+        Change(_CANDIDATE, "latest = self._latest_configuration()", "latest = state.configuration"),
     ),
-    # --- the order of one leader's proposals ---
+    # --- Order of a leader's proposals -------------
     _paxos(
         "void_entry_applied",
-        "the order of one leader's proposals: one is applied whose predecessor was not chosen",
+        "A leader's proposals apply in order: an entry is applied although its predecessor was not chosen",
         Change(
-            _CORE,
-            "if payload and entry.generation != before and not payload.startswith(PREFIX):",
-            "if payload and before < 0:",
+            _STATE,
+            "if payload and entry.term != previous_term and not payload.startswith(CONFIG_PREFIX):",
+            "if payload and previous_term < 0:",
         ),
     ),
     _paxos(
         "entry_behind_void_one_applied",
-        "the order of one leader's proposals: the predecessor was chosen and is void, and what follows it is applied",
+        "A leader's proposals apply in order: an entry is applied although its predecessor is void",
         Change(
-            _CORE,
-            "            before = entry.generation\n",
-            "            before = self.log.get(entry.position).generation\n",
+            _STATE,
+            "previous_term = entry.term",
+            "previous_term = self.log.get(entry.index).term",
         ),
     ),
-    # --- reads ---
+    # --- Reads -------------
     _paxos(
         "reads_without_round",
-        "barriers pass without the round: a leader that was deposed without knowing it shows old data",
+        "Linearizable reads: a deposed leader serves stale data because it skips the heartbeat round",
         Change(
-            _STABLE_LEADER,
-            "rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))",
-            "rounds.confirm(rounds.current)",
+            _BASE_LEADER,
+            "confirmed_reads = rounds.confirm(state.quorum.phase_2.highest_quorum_value(self._acked_rounds))",
+            "confirmed_reads = rounds.confirm(rounds.current)",
         ),
     ),
     _paxos(
         "reads_before_opening",
-        "a new leader does not know yet what is chosen, and lets reads pass at an older position",
-        Change(_STABLE_LEADER, "return self.core.commit_position >= self.opening_position", "return True"),
-        service="etcd",  # whose reads have barriers, most of them
+        "Linearizable reads: a new leader serves reads at a stale index before its no-op entry is chosen",
+        Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),
+        service="etcd",  # most etcd reads use a read index
     ),
 )

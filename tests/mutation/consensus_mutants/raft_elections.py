@@ -1,4 +1,4 @@
-"""Bugs in who may lead: Raft paper section 5.2 and 5.4.1, thesis section 9.6."""
+"""Mutants of Raft leader election (paper, sections 5.2 and 5.4.1; thesis, section 9.6)."""
 
 from __future__ import annotations
 
@@ -6,96 +6,121 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.raft.state"
+_STATE: Final = "quorate.consensus.raft.state"
 _REPLICA: Final = "quorate.consensus.raft.replica"
 _CANDIDATE: Final = "quorate.consensus.raft.candidate"
 
 MUTANTS: Final = (
     Mutant(
         "another_leader_wished_beside_a_working_one",
-        "a working leader keeps its followers: whoever hears it grants pre-votes and votes to others all the same",
-        (Change(_REPLICA, "and not message.transfer and self._leader_is_alive():", "and False:"),),
+        "A healthy leader is not disrupted: its followers still grant pre-votes and votes to other servers",
+        (
+            Change(
+                _REPLICA,
+                "if message.term > state.term and not message.transfer and self._leader_is_alive():",
+                "if message.term > state.term and False:",
+            ),
+        ),
     ),
     Mutant(
         "terms_raised_without_asking",
-        "a server that nobody would elect disturbs nobody: it stands without a pre-vote, again and again",
+        "An unelectable server causes no disruption: it campaigns repeatedly without a pre-vote",
         (
             Change(
                 "quorate.consensus.common.pre_vote",
-                """        self._leave()
-        self._role = self._candidate(pre_vote=True)
-        self._count()
+                """self._exit_role()
+        self._role = self._new_candidate(pre_vote=True)
+        self._check_election_result()
 """,
-                """        self._stand()
-""",
+                "self._campaign()\n",
             ),
         ),
     ),
     Mutant(
         "elections_take_no_time",
-        "slow disks keep a leader: an election gets no longer than a silent leader, however long its syncs take",
+        "A cluster with slow disks keeps a leader: the election timeout does not grow with fsync latency",
         (
             Change(
                 "quorate.consensus.common.election_timeout",
-                "return max(1, min(wanted_ms, self.max_election_timeout_ms) // self.election_timeout_ms)",
+                "return max(1, min(target_ms, self.max_election_timeout_ms) // self.election_timeout_ms)",
                 "return 1",
             ),
         ),
     ),
     Mutant(
         "late_prevotes_counted",
-        "terms are not raised for nothing: answers to the pre-vote of an earlier term count for the present one",
-        (Change(_CANDIDATE, " and (not message.granted or message.term == self.term):", ":"),),
+        "Terms do not increase needlessly: pre-vote responses from an earlier term are counted",
+        (
+            Change(
+                _CANDIDATE,
+                "if message.pre_vote == self.pre_vote and (not message.granted or message.term == self.term):",
+                "if message.pre_vote == self.pre_vote:",
+            ),
+        ),
     ),
     Mutant(
         "vote_without_persisting",
-        "Election Safety: the vote is not in the hard state, so a restart gives the term's one vote again",
-        (Change(_CORE, "encode_hard_state(self.term, self.voted_for)", "encode_hard_state(self.term, None)"),),
+        "Election Safety: the vote is not persisted, so a restarted server votes twice in one term",
+        (
+            Change(
+                _STATE,
+                "records.insert(0, SaveState(encode_hard_state(self.term, self.voted_for)))",
+                "records.insert(0, SaveState(encode_hard_state(self.term, None)))",
+            ),
+        ),
     ),
     Mutant(
         "vote_before_fsync",
-        "Election Safety: a vote leaves before it is durable, so a crash gives the term's one vote again",
+        "Election Safety: a vote is sent before it is durable, so a crashed server votes twice in one term",
         (
-            Change(_CORE, "import Appended\n", "import Appended, Vote\n"),
             Change(
-                _CORE,
-                "if self.promise_is_durable() and not (",
-                "if isinstance(message, Vote) or self.promise_is_durable() and not (",
+                _STATE,
+                "from quorate.consensus.raft.messages import AppendEntriesResponse",
+                "from quorate.consensus.raft.messages import AppendEntriesResponse, Vote",
+            ),
+            Change(
+                _STATE,
+                """if self.promise_is_durable() and not (
+            isinstance(message, AppendEntriesResponse) and message.match_index > self.durable_index
+""",
+                """if (
+            isinstance(message, Vote)
+            or self.promise_is_durable()
+            and not (isinstance(message, AppendEntriesResponse) and message.match_index > self.durable_index)
+""",
             ),
         ),
     ),
     Mutant(
         "term_not_persisted",
-        "currentTerm never goes back: a follower speaks in a term that a restart lets it forget",
+        "currentTerm never decreases: a follower does not persist a new term and loses it on restart",
         (
             Change(
-                _CORE,
-                """        self.voted_for = None
+                _STATE,
+                """self.voted_for = None
         self._save_state()
 """,
-                """        self.voted_for = None
-""",
+                "self.voted_for = None\n",
             ),
         ),
     ),
     Mutant(
         "vote_twice_in_a_term",
-        "Election Safety: two candidates of one term, cut off from each other, both get a third server's vote",
+        "Election Safety: a server votes for two candidates in the same term",
         (
             Change(
                 _REPLICA,
-                """            if core.voted_for not in (None, sender):
+                """            if state.voted_for not in (None, sender):
                 return False
 """,
                 "",
             ),
             Change(
-                _CORE,
-                """        assert self.voted_for is None or self.voted_for == node, (self.term, self.voted_for, node)
+                _STATE,
+                """assert self.voted_for is None or self.voted_for == node, (self.term, self.voted_for, node)
         if self.voted_for is None:
 """,
-                """        if self.voted_for != node:
-""",
+                "if self.voted_for != node:\n",
             ),
         ),
     ),
@@ -105,37 +130,41 @@ MUTANTS: Final = (
         (
             Change(
                 _REPLICA,
-                "return (message.last_term, message.last_position)"
-                " >= (core.log.last_generation, core.log.last_position)",
+                "return (message.last_term, message.last_index) >= (state.log.last_term, state.log.last_index)",
                 "return True",
             ),
         ),
     ),
     Mutant(
         "compare_logs_by_length_alone",
-        "Leader Completeness: a deposed leader's long uncommitted tail wins against newer, committed entries",
+        "Leader Completeness: a long uncommitted log wins against a shorter one with newer, committed entries",
         (
             Change(
                 _REPLICA,
-                "return (message.last_term, message.last_position)"
-                " >= (core.log.last_generation, core.log.last_position)",
-                "return message.last_position >= core.log.last_position",
+                "return (message.last_term, message.last_index) >= (state.log.last_term, state.log.last_index)",
+                "return message.last_index >= state.log.last_index",
             ),
         ),
     ),
     Mutant(
         "prevotes_counted_as_votes",
-        "Election Safety: late pre-votes, which bind nobody, elect a leader beside one that was voted for",
-        (Change(_CANDIDATE, "if message.pre_vote == self.pre_vote and (", "if not self.pre_vote or ("),),
+        "Election Safety: late pre-votes are counted as votes and elect a second leader",
+        (
+            Change(
+                _CANDIDATE,
+                "if message.pre_vote == self.pre_vote and (not message.granted or message.term == self.term):",
+                "if not self.pre_vote or (not message.granted or message.term == self.term):",
+            ),
+        ),
     ),
     Mutant(
         "term_reused_after_restart",
-        "Election Safety: the hard state is saved one term too old, so a restarted server stands in that term again",
+        "Election Safety: the saved term is one too low, so a restarted server campaigns in that term again",
         (
             Change(
-                _CORE,
-                "encode_hard_state(self.term, self.voted_for)",
-                "encode_hard_state(self.term - 1, self.voted_for)",
+                _STATE,
+                "records.insert(0, SaveState(encode_hard_state(self.term, self.voted_for)))",
+                "records.insert(0, SaveState(encode_hard_state(self.term - 1, self.voted_for)))",
             ),
         ),
     ),

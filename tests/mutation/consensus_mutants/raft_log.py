@@ -1,4 +1,4 @@
-"""Bugs in replication and commitment: Raft paper sections 5.3 and 5.4, thesis sections 3.5, 5.1 and 10.2.1."""
+"""Mutants of Raft log replication and commitment (paper, sections 5.3 and 5.4; thesis, 3.5, 5.1 and 10.2.1)."""
 
 from __future__ import annotations
 
@@ -6,72 +6,73 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.raft.state"
-_LOG_CORE: Final = "quorate.consensus.common.log_state"
+_STATE: Final = "quorate.consensus.raft.state"
+_LOG_STATE: Final = "quorate.consensus.common.log_state"
 _FOLLOWER: Final = "quorate.consensus.raft.follower"
 _LEADER: Final = "quorate.consensus.raft.leader"
-_STABLE_LEADER: Final = "quorate.consensus.common.base_leader"
+_BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
 MUTANTS: Final = (
     Mutant(
         "acknowledge_before_fsync",
-        "what is committed is durable on a quorum: a follower vouches for entries that a power loss takes away",
+        "Committed entries are durable on a quorum: a follower acknowledges entries before fsync",
         (
             Change(
-                _CORE,
+                _STATE,
                 """if self.promise_is_durable() and not (
-            isinstance(message, Appended) and message.match_position > self.durable_position
+            isinstance(message, AppendEntriesResponse) and message.match_index > self.durable_index
         ):
 """,
-                """if self.promise_is_durable():
-""",
+                "if self.promise_is_durable():\n",
             ),
         ),
     ),
     Mutant(
         "leader_counts_itself_before_fsync",
-        "what is committed is durable on a quorum: one follower and a leader that has written nothing make none",
+        "Committed entries are durable on a quorum: the leader counts itself before its own fsync",
         (
             Change(
-                _STABLE_LEADER,
-                """        self._append(payload)
-        for progress in""",
-                """        self._append(payload)
-        self._match_positions[self.core.node_id] = self.core.log.last_position
-        for progress in""",
+                _BASE_LEADER,
+                """self._append(payload)
+        for progress in self._progress_by_id.values():
+""",
+                """self._append(payload)
+        self._match_indexes[self.state.node_id] = self.state.log.last_index
+        for progress in self._progress_by_id.values():
+""",
             ),
         ),
     ),
     Mutant(
         "apply_before_durable",
-        "a node applies, and snapshots, only what it cannot forget itself",
+        "Applied entries are durable locally: a node applies and snapshots entries before its own fsync",
         (
             Change(
-                _LOG_CORE,
-                "safe_position = min(self.commit_position, self.durable_position)",
-                "safe_position = self.commit_position",
+                _LOG_STATE,
+                "applicable_index = min(self.commit_index, self.durable_index)",
+                "applicable_index = self.commit_index",
             ),
         ),
     ),
     Mutant(
         "apply_before_commit",
-        "State Machine Safety: a client is answered, and a store changed, by an entry that a new leader takes back",
+        "State Machine Safety: a node applies an uncommitted entry that a new leader later overwrites",
         (
             Change(
-                _LOG_CORE,
-                "safe_position = min(self.commit_position, self.durable_position)",
-                "safe_position = self.durable_position",
+                _LOG_STATE,
+                "applicable_index = min(self.commit_index, self.durable_index)",
+                "applicable_index = self.durable_index",
             ),
         ),
     ),
     Mutant(
         "truncation_keeps_durable_position",
-        "the write of forgotten entries vouches for those in their place, which are acknowledged before their sync",
+        "Acknowledged entries are durable: the fsync of truncated entries also counts for their replacements",
         (
             Change(
-                _LOG_CORE,
-                """        self.durable_position = min(self.durable_position, position - 1)
-        self._unpersisted = deque([(ticket, min(last, position - 1)) for ticket, last in self._unpersisted])
+                _LOG_STATE,
+                """        self.durable_index = min(self.durable_index, index - 1)
+        self._unpersisted = deque([(ticket, min(last, index - 1)) for ticket, last in self._unpersisted])
 """,
                 "",
             ),
@@ -79,23 +80,26 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commit_earlier_term_by_counting",
-        "Leader Completeness, figure 8: an earlier term's entry on a majority is overwritten by a later leader",
-        (Change(_LEADER, " or core.log.generation_at(held_position) != core.term:", ":"),),
+        "Leader Completeness (figure 8): an entry from an earlier term is committed by counting replicas",
+        (
+            Change(
+                _LEADER,
+                "if quorum_index <= state.commit_index or state.log.term_at(quorum_index) != state.term:",
+                "if quorum_index <= state.commit_index:",
+            ),
+        ),
     ),
     Mutant(
         "count_duplicate_acks_twice",
-        "what is committed is durable on a quorum: a repeated acknowledgement is taken for another server's",
+        "Committed entries are durable on a quorum: a duplicate acknowledgement counts for another server",
         (
             Change(
-                _STABLE_LEADER,
-                """            self._match_positions[sender] = progress.match_position
-            self._advance_commit()
-""",
-                """            self._match_positions[sender] = progress.match_position
-            self._advance_commit()
+                _BASE_LEADER,
+                "            self._advance_commit()\n",
+                """            self._advance_commit()
         else:
-            behind = min(self._match_positions, key=self._match_positions.__getitem__)
-            self._match_positions[behind] = max(self._match_positions[behind], last_position)
+            behind = min(self._match_indexes, key=self._match_indexes.__getitem__)
+            self._match_indexes[behind] = max(self._match_indexes[behind], last_index)
             self._advance_commit()
 """,
             ),
@@ -103,67 +107,67 @@ MUTANTS: Final = (
     ),
     Mutant(
         "truncate_on_matching_entries",
-        "figure 2, AppendEntries 3: an old message that comes late cuts off what was acknowledged after it",
+        "Acknowledged entries are kept (figure 2, AppendEntries 3): a delayed message truncates newer entries",
         (
             Change(
                 _FOLLOWER,
-                "while known < count and core.log.generation_at(entries[known].position) == entries[known].generation:",
+                "while matched < count and state.log.term_at(entries[matched].index) == entries[matched].term:",
                 "while False:",
             ),
         ),
     ),
     Mutant(
         "keep_conflicting_entries",
-        "Log Matching: a follower keeps its own entry where the leader has another, and acknowledges the leader's",
+        "Log Matching: a follower keeps a conflicting entry but acknowledges the leader's",
         (
             Change(
                 _FOLLOWER,
-                "while known < count and core.log.generation_at(entries[known].position) == entries[known].generation:",
-                "while known < count and core.log.generation_at(entries[known].position) is not None:",
+                "while matched < count and state.log.term_at(entries[matched].index) == entries[matched].term:",
+                "while matched < count and state.log.term_at(entries[matched].index) is not None:",
             ),
         ),
     ),
     Mutant(
         "forget_previous_term_check",
-        "Log Matching: entries are taken over behind an entry that the leader does not have",
+        "Log Matching: a follower appends entries without checking the term of the previous entry",
         (
             Change(
                 _FOLLOWER,
-                "elif core.log.generation_at(previous_position) != message.previous_term:",
-                "elif core.log.generation_at(previous_position) is None:",
+                "elif state.log.term_at(previous_index) != message.previous_term:",
+                "elif state.log.term_at(previous_index) is None:",
             ),
         ),
     ),
     Mutant(
         "commit_beyond_matched_entry",
-        "figure 2, AppendEntries 5: behind the last entry that was compared a follower commits a tail of its own",
+        "State Machine Safety (figure 2, AppendEntries 5): a follower commits beyond the last matched entry",
         (
             Change(
                 _FOLLOWER,
-                "core.commit(min(message.commit_position, last_new_position))",
-                "core.commit(min(message.commit_position, core.log.last_position))",
+                "state.commit(min(message.commit_index, last_new_index))",
+                "state.commit(min(message.commit_index, state.log.last_index))",
             ),
         ),
     ),
     Mutant(
         "tell_commit_beyond_match",
-        "State Machine Safety: a peer that was not compared yet is told to commit, and commits a tail of its own",
+        "State Machine Safety: the leader sends a commit index beyond the follower's match index",
         (
             Change(
                 _LEADER,
-                "reach = min(self.core.commit_position, progress.match_position)",
-                "reach = self.core.commit_position",
+                "commit_index = min(self.state.commit_index, progress.match_index)",
+                "commit_index = self.state.commit_index",
             ),
         ),
     ),
     Mutant(
         "snapshot_leaves_a_longer_tail",
-        "a snapshot stands for all of a log that contradicts it: entries behind it stay on the disk",
+        "A snapshot replaces a conflicting log entirely: entries after the snapshot's index stay on disk",
         (
             Change(
-                _LOG_CORE,
-                """            if self.log.last_position > position:
-                self.truncate_from(position + 1)
+                _LOG_STATE,
+                """            if self.log.last_index > index:
+                self.truncate_from(index + 1)
 """,
                 "",
             ),
@@ -171,12 +175,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "truncation_not_recorded",
-        "a restart brings back the tail that was cut off, behind the new entries",
+        "Truncation is durable: it is not written to the WAL, so truncated entries return after a restart",
         (
             Change(
-                _LOG_CORE,
-                """        self.effects.records.append(TruncateFrom(position))
-""",
+                _LOG_STATE,
+                "        self.effects.records.append(TruncateFrom(index))\n",
                 "",
             ),
         ),

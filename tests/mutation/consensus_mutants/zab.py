@@ -1,4 +1,4 @@
-"""Bugs in ZAB: the paper's sections 4 and 5, and those of ZooKeeper's own notes."""
+"""Mutants of ZAB, based on sections 4 and 5 of the paper and on bugs that ZooKeeper has documented."""
 
 from __future__ import annotations
 
@@ -6,99 +6,113 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.zab.state"
-_LOG_CORE: Final = "quorate.consensus.common.log_state"
+_STATE: Final = "quorate.consensus.zab.state"
+_LOG_STATE: Final = "quorate.consensus.common.log_state"
 _DISCOVERY: Final = "quorate.consensus.zab.discovery"
 _FOLLOWER: Final = "quorate.consensus.zab.follower"
 _LEADER: Final = "quorate.consensus.zab.leader"
-_STABLE_LEADER: Final = "quorate.consensus.common.base_leader"
+_BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 _LOOKING: Final = "quorate.consensus.zab.looking"
 _REPLICA: Final = "quorate.consensus.zab.replica"
 
 
-def _zab(name: str, breaks: str, *changes: Change) -> Mutant:
-    return Mutant(f"zab_{name}", breaks, changes, protocol="zab")
+def _zab(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(f"zab_{name}", description, changes, protocol="zab")
 
 
 _WORSE_HISTORY_ACCEPTED: Final = Change(
-    _DISCOVERY, "if sender in core.voters and theirs > own:", "if sender in core.voters and theirs is own:"
+    _DISCOVERY,
+    "if sender in state.voters and follower_history > local_history:",
+    "if sender in state.voters and follower_history is local_history:",
 )
 
 MUTANTS: Final = (
-    # --- what must survive a crash ---
+    # --- Durability ------------------
     _zab(
         "forget_accepted_epoch",
-        "an epoch once accepted binds: after a restart an earlier one is followed and acknowledged again",
-        Change(_CORE, "self.accepted_epoch = state.accepted_epoch", "self.accepted_epoch = 0"),
-        Change(_CORE, "self.promised_to = state.promised_to", "self.promised_to = None"),
-        Change(_CORE, "self.seen_epoch = state.accepted_epoch", "self.seen_epoch = 0"),
-        Change(_CORE, "self.current_epoch = state.current_epoch", "self.current_epoch = 0"),
+        "An accepted epoch is binding: a restarted server forgets it and follows an earlier epoch again",
+        Change(_STATE, "self.accepted_epoch = hard_state.accepted_epoch", "self.accepted_epoch = 0"),
+        Change(_STATE, "self.promised_to = hard_state.promised_to", "self.promised_to = None"),
+        Change(_STATE, "self.max_seen_epoch = hard_state.accepted_epoch", "self.max_seen_epoch = 0"),
+        Change(_STATE, "self.current_epoch = hard_state.current_epoch", "self.current_epoch = 0"),
     ),
     _zab(
         "forget_current_epoch",
-        "the newest history wins: who restarts does not know any more of which epoch its history is",
-        Change(_CORE, "self.current_epoch = state.current_epoch", "self.current_epoch = 0"),
-        Change(_CORE, "epoch = max(self.current_epoch, self.log.last_generation)", "epoch = self.current_epoch"),
+        "The most recent history wins: a restarted server forgets the epoch of its history",
+        Change(_STATE, "self.current_epoch = hard_state.current_epoch", "self.current_epoch = 0"),
+        Change(_STATE, "epoch = max(self.current_epoch, self.log.last_term)", "epoch = self.current_epoch"),
     ),
     _zab(
         "current_epoch_saved_before_history",
-        "ZOOKEEPER-4643: a crash in between leaves a server that passes for one that has the initial history",
+        "The current epoch implies its initial history (ZOOKEEPER-4643): the epoch is saved before the history",
         Change(
-            _CORE,
-            "it vouches for the log, and waits for it\n        self._save_state()",
-            "it vouches for the log, and waits for it\n        self._save_state()\n"
-            "        self.effects.records.insert(0, self.effects.records.pop())",
+            _STATE,
+            "self._log_changed = True  # The current epoch describes the log, so track its durability with t"
+            "he log's.\n"
+            "        self._save_state()\n",
+            "self._log_changed = True  # The current epoch describes the log, so track its durability with t"
+            "he log's.\n"
+            "        self._save_state()\n"
+            "        self.effects.records.insert(0, self.effects.records.pop())\n",
         ),
     ),
     _zab(
         "new_epoch_before_durable",
-        "one leader in an epoch: the leader to be forgets the epoch that it chose, and chooses it again",
+        "One leader per epoch: NEWEPOCH is sent before it is durable, so the epoch is reused after a crash",
         Change(
-            _CORE,
-            "if self.promise_is_durable() and not self._vouches_for_more(message):",
-            "if type(message).__name__ == 'NewEpoch' or (\n"
-            "            self.promise_is_durable() and not self._vouches_for_more(message)\n        ):",
+            _STATE,
+            "if self.promise_is_durable() and not self._acknowledges_unsynced_log(message):\n",
+            """if type(message).__name__ == "NewEpoch" or (
+            self.promise_is_durable() and not self._acknowledges_unsynced_log(message)
+        ):
+""",
         ),
     ),
     _zab(
         "accept_epoch_before_durable",
-        "an epoch once accepted binds: ACK-E leaves before it is durable, and a crash takes it back",
+        "An accepted epoch is binding: ACK-E is sent before the epoch is durable",
         Change(
-            _CORE,
-            "if self.promise_is_durable() and not self._vouches_for_more(message):",
-            "if isinstance(message, AckEpoch) or (\n"
-            "            self.promise_is_durable() and not self._vouches_for_more(message)\n        ):",
+            _STATE,
+            "if self.promise_is_durable() and not self._acknowledges_unsynced_log(message):\n",
+            """if isinstance(message, AckEpoch) or (
+            self.promise_is_durable() and not self._acknowledges_unsynced_log(message)
+        ):
+""",
         ),
     ),
     _zab(
         "acknowledge_before_durable",
-        "what is committed is durable on a quorum: a follower vouches for entries that a power loss takes away",
-        Change(_CORE, "return message.position > self.durable_position", "return False"),
+        "Committed entries are durable on a quorum: a follower acknowledges entries before fsync",
+        Change(_STATE, "return message.index > self.durable_index", "return False"),
     ),
     _zab(
         "acknowledge_leader_before_durable",
-        "synchronisation ends with durable histories: ACK-LD does not wait for the disk",
-        Change(_CORE, "if isinstance(message, Ack):", "if type(message) is Ack:"),
+        "Synchronization ends with durable histories: ACK-LD is sent before fsync",
+        Change(_STATE, "if isinstance(message, Ack):", "if type(message) is Ack:"),
     ),
     _zab(
         "leader_counts_itself_before_durable",
-        "what is committed is durable on a quorum: one follower and a leader that has written nothing make none",
+        "Committed entries are durable on a quorum: the leader counts itself before its own fsync",
         Change(
-            _STABLE_LEADER,
-            "        self._append(payload)\n        for progress",
-            "        self._append(payload)\n"
-            "        self._match_positions[self.core.node_id] = self.core.log.last_position\n        for progress",
+            _BASE_LEADER,
+            """self._append(payload)
+        for progress in self._progress_by_id.values():
+""",
+            """self._append(payload)
+        self._match_indexes[self.state.node_id] = self.state.log.last_index
+        for progress in self._progress_by_id.values():
+""",
         ),
     ),
     _zab(
         "truncation_not_recorded",
-        "a restart brings back the history that was cut off",
-        Change(_LOG_CORE, "        self.effects.records.append(TruncateFrom(position))\n", ""),
+        "Truncation is durable: it is not written to the WAL, so truncated entries return after a restart",
+        Change(_LOG_STATE, "        self.effects.records.append(TruncateFrom(index))\n", ""),
     ),
-    # --- election and discovery ---
+    # --- Election and discovery -------------
     _zab(
         "highest_id_elected",
-        "the best history wins: the highest id does, and nobody compares histories in the discovery either",
+        "The most recent history wins: the highest id is elected, and discovery does not compare histories",
         Change(
             _LOOKING,
             "if message.vote > self.vote:",
@@ -108,212 +122,234 @@ MUTANTS: Final = (
     ),
     _zab(
         "longest_history_elected",
-        "the best history wins: the longest does, though it is that of an earlier epoch",
+        "The most recent history wins: the longest history is elected even if it is from an earlier epoch",
         Change(
             _LOOKING,
-            "if message.vote > self.vote:",
-            "def length(vote: Vote) -> tuple[int, int]:\n            return vote.position, vote.node\n\n"
-            "        if length(message.vote) > length(self.vote):",
+            "        if message.vote > self.vote:\n",
+            """
+        def length(vote: Vote) -> tuple[int, int]:
+            return vote.index, vote.node
+
+        if length(message.vote) > length(self.vote):
+""",
         ),
         Change(
             _DISCOVERY,
-            "if sender in core.voters and theirs > own:",
-            "if sender in core.voters and theirs.position > own.position:",
+            "if sender in state.voters and follower_history > local_history:",
+            "if sender in state.voters and follower_history.index > local_history.index:",
         ),
     ),
     _zab(
         "lead_without_acknowledged_epoch",
-        "one leader in an epoch: who wanted to follow counts as having accepted the epoch",
+        "One leader per epoch: followers count toward the quorum before they have acknowledged the epoch",
         Change(
             _DISCOVERY,
-            "return core.quorum.is_quorum([core.node_id, *self.acks])",
-            "return core.quorum.is_quorum([core.node_id, *self._infos])",
+            "return state.quorum.is_quorum([state.node_id, *self.acks])",
+            "return state.quorum.is_quorum([state.node_id, *self._follower_infos])",
         ),
     ),
     _zab(
         "epoch_accepted_from_two_leaders",
-        "one leader in an epoch: who accepted one's NEWEPOCH accepts another's with the same number",
-        Change(_REPLICA, "not (message.established or core.promised_to == sender)", "False"),
+        "One leader per epoch: a server accepts NEWEPOCH for the same epoch from two leaders",
+        Change(
+            _REPLICA,
+            "elif message.epoch < state.accepted_epoch or not (message.established or state.promised_to == sender):",
+            "elif message.epoch < state.accepted_epoch or False:",
+        ),
         Change(
             _DISCOVERY,
-            "(message.epoch >= self.epoch and (message.epoch, message.promised_to) != own)",
-            "message.epoch > self.epoch",
+            """if self.epoch is None or (
+            message.epoch >= self.epoch and (message.epoch, message.promised_to) != proposed_epoch
+        ):
+""",
+            "if self.epoch is None or message.epoch > self.epoch:\n",
         ),
-        Change(_DISCOVERY, "        own = (self.epoch, core.node_id)\n", ""),
-        Change(_DISCOVERY, "self.epoch = core.seen_epoch + 1", "self.epoch = core.accepted_epoch + 1"),
+        Change(_DISCOVERY, "        proposed_epoch = (self.epoch, state.node_id)\n", ""),
+        Change(_DISCOVERY, "self.epoch = state.max_seen_epoch + 1", "self.epoch = state.accepted_epoch + 1"),
     ),
     _zab(
         "acknowledge_an_old_epoch",
-        "who accepted an epoch acknowledges nothing in an earlier one: it goes back to a leader of the past",
+        "An accepted epoch is binding: a follower acknowledges entries from the leader of an earlier epoch",
         Change(
             _REPLICA,
-            """        if message.epoch == core.accepted_epoch:
-            follower = self._follow_established(sender)
-            if follower is not None:
-                follower.receive(message)
-""",
-            """        if message.epoch in (core.accepted_epoch, core.current_epoch):
-            follower = self._follow_established(sender)
-            if follower is not None:
-                follower.receive(message)
+            "if message.epoch == state.accepted_epoch:",
+            "if message.epoch in (state.accepted_epoch, state.current_epoch):",
+        ),
+        Change(
+            _FOLLOWER,
+            "def receive(self, message: LeaderMessage) -> None:\n",
+            """spoken_epoch = 0
+
+    def receive(self, message: LeaderMessage) -> None:
+        self.spoken_epoch = message.epoch
 """,
         ),
         Change(
             _FOLLOWER,
-            "    def receive(self, message: FromLeader) -> None:\n",
-            "    spoken_epoch = 0\n\n    def receive(self, message: FromLeader) -> None:\n"
-            "        self.spoken_epoch = message.epoch\n",
-        ),
-        Change(
-            _FOLLOWER,
-            "core.send(self.leader, Ack(core.accepted_epoch, round, position))",
-            "core.send(self.leader, Ack(self.spoken_epoch or core.accepted_epoch, round, position))",
+            "state.send(self.leader, Ack(state.accepted_epoch, round, index))",
+            "state.send(self.leader, Ack(self.spoken_epoch or state.accepted_epoch, round, index))",
         ),
     ),
-    # --- synchronisation ---
+    # --- Synchronization -------------
     _zab(
         "skip_trunc",
-        "all take over the initial history: a follower keeps what the leader has not, and acknowledges the leader's",
+        "Followers adopt the initial history: a follower keeps conflicting entries but acknowledges the leader's",
         Change(
             _FOLLOWER,
-            "core.log.generation_at(entries[known].position) == entries[known].generation:",
-            "entries[known].position <= core.log.last_position:",
+            "while matched < len(entries) and state.log.term_at(entries[matched].index) == entries[matched].term:",
+            "while matched < len(entries) and entries[matched].index <= state.log.last_index:",
         ),
-        Change(_FOLLOWER, "if not core.is_synchronised() and core.log.last_position > position:", "if False:"),
+        Change(_FOLLOWER, "if not state.is_synchronized() and state.log.last_index > index:", "if False:"),
     ),
     _zab(
         "history_compared_by_position",
-        "entries are taken over behind a history that the leader does not have",
+        "Followers adopt the initial history: entries are appended without checking the previous entry's epoch",
         Change(
             _FOLLOWER,
-            "elif core.log.generation_at(position) != message.previous_generation:",
-            "elif core.log.generation_at(position) is None:",
+            "elif state.log.term_at(index) != message.previous_term:",
+            "elif state.log.term_at(index) is None:",
         ),
     ),
     _zab(
         "epoch_current_before_new_leader",
-        "the current epoch vouches for the whole initial history: it is taken for accepted with the first of it",
+        "The current epoch implies its initial history: a follower advances it after the first entries",
         Change(
             _FOLLOWER,
-            "ended = not core.is_synchronised() and core.log.generation_at(position) == core.accepted_epoch\n"
-            "        if ended:",
-            "ended = not core.is_synchronised() and not isinstance(message, Ping)\n        if ended:",
+            "sync_completed = not state.is_synchronized() and state.log.term_at(index) == state.accepted_epoch",
+            "sync_completed = not state.is_synchronized() and not isinstance(message, Ping)",
         ),
         Change(
-            _CORE,
-            "assert self.current_epoch < self.accepted_epoch == self.log.last_generation",
+            _STATE,
+            "assert self.current_epoch < self.accepted_epoch == self.log.last_term",
             "assert self.current_epoch < self.accepted_epoch",
         ),
     ),
     _zab(
         "synchronised_with_ack_e",
-        "nothing is committed before the synchronisation of a quorum ended: ACK-E counts for ACK-LD",
+        "Nothing commits before a quorum is synchronized: the leader counts ACK-E as ACK-LD",
         Change(
             _LEADER,
-            "        progress = self._progress_by_id.get(sender)\n        if progress is None:\n"
-            "            progress = self._progress_by_id[sender] = self._new",
-            "        self._match_positions[sender] = max(self._match_positions[sender], self.opening_position)\n"
-            "        progress = self._progress_by_id.get(sender)\n        if progress is None:\n"
-            "            progress = self._progress_by_id[sender] = self._new",
+            "self._last_contact_ms[sender] = self.state.now_ms\n",
+            """self._last_contact_ms[sender] = self.state.now_ms
+        self._match_indexes[sender] = max(self._match_indexes[sender], self.noop_index)
+""",
         ),
     ),
     _zab(
         "up_to_date_before_quorum",
-        "UPTODATE follows a quorum's ACK-LD: every follower is told with its own",
+        "UPTODATE needs ACK-LD from a quorum: each follower receives it right after its own ACK-LD",
         Change(
             _LEADER,
-            "reach = min(core.commit_position, progress.match_position)",
-            "reach = min(max(core.commit_position, self.opening_position), progress.match_position)",
+            "commit_index = min(state.commit_index, progress.match_index)",
+            "commit_index = min(max(state.commit_index, self.noop_index), progress.match_index)",
         ),
     ),
     _zab(
         "commit_former_epoch_by_counting",
-        "nothing of the initial history is committed before it is a quorum's as a whole: it is counted entry by entry",
+        "The initial history commits as a whole: its entries are committed one by one by counting replicas",
         Change(
             _LEADER,
-            "held_position <= core.commit_position or held_position < self.opening_position:",
-            "held_position <= core.commit_position:",
+            "if quorum_index <= state.commit_index or quorum_index < self.noop_index:",
+            "if quorum_index <= state.commit_index:",
         ),
     ),
-    # --- the election ---
+    # --- Election liveness -------------
     _zab(
         "silent_round",
-        "a quorum finds a leader soon: who does not know that it votes comes into a later round, and tells nobody",
+        "A quorum elects a leader promptly: a server unaware that it is a voter enters a later round silently",
         Change(
             _LOOKING,
-            "self.vote = self._own_vote() if self.core.may_stand() else heard",
-            "self.vote = self._own_vote() if self.core.may_stand() else None",
+            "self.vote = self._initial_vote() if self.state.can_campaign() else fallback_vote",
+            "self.vote = self._initial_vote() if self.state.can_campaign() else None",
         ),
         Change(
             _LOOKING,
-            """        if not core.may_vote_for(message.vote.node):
+            """        if not state.can_vote_for(message.vote.node):
             return
 """,
             "",
         ),
         Change(
             _LOOKING,
-            """        if message.vote > self.vote:
-""",
-            """        if self.vote is None or message.vote > self.vote:
-            if message.vote.node == core.node_id and not core.may_stand():
+            "if message.vote > self.vote:\n",
+            """if self.vote is None or message.vote > self.vote:
+            if message.vote.node == state.node_id and not state.can_campaign():
                 return
 """,
         ),
-        Change(_LOOKING, "if self.vote == self._elected:", "if self.vote is None or self.vote == self._elected:"),
         Change(
             _LOOKING,
-            "        core.send(to, Notification(core.accepted_epoch, core.election_round, self.vote, True))",
-            """        if self.vote is not None:
-            core.send(to, Notification(core.accepted_epoch, core.election_round, self.vote, True))""",
+            "if self.vote == self._announced_winner:",
+            "if self.vote is None or self.vote == self._announced_winner:",
         ),
-        Change(_LOOKING, "if self.vote.node not in", "if self.vote is not None and self.vote.node not in"),
-        Change(_LOOKING, "if self.vote.node == self.core", "if self.vote is not None and self.vote.node == self.core"),
-        Change(_REPLICA, "role.vote.node == peer", "role.vote is not None and role.vote.node == peer"),
+        Change(
+            _LOOKING,
+            "state.send(to, Notification(state.accepted_epoch, state.election_round, self.vote, True))\n",
+            """if self.vote is not None:
+            state.send(to, Notification(state.accepted_epoch, state.election_round, self.vote, True))
+""",
+        ),
+        Change(
+            _LOOKING,
+            "if self.vote.node not in voters and self.vote.node != self.state.node_id:",
+            "if self.vote is not None and self.vote.node not in voters and self.vote.node != self.state.node_id:",
+        ),
+        Change(
+            _LOOKING,
+            "if self.vote.node == self.state.node_id:",
+            "if self.vote is not None and self.vote.node == self.state.node_id:",
+        ),
         Change(
             _REPLICA,
-            """        if not core.may_vote_for(message.vote.node):
+            "elif isinstance(role, Looking) and role.vote.node == peer:",
+            "elif isinstance(role, Looking) and role.vote is not None and role.vote.node == peer:",
+        ),
+        Change(
+            _REPLICA,
+            """        if not state.can_vote_for(message.vote.node):
             return
 """,
             "",
         ),
     ),
-    # --- broadcast and reads ---
+    # --- Broadcast and reads -------------
     _zab(
         "commit_before_quorum",
-        "an entry is committed when a quorum has it: one server is enough",
+        "A commit needs a quorum: an entry is committed as soon as one server has it",
         Change(
             _LEADER,
-            "held_position = core.quorum.highest_quorum_value(self._match_positions)",
-            "held_position = max(self._match_positions.values())",
+            "quorum_index = state.quorum.highest_quorum_value(self._match_indexes)",
+            "quorum_index = max(self._match_indexes.values())",
         ),
     ),
     _zab(
         "reads_without_round",
-        "barriers pass without the round: a leader that was deposed without knowing it shows old data",
+        "Linearizable reads: a deposed leader serves stale data because it skips the heartbeat round",
         Change(
-            _STABLE_LEADER,
-            "rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))",
-            "rounds.confirm(rounds.current)",
+            _BASE_LEADER,
+            "confirmed_reads = rounds.confirm(state.quorum.phase_2.highest_quorum_value(self._acked_rounds))",
+            "confirmed_reads = rounds.confirm(rounds.current)",
         ),
     ),
     _zab(
         "reads_before_opening",
-        "a new leader does not know yet what is committed, and lets reads pass at an older position",
-        Change(_STABLE_LEADER, "return self.core.commit_position >= self.opening_position", "return True"),
+        "Linearizable reads: a new leader serves reads at a stale index before its no-op entry commits",
+        Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),
     ),
     _zab(
         "hand_over_to_lagging_node",
-        "a leader's initial history has all that is committed: its predecessor's word makes up for what it lacks",
+        "The initial history contains every committed entry: leadership is transferred to a lagging server",
         Change(
-            _STABLE_LEADER,
-            "if self._match_positions.get(target) == self.core.log.last_position:",
+            _BASE_LEADER,
+            "if self._match_indexes.get(target) == self.state.log.last_index:",
             "if target is not None:",
         ),
         Change(
-            _STABLE_LEADER,
-            "if not self._has_caught_up(target):\n            return Refusal.NOT_CAUGHT_UP\n        self._begin",
-            "self._begin",
+            _BASE_LEADER,
+            """        if not self._has_caught_up(target):
+            return Rejection.NOT_CAUGHT_UP
+""",
+            "",
         ),
         _WORSE_HISTORY_ACCEPTED,
     ),

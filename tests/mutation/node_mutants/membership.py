@@ -1,4 +1,4 @@
-"""Bugs in how members change: Raft thesis chapter 4, and the cluster group's decisions (docs/membership.md)."""
+"""Mutants of membership changes (Raft thesis, chapter 4) and of the cluster group (docs/membership.md)."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CORE: Final = "quorate.consensus.common.state"
+_STATE: Final = "quorate.consensus.common.state"
 _CANDIDATE: Final = "quorate.consensus.raft.candidate"
-_LEADER: Final = "quorate.consensus.common.base_leader"
-_CONFIGURATIONS: Final = "quorate.consensus.common.config_history"
-_ROSTER: Final = "quorate.node.membership.peer_admission"
+_BASE_LEADER: Final = "quorate.consensus.common.base_leader"
+_CONFIG_HISTORY: Final = "quorate.consensus.common.config_history"
+_PEER_ADMISSION: Final = "quorate.node.membership.peer_admission"
 _STORE: Final = "quorate.services.membership.store"
 
-# In the replica and not in `Configuration.quorum`, by which the checks judge.
+# These mutants change the replica rather than `Configuration.quorum`, because the invariant checks rely on the latter.
 _QUORUMS: Final = Change(
-    _CORE,
+    _STATE,
     "from quorate.consensus.api.quorums import PhasedQuorum",
     "from quorate.consensus.api.quorums import Joint, Majority, PhasedQuorum",
 )
@@ -24,206 +24,214 @@ _QUORUM: Final = "        self.quorum = self.quorum_of(latest)\n"
 MUTANTS: Final = (
     Mutant(
         "learner_counted_in_quorum",
-        "quorums of voters overlap: with learners among those who decide two of them need not",
+        "Any two quorums intersect: learners are counted as voters",
         (
             _QUORUMS,
             Change(
-                _CORE,
-                _QUORUM,
-                """        self.quorum = self.quorum_of(latest)
-        if latest.learners:
+                _STATE,
+                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
+                """if latest.learners:
             decide = Majority((*latest.voters, *latest.learners))
             old = tuple(node for node in latest.old_voters)
             self.quorum = Joint(Majority(old), decide) if old else decide
+        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
     ),
     Mutant(
         "union_instead_of_both_majorities",
-        "joint consensus: a majority of old and new voters taken together is none of each",
+        "Joint consensus needs both majorities: one majority of the union of old and new voters is accepted",
         (
             _QUORUMS,
             Change(
-                _CORE,
-                _QUORUM,
-                """        self.quorum = self.quorum_of(latest)
-        if latest.is_joint:
+                _STATE,
+                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
+                """if latest.is_joint:
             self.quorum = Majority(tuple({**latest.old_voters, **latest.voters}))
+        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
     ),
     Mutant(
         "new_voters_alone_commit_the_joint_configuration",
-        "joint consensus: what the old voters do not have, a leader that they elect overwrites",
+        "Joint consensus needs both majorities: the new voters alone commit entries",
         (
             _QUORUMS,
             Change(
-                _CORE,
-                _QUORUM,
-                """        self.quorum = self.quorum_of(latest)
-        if latest.is_joint:
+                _STATE,
+                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
+                """if latest.is_joint:
             self.quorum = Majority(tuple(latest.voters))
+        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
     ),
     Mutant(
         "joint_consensus_skipped",
-        "joint consensus: from old voters straight to new ones there are two majorities without a common node",
+        "Any two quorums intersect: the configuration switches directly from the old voters to the new ones",
         (
             Change(
-                _CONFIGURATIONS,
-                "old_voters = present.voters if present.voters != goal.voters else {}",
+                _CONFIG_HISTORY,
+                "old_voters = current.voters if current.voters != target.voters else {}",
                 "old_voters: dict[int, str] = {}",
             ),
         ),
     ),
     Mutant(
         "joint_configuration_left_before_committed",
-        "joint consensus: the final configuration counts while the joint one may be unknown to all old voters",
+        "Joint consensus needs both majorities: the final configuration is appended before the joint one commits",
         (
             Change(
-                _LEADER,
-                """        self._introduce(interim)
-        return None
-""",
-                """        self._introduce(interim)
-        if interim.is_joint:
-            self._append_configuration(after_joint(interim))
-        return None
+                _BASE_LEADER,
+                "self._propose_configuration(next_config)\n",
+                """self._propose_configuration(next_config)
+        if next_config.is_joint:
+            self._append_configuration(leave_joint(next_config))
 """,
             ),
         ),
     ),
     Mutant(
         "configuration_counted_before_durable",
-        "a leader counts itself for a configuration that a power loss takes away from it",
+        "Committed entries are durable on a quorum: the leader counts itself for an unsynced configuration",
         (
             Change(
-                _LEADER,
-                """        self._change_position = core.log.last_position
-""",
-                """        self._change_position = core.log.last_position
-        self._match_positions[core.node_id] = core.log.last_position
+                _BASE_LEADER,
+                "self._pending_config_index = state.log.last_index\n",
+                """self._pending_config_index = state.log.last_index
+        self._match_indexes[state.node_id] = state.log.last_index
 """,
             ),
         ),
     ),
     Mutant(
         "joint_configuration_never_left",
-        "a change ends whoever leads: a leader that finds a joint configuration in its log leaves it there",
+        "A membership change survives a leader change: a new leader never leaves the joint configuration",
         (
             Change(
-                _LEADER,
-                "self._change_position = self.opening_position if core.is_changing() else _NEVER",
-                "self._change_position = _NEVER",
+                _BASE_LEADER,
+                "self._pending_config_index = self.noop_index if state.is_config_change_pending() else _NO_PENDI"
+                "NG_INDEX",
+                "self._pending_config_index = _NO_PENDING_INDEX",
             ),
         ),
     ),
     Mutant(
         "leader_outside_counts_itself",
-        "a leader that is being removed is one of no majority of those who stay",
+        "Only voters count toward a majority: a leader that is being removed counts itself as a new voter",
         (
             _QUORUMS,
             Change(
-                _CORE,
-                _QUORUM,
-                """        self.quorum = self.quorum_of(latest)
-        if latest.is_joint and self.node_id not in latest.voters:
+                _STATE,
+                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
+                """if latest.is_joint and self.node_id not in latest.voters:
             self.quorum = Joint(Majority(tuple(latest.old_voters)), Majority((*latest.voters, self.node_id)))
+        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
     ),
     Mutant(
         "elected_by_new_voters_alone",
-        "joint consensus: the former voters may have elected another leader in the same term",
+        "Election Safety: during joint consensus, the new voters alone elect a leader",
         (
             Change(
                 _CANDIDATE,
                 "from quorate.consensus.api.replica import NodeId\n",
-                "from quorate.consensus.api.replica import NodeId\n"
-                "from quorate.consensus.api.quorums import Majority\n",
+                """from quorate.consensus.api.quorums import Majority
+from quorate.consensus.api.replica import NodeId
+""",
             ),
             Change(
                 _CANDIDATE,
-                "return self.core.quorum.is_quorum([*self._voters(granted=True), self.core.node_id])",
-                "return Majority(tuple(self.core.configuration.voters)).is_quorum("
-                "[*self._voters(granted=True), self.core.node_id])",
+                "return self.state.quorum.is_quorum([*self._voters_with(granted=True), self.state.node_id])\n",
+                """return Majority(tuple(self.state.configuration.voters)).is_quorum(
+            [*self._voters_with(granted=True), self.state.node_id]
+        )
+""",
             ),
         ),
     ),
     Mutant(
         "removed_nodes_vote_counted",
-        "Election Safety: votes are a number, and those of removed nodes are as good as others",
+        "Election Safety: votes from removed nodes are counted",
         (
             Change(
                 _CANDIDATE,
-                "return self.core.quorum.is_quorum([*self._voters(granted=True), self.core.node_id])",
-                "return len(self._voters(granted=True)) + 1 > len(self.core.configuration.voters) // 2",
+                "return self.state.quorum.is_quorum([*self._voters_with(granted=True), self.state.node_id])",
+                "return len(self._voters_with(granted=True)) + 1 > len(self.state.configuration.voters) // 2",
             ),
         ),
     ),
     Mutant(
         "compaction_forgets_configuration",
-        "who decides survives a restart: a log that begins behind a snapshot begins with the first members",
+        "Membership survives restarts: compaction drops the configuration, so the initial one returns",
         (
             Change(
-                _CORE,
-                """        configuration = self.configurations.compact(position)
-        self.effects.records.append(CompactedThrough(position, generation, configuration.encode()))
+                _STATE,
+                """configuration = self.config_history.compact(index)
+        self.effects.records.append(CompactedThrough(index, term, configuration.encode()))
 """,
-                """        self.configurations.compact(position)
-        self.effects.records.append(CompactedThrough(position, generation))
+                """self.config_history.compact(index)
+        self.effects.records.append(CompactedThrough(index, term))
 """,
             ),
         ),
     ),
     Mutant(
         "snapshot_tells_of_members_to_be",
-        "a change that gives way is gone: a snapshot says who decided by the end of the log, committed or not",
+        "Snapshots contain only committed state: a snapshot records the latest configuration, even if uncommitted",
         (
             Change(
-                _CONFIGURATIONS,
-                "return next((later for at, later in reversed(self._later) if at <= position), self._base)",
-                "return self.latest",
+                _CONFIG_HISTORY,
+                """return next(
+            (configuration for config_index, configuration in reversed(self._changes) if config_index <= index),
+            self._base,
+        )
+""",
+                "return self.latest\n",
             ),
         ),
     ),
     Mutant(
         "barriers_pass_by_new_voters_alone",
-        "joint consensus: the old voters may have elected another leader, of which the new ones do not know",
+        "Linearizable reads: during joint consensus, the new voters alone confirm a read index",
         (
             Change(
-                _LEADER,
-                "from quorate.consensus.api.replica import BarrierPassed, NodeId, Refusal, SendSnapshot\n",
-                """from quorate.consensus.api.replica import BarrierPassed, NodeId, Refusal, SendSnapshot
+                _BASE_LEADER,
+                "from quorate.consensus.api.membership import Configuration\n",
+                """from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.quorums import Majority
 """,
             ),
             Change(
-                _LEADER,
-                "rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))",
-                "rounds.confirm(Majority(tuple(core.configuration.voters)).highest_quorum_value(self._answered_rounds))",
+                _BASE_LEADER,
+                """confirmed_reads = rounds.confirm(state.quorum.phase_2.highest_quorum_value(self._acked_rounds))
+""",
+                """confirmed_reads = rounds.confirm(
+            Majority(tuple(state.configuration.voters)).highest_quorum_value(self._acked_rounds)
+        )
+""",
             ),
         ),
     ),
     Mutant(
         "snapshot_forgets_who_was_removed",
-        "the members are the same everywhere: who restores the cluster group lets removed folders in",
+        "All nodes agree on the membership: restoring a snapshot loses the list of removed nodes",
         (
             Change(
                 _STORE,
-                "self.removed, self.reached = content.removed, content.reached",
-                "self.removed, self.reached = {}, content.reached",
+                "self.removed, self.group_versions = state.removed, state.group_versions",
+                "self.removed, self.group_versions = {}, state.group_versions",
             ),
         ),
     ),
     Mutant(
         "removed_node_let_in",
-        "a removed node is told so, and ends: it is let in, and knows nothing of it",
-        (Change(_ROSTER, "        if why is not None:\n", "        if False:\n"),),
+        "A removed node is notified and stops: its peers admit it instead",
+        (Change(_PEER_ADMISSION, "if reason is not None:", "if False:"),),
     ),
 )

@@ -1,4 +1,4 @@
-"""Bugs around lost and damaged folders: what a folder has forgotten must not count (docs/membership.md)."""
+"""Mutants of how a node rejoins after its data directory is lost or corrupted (docs/membership.md)."""
 
 from __future__ import annotations
 
@@ -6,38 +6,42 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_REPLICA: Final = "quorate.consensus.common.base_replica"
-_FOLDER: Final = "quorate.node.data_dir"
-_ROSTER: Final = "quorate.node.membership.peer_admission"
+_BASE_REPLICA: Final = "quorate.consensus.common.base_replica"
+_DATA_DIR: Final = "quorate.node.data_dir"
+_PEER_ADMISSION: Final = "quorate.node.membership.peer_admission"
 _STORE: Final = "quorate.services.membership.store"
 
 MUTANTS: Final = (
     Mutant(
         "wiped_node_votes",
-        "Election Safety and Leader Completeness: a wiped node is let in as the voter that it was, and forgets for it",
+        "Election Safety and Leader Completeness: a wiped node is admitted as the voter that it used to be",
         (
             Change(
-                _ROSTER,
-                """        known = member.incarnation if member is not None else formed_with or ""
+                _PEER_ADMISSION,
+                """previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
 """,
-                """        known = member.incarnation if member is not None else formed_with or ""
-        if known:
+                """previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
+        if previous_incarnation:
             return
 """,
             ),
             Change(
-                _REPLICA,
-                "if core.known_as.get(event.sender, event.incarnation) == event.incarnation or",
-                "if True or",
+                _BASE_REPLICA,
+                """if (
+                state.incarnations.get(event.sender, event.incarnation) == event.incarnation
+                or not event.message.is_acknowledgement()
+            ):
+""",
+                "if True or not event.message.is_acknowledgement():\n",
             ),
         ),
     ),
     Mutant(
         "wiped_node_never_refilled",
-        "the cluster heals: a wiped first member comes as if it were known, so that nobody has it refilled",
+        "The cluster heals itself: a wiped founding member connects as a known one and is never resynced",
         (
             Change(
-                _ROSTER,
+                _PEER_ADMISSION,
                 "if peer.formation.get(self.node) == self._identity.incarnation:",
                 "if self.node in peer.formation:",
             ),
@@ -45,37 +49,39 @@ MUTANTS: Final = (
     ),
     Mutant(
         "new_folder_keeps_incarnation",
-        "a voter is a folder, not a machine: what a lost or damaged one had vouched for is asked of an empty one",
+        "A voter is identified by its data directory: an empty directory reuses the lost one's incarnation",
         (
             Change(
-                _FOLDER,
-                "Identity.open(disk, config.cluster, config.node, new_incarnation(), ",
-                'Identity.open(disk, config.cluster, config.node, f"{config.node:032x}", ',
+                _DATA_DIR,
+                "identity = Identity.open(disk, config.cluster, config.node, new_incarnation(), format_protocols"
+                "(protocols))",
+                'identity = Identity.open(disk, config.cluster, config.node, f"{config.node:032x}", format_proto'
+                "cols(protocols))",
             ),
         ),
     ),
     Mutant(
         "refilled_node_votes_at_once",
-        "a refilled node is a learner first: it is given its vote back together with its new folder's name",
+        "A resyncing node starts as a learner: it becomes a voter as soon as its new incarnation is recorded",
         (
             Change(
                 _STORE,
-                """            voter=False,
-            refilling=returning is None,
+                """voter=False,
+            auto_promote=reinstated is None,
 """,
-                """            voter=True,
-            refilling=False,
+                """voter=True,
+            auto_promote=False,
 """,
             ),
         ),
     ),
     Mutant(
         "refilled_node_never_votes_again",
-        "the cluster heals: a refilled node stays a learner, and the next failure costs the quorum",
+        "The cluster heals itself: a resynced node stays a learner, so the next failure loses the quorum",
         (
             Change(
                 _STORE,
-                """                if member.refilling:
+                """                if member.auto_promote:
                     return Promote(self.version, node)
 """,
                 "",

@@ -1,4 +1,4 @@
-"""Bugs between the log, the snapshots and the disk."""
+"""Mutants of the WAL and of snapshot files."""
 
 from __future__ import annotations
 
@@ -6,80 +6,73 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_LOG: Final = "quorate.storage.wal.log"
-_GROUPS: Final = "quorate.storage.wal.retention"
-_BLOCKS: Final = "quorate.storage.wal.format"
-_RECOVERY: Final = "quorate.storage.wal.recovery"
+_WAL_LOG: Final = "quorate.storage.wal.log"
+_WAL_RETENTION: Final = "quorate.storage.wal.retention"
+_WAL_FORMAT: Final = "quorate.storage.wal.format"
+_WAL_RECOVERY: Final = "quorate.storage.wal.recovery"
 _SNAPSHOTS: Final = "quorate.storage.snapshots"
 
 MUTANTS: Final = (
     Mutant(
         "log_without_fsync",
-        "acknowledged entries and votes are lost with the power",
+        "Acknowledged entries and votes survive power loss: the WAL never calls fsync",
         (
             Change(
-                _LOG,
-                """                active.file.sync()
-                self._became_durable(active, end)
-""",
-                """                self._became_durable(active, end)
-""",
+                _WAL_LOG,
+                "                active.file.sync()\n",
+                "",
             ),
         ),
     ),
     Mutant(
         "fsync_error_ignored",
-        "an fsync that failed made nothing durable, and nobody may vouch for it",
+        "Acknowledged entries and votes survive power loss: a failed fsync is treated as successful",
         (
             Change(
-                _LOG,
-                """                active.file.sync()
-                self._became_durable(active, end)
+                _WAL_LOG,
+                """active.file.sync()
+                self._on_synced(active, end)
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
 """,
-                """                active.file.sync()
-                self._became_durable(active, end)
+                """active.file.sync()
+                self._on_synced(active, end)
         except OSError:
-            self._became_durable(active, end)
+            self._on_synced(active, end)
 """,
             ),
         ),
     ),
     Mutant(
         "segment_without_folder_sync",
-        "a power loss takes a segment's name away, and with it all that was acknowledged out of it",
+        "Acknowledged entries and votes survive power loss: a new segment's directory entry is not synced",
         (
             Change(
-                _LOG,
-                """            segment.file.sync()
-            self._disk.sync_folder(self._folder)
-""",
-                """            segment.file.sync()
-""",
+                _WAL_LOG,
+                "            self._disk.sync_directory(self._directory)\n",
+                "",
             ),
         ),
     ),
     Mutant(
         "segments_deleted_too_early",
-        "a crash before the log says that segments may be missing leaves one that misses them",
+        "The WAL is recoverable after a crash: segments are deleted before their release is durable",
         (
             Change(
-                _LOG,
-                """            self._oldest_needed = needed
-            self._gathered""",
-                """            self._oldest_needed = needed
-            self._delete_before(needed)
-            self._gathered""",
+                _WAL_LOG,
+                "self._buffered.append((0, [OldestNeeded(oldest_needed)]))\n",
+                """self._delete_before(oldest_needed)
+            self._buffered.append((0, [OldestNeeded(oldest_needed)]))
+""",
             ),
         ),
     ),
     Mutant(
         "segment_head_without_state",
-        "term and vote go when the segment that they were written to is deleted",
+        "Term and vote are durable: new segments omit the hard state, so it is deleted with the old segment",
         (
             Change(
-                _GROUPS,
+                _WAL_RETENTION,
                 """        if self.state is not None:
             records.append(SaveState(self.state))
 """,
@@ -89,12 +82,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "accept_torn_record",
-        "a write that a crash tore is taken for what was meant to be written",
+        "Torn writes are detected: recovery does not verify the checksum of a block's body",
         (
             Change(
-                _BLOCKS,
+                _WAL_FORMAT,
                 """    if value(body) != body_crc:
-        return BadBytes(offset, "the block's checksum is wrong")
+        return DecodeFailure(offset, "block checksum mismatch")
 """,
                 "",
             ),
@@ -102,10 +95,10 @@ MUTANTS: Final = (
     ),
     Mutant(
         "recovery_skips_last_block_of_segment",
-        "what was written last into a full segment is missing after a restart",
+        "Acknowledged entries survive restarts: recovery skips the last block of a full segment",
         (
             Change(
-                _RECOVERY,
+                _WAL_RECOVERY,
                 "if block.offset == end:",
                 "if block.offset == end or (isinstance(block, Block) and block.end == end):",
             ),
@@ -113,62 +106,51 @@ MUTANTS: Final = (
     ),
     Mutant(
         "first_hard_state_wins",
-        "Election Safety: of several hard states in the log the first is recovered, not the last",
+        "Election Safety: recovery uses the first hard state in the WAL instead of the last",
         (
             Change(
-                _GROUPS,
-                """            self.state = record.data
-""",
-                """            self.state = self.state or record.data
-""",
+                _WAL_RETENTION,
+                "self.state = record.data",
+                "self.state = self.state or record.data",
             ),
         ),
     ),
     Mutant(
         "snapshot_without_fsync",
-        "the log lets go of entries for a snapshot that a power loss tears",
+        "A snapshot is durable before the log is compacted: the snapshot file is not synced",
         (
             Change(
                 _SNAPSHOTS,
-                """_END_BODY.pack(self._slice_count, self._slice_bytes))
-        await self._file.sync_aside()
+                """await self._file.sync_async()
+        self._file.close()
 """,
-                """_END_BODY.pack(self._slice_count, self._slice_bytes))
-""",
+                "self._file.close()\n",
             ),
         ),
     ),
     Mutant(
         "skip_folder_sync",
-        "the log lets go of entries for a snapshot whose name a power loss takes away",
+        "A snapshot is durable before the log is compacted: the snapshot's directory entry is not synced",
         (
             Change(
                 _SNAPSHOTS,
-                """        await self._disk.sync_folder_aside(self._folder)
+                """await self._disk.sync_directory_async(self._directory)
         info = self._info
 """,
-                """        info = self._info
-""",
+                "info = self._info\n",
             ),
         ),
     ),
     Mutant(
         "received_snapshot_without_fsync",
-        "a follower's log begins behind a snapshot from its leader that a power loss tears",
+        "A snapshot is durable before the log is compacted: a follower does not sync a received snapshot",
         (
             Change(
                 _SNAPSHOTS,
-                """            await self._file.sync_aside()
+                """await self._file.sync_async()
             self._file.close()
-            self._disk.rename(self._partial_path, self._info.path)
-            await self._disk.sync_folder_aside(self._folder)
-        except BaseException:
 """,
-                """            self._file.close()
-            self._disk.rename(self._partial_path, self._info.path)
-            await self._disk.sync_folder_aside(self._folder)
-        except BaseException:
-""",
+                "self._file.close()\n",
             ),
         ),
     ),

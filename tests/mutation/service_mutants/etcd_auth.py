@@ -1,4 +1,4 @@
-"""Bugs in users and roles: rights that are not asked for, or outlive what they come from."""
+"""Mutants of etcd authorization, in which permissions go unchecked or outlive their source."""
 
 from __future__ import annotations
 
@@ -6,55 +6,73 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_ACCOUNTS: Final = "quorate.services.etcd.store.auth_store"
+_AUTH_STORE: Final = "quorate.services.etcd.store.auth_store"
 _STORE: Final = "quorate.services.etcd.store.store"
-_READS: Final = "quorate.services.etcd.pipeline.read_queue"
-_WATCHES: Final = "quorate.services.etcd.watch.manager"
+_READ_QUEUE: Final = "quorate.services.etcd.pipeline.read_queue"
+_WATCH_MANAGER: Final = "quorate.services.etcd.watch.manager"
 
 
-def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:
-    return Mutant(name, breaks, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(name, description, changes, "etcd")
 
 
 MUTANTS: Final = (
     _etcd(
         "right_checked_only_at_the_door",
-        "a right is asked for when a command is applied: who has a token may do everything",
+        "Permissions are checked when a command is applied: any client with an auth token may do anything",
         Change(
             _STORE,
-            "                rights, entry = accounts.open(entry)\n",
-            "                entry = accounts.open(entry)[1]\n",
+            "permissions, entry = auth_store.unwrap_command(entry)",
+            "entry = auth_store.unwrap_command(entry)[1]",
         ),
     ),
     _etcd(
         "reads_need_no_right",
-        "who may not read a key is not told of it: nobody is asked for the right to read",
+        "Reading a key requires permission: reads are not checked",
         Change(
-            _READS,
-            "                self._callers.check_read(call, request)\n",
-            "                pass\n",
+            _READ_QUEUE,
+            "self._authenticator.check_read(call, request)",
+            "pass",
         ),
     ),
     _etcd(
         "rights_outlive_their_role",
-        "a right ends with its role: what a user may do is remembered over changes",
+        "Permissions end with their role: cached permissions are not invalidated after a change",
         Change(
-            _ACCOUNTS, "        self._rights.clear()\n        self._heads.clear()\n", "        self._heads.clear()\n"
+            _AUTH_STORE,
+            """self._permissions_by_user.clear()
+        self._permissions_by_prefix.clear()
+""",
+            "self._permissions_by_prefix.clear()\n",
         ),
     ),
     _etcd(
         "watch_outlives_its_right",
-        "a watch ends with the right to what it sees: only new ones are asked for it",
-        Change(_WATCHES, "        if self._judged != self._accounts.changes:\n            self._judge()\n", ""),
+        "A watch ends when its permission is revoked: only new watches are checked",
+        Change(
+            _WATCH_MANAGER,
+            """        if self._checked_auth_changes != self._auth_store.change_count:
+            self._recheck_permissions()
+""",
+            "",
+        ),
     ),
     _etcd(
         "auth_revision_does_not_move",
-        "each change of users has a revision of its own, by which old tokens are known: it stays the same",
-        Change(_ACCOUNTS, "revision=self.revision + 1", "revision=self.revision"),
+        "Every auth change increments the auth revision: it stays the same, so stale tokens go undetected",
+        Change(
+            _AUTH_STORE,
+            "self._set_state(msgspec.structs.replace(self.state, revision=self.revision + 1))",
+            "self._set_state(msgspec.structs.replace(self.state, revision=self.revision))",
+        ),
     ),
     _etcd(
         "snapshot_forgets_roles",
-        "a snapshot has users with their roles: whoever comes back with one knows no roles",
-        Change(_STORE, "loaded.switch, loaded.users, loaded.roles", "loaded.switch, loaded.users, []"),
+        "A snapshot contains users and roles: restoring one loses the roles",
+        Change(
+            _STORE,
+            "self.auth_store.load(state.auth_state, state.users, state.roles)",
+            "self.auth_store.load(state.auth_state, state.users, [])",
+        ),
     ),
 )

@@ -1,4 +1,4 @@
-"""Bugs in the etcd door: reads, answers, watches, leases."""
+"""Mutants of the etcd frontend: reads, responses, watches and leases."""
 
 from __future__ import annotations
 
@@ -6,164 +6,194 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CLOCK: Final = "quorate.services.common.expiry_queue"
-_KEEP_ALIVE: Final = "quorate.services.etcd.lease.keepalive"
-_KEEPER: Final = "quorate.services.etcd.lease.lessor"
-_READS: Final = "quorate.services.etcd.pipeline.read_queue"
-_SUBMISSIONS: Final = "quorate.services.etcd.pipeline.write_queue"
-_TELLING: Final = "quorate.services.etcd.watch.sender"
-_WATCHES: Final = "quorate.services.etcd.watch.manager"
+_EXPIRY_QUEUE: Final = "quorate.services.common.expiry_queue"
+_KEEPALIVE: Final = "quorate.services.etcd.lease.keepalive"
+_LESSOR: Final = "quorate.services.etcd.lease.lessor"
+_READ_QUEUE: Final = "quorate.services.etcd.pipeline.read_queue"
+_WRITE_QUEUE: Final = "quorate.services.etcd.pipeline.write_queue"
+_WATCH_SENDER: Final = "quorate.services.etcd.watch.sender"
+_WATCH_MANAGER: Final = "quorate.services.etcd.watch.manager"
 
 
-def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:
-    return Mutant(name, breaks, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(name, description, changes, "etcd")
 
 
 MUTANTS: Final = (
     _etcd(
         "linearizable_read_without_barrier",
-        "a read is not older than what was shown before: it is of whatever this node has applied",
-        Change(_READS, "self._group.barrier(partial(self._came, round_))", "partial(self._came, round_)(True)"),
+        "Linearizable reads: a node serves its local state without a read index",
+        Change(
+            _READ_QUEUE,
+            "self._group.read_index(partial(self._on_read_index, batch))",
+            "partial(self._on_read_index, batch)(True)",
+        ),
     ),
     _etcd(
         "failed_read_barrier_ignored",
-        "a read waits for a leader that surely leads: where that could not be found out it is answered all the same",
+        "Linearizable reads: a read is served although its read index request failed",
         Change(
-            _READS, "        if passed:\n            self._answer_all", "        if True:\n            self._answer_all"
+            _READ_QUEUE,
+            "if succeeded:",
+            "if True:",
         ),
     ),
     _etcd(
         "read_of_the_future_waits",
-        "what cannot be answered is refused at once: a read at a revision of the future waits until it times out",
+        "Invalid requests fail immediately: a read at a future revision waits until it times out",
         Change(
-            _READS,
-            "        self._waiting_bytes -= charged\n        self._room",
-            "        if result.error is EtcdError.FUTURE_REVISION:\n"
-            "            self._failed.append(_Round((each,), deadline_ms))\n"
-            "            return\n"
-            "        self._waiting_bytes -= charged\n        self._room",
+            _READ_QUEUE,
+            """result = result.finish()
+        self._pending_bytes -= charged_bytes
+""",
+            """result = result.finish()
+        if result.error is EtcdError.FUTURE_REVISION:
+            self._awaiting_retry.append(_ReadBatch((queued,), deadline_ms))
+            return
+        self._pending_bytes -= charged_bytes
+""",
         ),
     ),
     _etcd(
         "unknown_outcome_told_as_refused",
-        "what is called not done was not done: what was under way when a leader was lost is called so, and may be done",
+        "A rejected write has no effect: a write in flight during a leader change is reported as rejected",
         Change(
-            _SUBMISSIONS,
-            "EtcdError.TIMEOUT_LEADER_FAILED if changed else EtcdError.TIMEOUT_CONNECTION_LOST",
-            "EtcdError.NO_LEADER",
+            _WRITE_QUEUE,
+            """self._fail_in_flight(
+            waiters, EtcdError.TIMEOUT_LEADER_FAILED if leader_changed else EtcdError.TIMEOUT_CONNECTION_LOST
+        )
+""",
+            "self._fail_in_flight(waiters, EtcdError.NO_LEADER)\n",
         ),
     ),
     _etcd(
         "answers_of_a_batch_share_a_header",
-        "the header has the revision of the answer: all that were applied together have that of the last",
+        "A response header carries its own revision: all responses in a batch carry that of the last",
         Change(
-            _SUBMISSIONS,
+            _WRITE_QUEUE,
             "waiter.reply(write_header(result.revision) + result.body)",
             "waiter.reply(write_header(results[-1].revision) + result.body)",
         ),
     ),
     _etcd(
         "caught_up_watch_skips_revision",
-        "a watch is told of every change: one that catches up is taken for up to date a revision too early",
-        Change(_WATCHES, "if cursor >= self._synced.cursor:", "if cursor >= self._synced.cursor - 1:"),
+        "A watch receives every event: an unsynced watch is marked as synced one revision too early",
+        Change(_WATCH_MANAGER, "if cursor >= self._synced.cursor:", "if cursor >= self._synced.cursor - 1:"),
     ),
     _etcd(
         "catching_up_parts_a_revision",
-        "the events of a revision come together, and all: who catches up is told of the first ones where a step ends",
+        "A revision's events are delivered together: an unsynced watch gets only some at the end of a step",
         Change(
-            _WATCHES,
-            """            if news.is_heavy():
-                news.forget(revision)
+            _WATCH_MANAGER,
+            """if batch.is_revision_too_large():
+                batch.discard_revision(revision)
                 return revision
 """,
-            """            if news.is_enough():
+            """if batch.is_full():
                 return revision + 1
 """,
         ),
     ),
     _etcd(
         "catching_up_under_the_present_header",
-        "no event follows a header that covers its revision: a watch that catches up hears the present one",
-        Change(_WATCHES, "_tell(news, start, group.cursor - 1)", "_tell(news, start, self._store.revision)"),
+        "No event follows a header that covers its revision: an unsynced watch is sent the current revision",
+        Change(
+            _WATCH_MANAGER,
+            "self._send_batch(batch, start, group.cursor - 1)",
+            "self._send_batch(batch, start, self._store.revision)",
+        ),
     ),
     _etcd(
         "restored_watches_skip_snapshot",
-        "a watch is told of every change: of what a snapshot brought in one go it is not",
+        "A watch receives every event: changes that arrive in a snapshot are skipped",
         Change(
-            _WATCHES,
-            "if behind.cursor == self._synced.cursor:\n            self._synced = behind",
-            "if behind.count:\n            behind.cursor, self._synced = self._synced.cursor, behind",
+            _WATCH_MANAGER,
+            """if previous.cursor == self._synced.cursor:
+            self._synced = previous
+""",
+            """if previous.count:
+            previous.cursor, self._synced = self._synced.cursor, previous
+""",
         ),
     ),
     _etcd(
         "overtaken_watch_not_cancelled",
-        "a watch that a compaction overtook is told so: it goes on as if it had missed nothing",
+        "A watch at a compacted revision is cancelled: it silently skips the compacted events instead",
         Change(
-            _WATCHES,
-            """            self._tell_compacted(watch)
+            _WATCH_MANAGER,
+            """self._send_compacted(watcher)
             return
-        if wants_progress""",
-            """            watch = Watch(stream, watch_id, subject, store.compacted_revision, may_split, wants_progress)
-        if wants_progress""",
+""",
+            """watcher = Watcher(
+                stream, watch_id, watch_filter, store.compacted_revision, allows_fragments, wants_progress
+            )
+""",
         ),
     ),
     _etcd(
         "compaction_during_fan_out_silences_watches",
-        "a watch is served or cancelled: one that a fan-out requeues after a compaction is dropped without notice",
-        Change(_WATCHES, "if group.cursor < self._store.compacted_revision:", "if False:"),
+        "A watch is served or cancelled: one that a fan-out requeues after a compaction is silently dropped",
+        Change(_WATCH_MANAGER, "if group.cursor < self._store.compacted_revision:", "if False:"),
     ),
     _etcd(
         "progress_told_to_lagging_watches",
-        "progress promises that nothing earlier comes: it is told of watches that are still catching up",
-        Change(_WATCHES, "if self._synced.has_all_of(stream):", "if len(stream.watches) >= 0:"),
+        "No earlier event follows a progress notification: one is sent while watches are still unsynced",
+        Change(_WATCH_MANAGER, "if self._synced.has_all_of(stream):", "if len(stream.watchers) >= 0:"),
     ),
     _etcd(
         "watch_of_the_future_told_of_the_present",
-        "a watch is told of nothing before its start: one that starts in the future is told at once",
-        Change(_TELLING, "if watch.start > bulletin.first_revision:", "if watch.start < 0:"),
+        "A watch receives nothing before its start revision: one that starts in the future gets current events",
+        Change(_WATCH_SENDER, "if watcher.start_revision > response.first_revision:", "if watcher.start_revision < 0:"),
     ),
     _etcd(
         "watch_from_now_on_misses_the_next_change",
-        "a watch from now on is told of all behind the revision in its first answer: the first one is left out",
-        Change(_WATCHES, "start or self._synced.cursor,", "start or self._synced.cursor + 1,"),
+        "A watch receives every event after its creation: it misses the first revision",
+        Change(
+            _WATCH_MANAGER,
+            "stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments, wants_progress",
+            "stream, watch_id, watch_filter, start_revision or self._synced.cursor + 1, allows_fragments, wa"
+            "nts_progress",
+        ),
     ),
     _etcd(
         "lease_confirmed_by_whoever_knows_it",
-        "a lease that was kept alive lasts: every node answers by itself, also one that is cut off from the leader",
+        "A renewed lease lasts for its TTL: any node confirms keep-alives, even if partitioned from the leader",
         Change(
-            _KEEP_ALIVE,
-            """        if beat.lease in self._store.leases:
-            self._ask(beat)
+            _KEEPALIVE,
+            """self._request_renewal(request)
         else:
-            self._unknown""",
-            """        if beat.lease in self._store.leases:
-            self._ask(beat)
-            self._answer((beat,), self._store.leases[beat.lease].ttl_s)
+""",
+            """self._request_renewal(request)
+            self._resolve((request,), self._store.leases[request.lease_id].ttl_s)
         else:
-            self._unknown""",
+""",
         ),
     ),
     _etcd(
         "new_leader_expires_leases_early",
-        "a lease lasts for its TTL: a new leader gives those that it has not heard of yet the grace alone",
+        "A lease lasts for its TTL: a new leader allows only the grace period before expiring it",
         Change(
-            _KEEPER,
-            "now_ms + self._margin_ms)\n        if len(some)",
-            "now_ms + self._margin_ms - lease.ttl_s * 1_000)\n        if len(some)",
+            _LESSOR,
+            "clock.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)",
+            "clock.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms - lease.ttl_s * 1_000)",
         ),
     ),
     _etcd(
         "expiring_lease_kept_alive",
-        "no lease is kept alive once its end was proposed: keep-alives are confirmed while it is on its way",
+        "An expiring lease cannot be renewed: keep-alives are confirmed after its expiry has been proposed",
         Change(
-            _CLOCK,
-            "        if id_ not in self._deadline_ms:\n            return False\n",
-            "        if id_ not in self._timeout_ms:\n            return False\n",
+            _EXPIRY_QUEUE,
+            "if id_ not in self._deadline_ms:",
+            "if id_ not in self._timeout_ms:",
         ),
     ),
     _etcd(
         "keep_alives_of_followers_dropped",
-        "a lease lasts as long as it is kept alive: what a follower heard is confirmed, and not counted",
-        Change(_KEEPER, "if not clock.touch(lease, now_ms)]", "if clock.is_ending(lease)]"),
+        "A renewed lease lasts for its TTL: keep-alives sent through a follower are confirmed but ignored",
+        Change(
+            _LESSOR,
+            "rejected = [lease_id for lease_id in lease_ids if not clock.renew(lease_id, now_ms)]",
+            "rejected = [lease_id for lease_id in lease_ids if clock.is_expiring(lease_id)]",
+        ),
     ),
 )

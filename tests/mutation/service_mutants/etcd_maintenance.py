@@ -1,4 +1,4 @@
-"""Bugs in what the etcd service does for operators and for clients without recipes: snapshots, hashes, locks."""
+"""Mutants of etcd's cluster, maintenance and lock APIs: members, snapshots, hashes and server-side locks."""
 
 from __future__ import annotations
 
@@ -6,67 +6,79 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CALLS: Final = "quorate.services.etcd.rpc.cluster"
-_DATABASE: Final = "quorate.services.etcd.backup.bbolt_export"
-_ELECTIONS: Final = "quorate.services.etcd.rpc.lock_election"
+_CLUSTER_RPC: Final = "quorate.services.etcd.rpc.cluster"
+_BBOLT_EXPORT: Final = "quorate.services.etcd.backup.bbolt_export"
+_LOCK_ELECTION: Final = "quorate.services.etcd.rpc.lock_election"
 _EXPORT: Final = "quorate.services.etcd.store.export"
-_MEMBERS: Final = "quorate.services.membership.store"
+_MEMBERSHIP_STORE: Final = "quorate.services.membership.store"
 _OPERATIONS: Final = "quorate.node.admin.operations"
 
 
-def _etcd(name: str, breaks: str, *changes: Change) -> Mutant:
-    return Mutant(name, breaks, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(name, description, changes, "etcd")
 
 
 MUTANTS: Final = (
     _etcd(
         "member_added_twice",
-        "each member counts once: who asks again, having heard no answer, adds it under another id, as nobody looks",
+        "Each member is listed once: a retried MemberAdd adds the same address under a second id",
         Change(
-            _CALLS,
-            "            raise Failed.of(EtcdError.PEER_URL_EXISTS)\n",
-            "            pass\n",
+            _CLUSTER_RPC,
+            "raise RpcError.from_etcd_error(EtcdError.PEER_URL_EXISTS)",
+            "pass",
         ),
-        Change(_OPERATIONS, "if refusal is None and isinstance(change, Add):", "if False:"),
-        Change(_MEMBERS, "if other.node != node and normalise(other.address) == wanted:", "if False:"),
+        Change(_OPERATIONS, "if rejection is None and isinstance(change, Add):", "if False:"),
+        Change(
+            _MEMBERSHIP_STORE, "if other.node != node and normalize_address(other.address) == normalized:", "if False:"
+        ),
     ),
     _etcd(
         "hash_skips_tombstones",
-        "each change leaves its mark in the hash: a member that has missed a deletion has the hash of the others",
+        "The hash covers every change: it skips tombstones, so a missed deletion goes undetected",
         Change(
-            _DATABASE,
-            "        if version.mod_revision > export.compacted_revision or",
-            "        if version.version and version.mod_revision > export.compacted_revision or",
+            _BBOLT_EXPORT,
+            "if version.mod_revision > export.compacted_revision or export.is_latest_at(version, keep_revision):\n",
+            """if (
+            version.version
+            and version.mod_revision > export.compacted_revision
+            or export.is_latest_at(version, keep_revision)
+        ):
+""",
         ),
     ),
     _etcd(
         "lock_given_to_all_who_wait",
-        "a lock has one holder: whoever waits is told that it has it when the one in front goes, wherever that stood",
+        "Mutual exclusion: a waiter acquires the lock when its predecessor leaves, even if that was not the holder",
         Change(
-            _ELECTIONS,
-            "answer.header, pb.Event.DELETE)\n\n\nasync def _next_event",
-            "answer.header, pb.Event.DELETE)\n        return answer.header\n\n\nasync def _next_event",
+            _LOCK_ELECTION,
+            """await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
+""",
+            """await _next_event(local_client, predecessors[0].key, b"", txn_response.header, pb.Event.DELETE)
+        return txn_response.header
+""",
         ),
     ),
     _etcd(
         "snapshot_without_deletions",
-        "a snapshot holds what the store held: keys that were deleted are there again",
+        "A snapshot matches the store: it omits deletions, so deleted keys reappear",
         Change(
             _EXPORT,
-            "            yield number, version\n",
-            "            if version.version:\n                yield number, version\n",
+            "yield sub_revision, version\n",
+            """if version.version:
+                yield sub_revision, version
+""",
         ),
     ),
     _etcd(
         "snapshot_forgets_leases",
-        "a snapshot holds what the store held: keys hang on leases that are not there",
-        Change(_DATABASE, "Bucket(LEASE, lambda: map(_lease, leases))", "Bucket(LEASE, tuple)"),
+        "A snapshot matches the store: it omits leases, so keys refer to leases that do not exist",
+        Change(
+            _BBOLT_EXPORT, "Bucket(LEASE_BUCKET, lambda: map(_lease_entry, leases)),", "Bucket(LEASE_BUCKET, tuple),"
+        ),
     ),
     _etcd(
         "snapshot_of_a_moment_too_early",
-        "a snapshot is of one moment: the last revision is left out, but not what it did to leases",
-        Change(
-            _EXPORT, "                if revision > self.revision:", "                if revision >= self.revision:"
-        ),
+        "A snapshot captures one point in time: it omits the last revision but includes its effect on leases",
+        Change(_EXPORT, "if revision > self.revision:", "if revision >= self.revision:"),
     ),
 )

@@ -1,4 +1,4 @@
-"""Bugs in the service of objects: calls, transactions, tasks, and reads on levels."""
+"""Mutants of the objects service: calls, transactions, tasks and read consistency levels."""
 
 from __future__ import annotations
 
@@ -6,89 +6,107 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_LINES: Final = "quorate.services.objects.execution.call_queues"
-_READS: Final = "quorate.node.replication.read_consistency"
-_RUNNER: Final = "quorate.objects.worker.executor"
-_RUNS: Final = "quorate.services.objects.execution.transactions"
+_CALL_QUEUES: Final = "quorate.services.objects.execution.call_queues"
+_READ_CONSISTENCY: Final = "quorate.node.replication.read_consistency"
+_EXECUTOR: Final = "quorate.objects.worker.executor"
+_TRANSACTIONS: Final = "quorate.services.objects.execution.transactions"
 _STORE: Final = "quorate.services.objects.store.store"
 _TABLE: Final = "quorate.services.objects.store.table"
 
 
-def _mutant(name: str, breaks: str, *changes: Change) -> Mutant:
-    return Mutant(name, breaks, changes, service="objects")
+def _mutant(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(name, description, changes, service="objects")
 
 
 MUTANTS: Final = (
     _mutant(
         "commit_on_changed_objects",
-        "revisions are not compared: what others have done since is overwritten",
-        Change(_STORE, "if (0 if held is None else held[0]) != seen:", "if seen is None:"),
+        "No lost updates: a commit does not compare revisions and overwrites concurrent changes",
+        Change(_STORE, "if (0 if row is None else row[0]) != expected:", "if expected is None:"),
     ),
     _mutant(
         "commit_behind_one_that_failed",
-        "a transaction ran on what another one was to leave, which never came to be",
-        Change(_STORE, "seen = self.revision_of(seen)", "seen = 0 if held is None else held[0]"),
+        "Serializability: a transaction commits although it read the writes of one that failed",
+        Change(_STORE, "expected = self.revision_of(expected)", "expected = 0 if row is None else row[0]"),
     ),
     _mutant(
         "compare_written_objects_alone",
-        "two transactions each change what the other one only read",
+        "Serializability: only written objects are validated, which allows write skew",
         Change(
-            _RUNS,
-            "tuple(attempt.reads.items()),",
-            "tuple(each for each in attempt.reads.items() if each[0] in {object_key(w.target) for w in done.writes}),",
+            _TRANSACTIONS,
+            "tuple(attempt.reads.items()),\n",
+            """tuple(
+                target
+                for target in attempt.reads.items()
+                if target[0] in {object_key(w.target) for w in response.writes}
+            ),
+""",
         ),
     ),
     _mutant(
         "delete_what_came_to_be_since",
-        "whoever is told that there was nothing to delete has deleted what others made meanwhile",
-        Change(_RUNS, "((key, revision),),", "(),"),
+        "Serializability: a delete reports that nothing existed but removes a concurrently created object",
+        Change(_TRANSACTIONS, "((key, revision),),", "(),"),
     ),
     _mutant(
         "answer_before_commit_is_applied",
-        "the leader dies, and what was answered never was",
+        "Acknowledged calls are durable: the response is sent before the commit is applied",
         Change(
-            _LINES,
-            "rows=len(command.tasks))",
-            "rows=len(command.tasks)); self._answer(batch)",
+            _CALL_QUEUES,
+            "self._throttle.submit(self._encode(command), batch, self._term, rows=len(command.tasks))\n",
+            """self._throttle.submit(self._encode(command), batch, self._term, rows=len(command.tasks))
+            self._respond_to_batch(batch)
+""",
         ),
     ),
     _mutant(
         "run_answered_requests_again",
-        "whoever repeats a request whose answer was lost has it carried out twice",
-        Change(_STORE, "if answers.get(key) is not None:", "if answers.get(key) is not None and not key:"),
-        Change(_LINES, "answer = self._store.answers.get(asked.answer_key)", "answer: tuple[int, bytes] | None = None"),
-        Change(_RUNS, "answer = self._store.answers.get(trip.answer_key)", "answer: tuple[int, bytes] | None = None"),
+        "At-most-once execution: a request that is retried after a lost response runs again",
+        Change(_STORE, "if results.get(key) is not None:", "if results.get(key) is not None and not key:"),
+        Change(
+            _CALL_QUEUES,
+            "cached = self._store.results.get(queued.result_key)",
+            "cached: tuple[int, bytes] | None = None",
+        ),
+        Change(
+            _TRANSACTIONS,
+            "cached = self._store.results.get(txn.result_key)",
+            "cached: tuple[int, bytes] | None = None",
+        ),
     ),
     _mutant(
         "run_forgotten_requests_again",
-        "answers are forgotten, and ids of that time are taken all the same",
-        Change(_STORE, "return answer_key >= self._first_key", "return True"),
+        "At-most-once execution: a request id is accepted although its stored result may have expired",
+        Change(_STORE, "return result_key >= self._horizon_key", "return True"),
     ),
     _mutant(
         "answers_are_in_no_snapshot",
-        "a node that was started again does not know what it has answered, and leads",
+        "At-most-once execution: restoring a snapshot loses the stored results of earlier requests",
         Change(
             _STORE,
-            "self.objects, self.answers, self.tasks, self.deletions, self.retained = tables",
-            "self.objects, _, self.tasks, self.deletions, _ = tables; self.answers, self.retained = Table(), Table()",
+            "self.objects, self.results, self.tasks, self.deletions, self.opaque_index = tables\n",
+            """self.objects, _, self.tasks, self.deletions, _ = tables
+        self.results, self.opaque_index = Table(), Table()
+""",
         ),
     ),
     _mutant(
         "transactions_that_only_read_without_barrier",
-        "the node that was asked may not have heard yet of what was answered elsewhere",
+        "Linearizable reads: a read-only transaction runs without a read index",
         Change(
-            _RUNS,
-            "self._group.barrier(lambda done: None if passed.done() else passed.set_result(done))",
-            "passed.set_result(True)",
+            _TRANSACTIONS,
+            "self._group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result("
+            "is_confirmed))",
+            "confirmed.set_result(True)",
         ),
     ),
     _mutant(
         "transactions_that_only_read_are_not_confirmed",
-        "they show what was true when they began, or never all at once",
+        "Serializability: a read-only transaction is not validated and may see stale or inconsistent state",
         Change(
-            _RUNS,
-            """        if not attempt.holds(applied=True):
-            trip.fought = attempt.changed
+            _TRANSACTIONS,
+            """        if not attempt.validate(applied_only=True):
+            txn.conflict_key = attempt.conflict_key
             return None
 """,
             "",
@@ -96,89 +114,111 @@ MUTANTS: Final = (
     ),
     _mutant(
         "tasks_stay",
-        "what was asked for later is carried out again and again",
+        "A scheduled task runs once: completed tasks are not removed and run repeatedly",
         Change(
             _STORE,
-            """        for task in commit.done:
-            self._end_task(task.encode())
+            """        for task_id in commit.completed_tasks:
+            self._remove_task(task_id.encode())
 """,
             "",
         ),
     ),
     _mutant(
         "tasks_of_the_last_call_alone",
-        "calls that ran together share a commit, and what the others asked for later is never done",
+        "Every scheduled task runs: a batch of calls commits only the tasks of its last call",
         Change(
-            _LINES,
-            "tasks += [Task(later, key) for later in called.later]",
-            "tasks = [Task(later, key) for later in called.later]",
+            _CALL_QUEUES,
+            "tasks += [Task(spec, key) for spec in call_result.tasks]",
+            "tasks = [Task(spec, key) for spec in call_result.tasks]",
         ),
     ),
     _mutant(
         "worker_not_told_what_others_changed",
-        "it has the object from last time, and runs the next call on that, whoever has changed it since",
+        "Calls see the latest state: a worker uses its cached object although the revision has changed",
         Change(
             "quorate.services.objects.workers.client",
-            "elif revision and cached[1] == revision:",
+            "elif revision and entry[1] == revision:",
             "elif revision:",
         ),
     ),
     _mutant(
         "second_execution_stays_cached",
-        "work queued behind a slow method runs twice; the first result is committed, and the next call sees the second",
-        Change(_RUNNER, "self._last_cache_tag = self._last_cache_tag + 1", "self._last_cache_tag + calls.work"),
+        "Calls see only committed state: work queued behind a slow method runs twice, and the second run is cached",
+        Change(
+            _EXECUTOR,
+            "cached.cache_tag = self._last_cache_tag = self._last_cache_tag + 1",
+            "cached.cache_tag = self._last_cache_tag + batch.work_id",
+        ),
         Change(
             "quorate.services.objects.workers.pool",
-            "(isinstance(work, Send) or self._is_slow(work))",
-            "isinstance(work, Send)",
+            """if work.work_id == stuck.slow_work_id or (
+                work.work_id in dispatched and (isinstance(work, OutboundRequest) or self._is_slow(work))
+            ):
+""",
+            "if work.work_id == stuck.slow_work_id or (work.work_id in dispatched and isinstance(work, Outbo"
+            "undRequest)):\n",
         ),
     ),
     _mutant(
         "cancelled_task_runs_in_batch",
-        "a task runs although an earlier call of the same batch cancelled or rescheduled it",
-        Change(_RUNNER, "call.task_name in replaced_tasks:", "call.task_name in ():"),
+        "Cancelled tasks do not run: a task runs although an earlier call in its batch cancelled or rescheduled it",
+        Change(
+            _EXECUTOR,
+            "if call.task_name and call.task_name in replaced_tasks:",
+            "if call.task_name and call.task_name in ():",
+        ),
     ),
     _mutant(
         "same_revision_for_whole_batch",
-        "a call sees the revision from before its batch, although an earlier call of the batch changed the object",
-        Change(_RUNNER, "                revision = PendingRevision()\n", "                pass\n"),
+        "A call sees the object's current revision: it misses a change by an earlier call in the same batch",
+        Change(_EXECUTOR, "                revision = PendingRevision()\n", "                pass\n"),
     ),
     _mutant(
         "wrong_revision_in_pipelined_transaction",
-        "a transaction sees a made-up revision for a state whose commit is still in flight",
-        Change(_RUNS, "seen if isinstance(seen, int) else None", "seen if isinstance(seen, int) else 1"),
+        "Transactions see only real revisions: a state whose commit is still in flight gets a made-up one",
+        Change(
+            _TRANSACTIONS,
+            "return ObjectState(self.work_id, target, read_version if isinstance(read_version, int) else None, state)",
+            "return ObjectState(self.work_id, target, read_version if isinstance(read_version, int) else 1, state)",
+        ),
     ),
     _mutant(
         "token_ignored",
-        "a client goes to another node, and does not see what it has written itself",
-        Change(_READS, "freshness.token <= applied_position", "applied_position >= 0"),
+        "Read-your-writes: a node ignores the session token and serves older state",
+        Change(
+            _READ_CONSISTENCY,
+            "level is ConsistencyLevel.SESSION and options.token <= applied_index",
+            "level is ConsistencyLevel.SESSION and applied_index >= 0",
+        ),
     ),
     _mutant(
         "token_of_what_is_not_applied_yet",
-        "a write is answered amid its entry, and the next node has only what came before",
+        "Read-your-writes: the session token does not cover a partially applied entry",
         Change(
             "quorate.node.replication.group",
-            "return self.applied_position + self._holds_partial_entry()",
-            "return self.applied_position",
+            "return self.applied_index + self._holds_partial_entry()",
+            "return self.applied_index",
         ),
     ),
     _mutant(
         "bounded_reads_of_any_age",
-        "a node that is cut off says that what it shows is new",
-        Change(_READS, "holds = age_s * 1000 <= freshness.max_age_ms", "holds = age_s * 1000 <= 1e9"),
+        "Bounded staleness: a partitioned node serves reads of any age",
+        Change(
+            _READ_CONSISTENCY, "is_satisfied = age_s * 1000 <= options.max_age_ms", "is_satisfied = age_s * 1000 <= 1e9"
+        ),
     ),
     _mutant(
         "snapshot_without_preimages_of_deleted_rows",
-        "what is deleted while a snapshot is taken is not in it, though it was there",
+        "A snapshot captures one log index: rows deleted while it is being written are missing from it",
         Change(
             _TABLE,
-            """            self._keep(key, before)
-        self.size_bytes -= len(before[1])
-        self._keys.remove(key)
+            """if self._preimages is not None:
+            self._save_preimage(key, old_row)
+        self.size_bytes -= len(old_row[1])
 """,
-            """            pass
-        self.size_bytes -= len(before[1])
-        self._keys.remove(key)
+            """if self._preimages is not None:
+            pass
+        self.size_bytes -= len(old_row[1])
 """,
         ),
     ),

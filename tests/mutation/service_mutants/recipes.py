@@ -1,4 +1,4 @@
-"""Bugs in the recipes of `quorate.AsyncClient`, and in what they stand on."""
+"""Mutants of the `quorate.AsyncClient` recipes and of their shared building blocks."""
 
 from __future__ import annotations
 
@@ -6,141 +6,166 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CELL: Final = "quorate.client.shared.cas_loop"
-_FOLLOW: Final = "quorate.client.shared.prefix_cache"
-_HOLDING: Final = "quorate.client.recipes.lock_base"
+_CAS_LOOP: Final = "quorate.client.shared.cas_loop"
+_PREFIX_CACHE: Final = "quorate.client.shared.prefix_cache"
+_LOCK_BASE: Final = "quorate.client.recipes.lock_base"
 _JOB: Final = "quorate.client.recipes.job"
-_JOB_MOVES: Final = "quorate.client.recipes.job_transitions"
-_LIMITER: Final = "quorate.client.recipes.rate_limiter"
-_LINE: Final = "quorate.client.recipes.wait_queue"
-_ONCE: Final = "quorate.client.shared.exactly_once"
+_JOB_TRANSITIONS: Final = "quorate.client.recipes.job_transitions"
+_RATE_LIMITER: Final = "quorate.client.recipes.rate_limiter"
+_WAIT_QUEUE: Final = "quorate.client.recipes.wait_queue"
+_EXACTLY_ONCE: Final = "quorate.client.shared.exactly_once"
 _RWLOCK: Final = "quorate.client.recipes.rwlock"
 _SEMAPHORE: Final = "quorate.client.recipes.semaphore"
 _SESSION: Final = "quorate.client.shared.session"
 _TRANSACTION: Final = "quorate.client.kv.transaction"
 
 
-def _recipe(name: str, breaks: str, *changes: Change) -> Mutant:
-    return Mutant(name, breaks, changes, "recipes")
+def _recipe(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(name, description, changes, "recipes")
 
 
 MUTANTS: Final = (
     _recipe(
         "keep_alive_counts_unanswered",
-        "a client never believes longer than the server in its session: it takes a keep-alive for heard that was sent",
+        "A session expires on the client before the server: the client counts an unacknowledged keep-alive",
         Change(
             _SESSION,
-            "        except EtcdClientError:\n            return False\n        except TimeoutError:\n",
-            "        except EtcdClientError:\n            return False\n        except TimeoutError:\n"
-            "            self._lives_until_s = sent_s + self.ttl_s\n",
+            "except TimeoutError:\n",
+            """except TimeoutError:
+            self._expires_at_s = sent_s + self.ttl_s
+""",
         ),
     ),
     _recipe(
         "held_until_the_loop_has_time",
-        "`held` goes by the clock: in a loop that stood still it is true until the timer has run",
+        "`held` follows the clock: after an event loop stall it stays true until the expiry timer runs",
         Change(
             _SESSION,
-            "0.0 if self.ended_because or self.is_expired else max(self._lives_until_s - self._loop.time(), 0.0)",
-            "0.0 if self.ended_because or self.is_expired else self.ttl_s",
+            "return 0.0 if self.end_reason or self.is_expired else max(self._expires_at_s - self._loop.time(), 0.0)",
+            "return 0.0 if self.end_reason or self.is_expired else self.ttl_s",
         ),
     ),
     _recipe(
         "block_goes_on_without_its_lock",
-        "a lost lock ends its block: nobody cancels it",
-        Change(_HOLDING, "        self.in_block()\n", ""),
+        "Losing a lock cancels its block: the block keeps running",
+        Change(_LOCK_BASE, "        self.interrupt_block()\n", ""),
     ),
     _recipe(
         "deletion_lost_to_compaction",
-        "a holder is notified when its key is deleted: after a gap in its watch, it ignores that the key is gone",
-        Change(_SESSION, "                if not answer.count:\n                    break\n", ""),
+        "A holder is notified when its key is deleted: it ignores a deletion during a gap in its watch",
+        Change(
+            _SESSION,
+            """                if not response.count:
+                    break
+""",
+            "",
+        ),
     ),
     _recipe(
         "next_in_line_does_not_look_again",
-        "one holds a lock at a time: who stood in front has given up, and those before him are forgotten",
-        Change(_LINE, "return not of_one", "return True"),
+        "Mutual exclusion: when its predecessor gives up, a waiter takes the lock without checking for others",
+        Change(_WAIT_QUEUE, "return not is_exclusive", "return True"),
     ),
     _recipe(
         "departure_between_look_and_watch_missed",
-        "who waits gets it in the end: the one in front left between the look and the watch, and nobody says so",
-        Change(_LINE, "answer.header.revision, has_room)", "answer.header.revision + 2, has_room)"),
+        "Every waiter eventually acquires: a release between the waiter's read and its watch is missed",
+        Change(
+            _WAIT_QUEUE,
+            "if await wait_for_deletions(self._etcd, key, range_end, response.header.revision, has_capacity):",
+            "if await wait_for_deletions(self._etcd, key, range_end, response.header.revision + 2, has_capacity):",
+        ),
     ),
     _recipe(
         "claim_left_behind",
-        "who gives up stands in nobody's way: the claim stays where its deletion was not answered",
+        "A waiter that gives up blocks no other: a failed deletion of its claim is not retried",
         Change(
-            _LINE,
-            "await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REFUSED_DELAY_S)",
+            _WAIT_QUEUE,
+            "await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REJECTED_RETRY_DELAY_S)",
             "return",
         ),
     ),
     _recipe(
         "one_permit_too_many",
-        "never more than the limit hold a permit: one more does",
-        Change(_SEMAPHORE, "capacity=self._limit)", "capacity=self._limit + 1)"),
+        "A semaphore never exceeds its limit: it grants one permit too many",
+        Change(
+            _SEMAPHORE,
+            "return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=s"
+            "elf._limit)",
+            "return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=s"
+            "elf._limit + 1)",
+        ),
     ),
     _recipe(
         "reader_overlooks_writer",
-        "nobody reads while somebody writes: a reader waits for readers",
+        "Readers and writers exclude each other: a reader waits for readers instead of writers",
         Change(
             _RWLOCK,
-            'return self._side("reading", READ, rivals=WRITE)',
-            'return self._side("reading", READ, rivals=READ)',
+            'return self._new_handle("reading", READ_TAG, conflict_tag=WRITE_TAG)',
+            'return self._new_handle("reading", READ_TAG, conflict_tag=READ_TAG)',
         ),
     ),
     _recipe(
         "lost_answer_sends_change_again",
-        "a change is done exactly once: where the answer is lost it is sent again, and nothing tells the copies apart",
-        Change(_ONCE, "compare=[slot.is_unused(), *conditions],", "compare=conditions,"),
+        "Exactly-once updates: a change that is retried after a lost response is not deduplicated",
+        Change(_EXACTLY_ONCE, "compare=[slot.compare_version(), *conditions],", "compare=conditions,"),
     ),
     _recipe(
         "lost_update",
-        "every addition counts: whoever writes last wins",
-        Change(_CELL, "result=Compare.EQUAL, mod_revision=self._revision)", "result=Compare.GREATER, mod_revision=-1)"),
+        "No lost updates: compare-and-swap ignores the revision, so the last writer wins",
+        Change(
+            _CAS_LOOP,
+            "Compare(key=self.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=self._revision),",
+            "Compare(key=self.key, target=Compare.MOD, result=Compare.GREATER, mod_revision=-1),",
+        ),
     ),
     _recipe(
         "hits_of_others_not_counted",
-        "a limit holds for all clients together: each goes by what it saw last",
-        Change(_LIMITER, "return seen if is_certain else await hits.change(self._count)", "return seen"),
+        "A rate limit applies across all clients: each client decides from its own cached count",
+        Change(
+            _RATE_LIMITER,
+            "return cached_result if can_reject_locally else await hits.apply(self._record_hit)",
+            "return cached_result",
+        ),
     ),
     _recipe(
         "lock_not_checked_with_the_change",
-        "a transaction that requires a lock is done only while that is held: the servers are not told to look",
+        "A transaction that requires a lock commits only while it is held: the server does not check the lock",
         Change(
             _TRANSACTION,
-            "Compare.GREATER, create_revision=0) for claim",
-            "Compare.GREATER, create_revision=-1) for claim",
+            "Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=0)",
+            "Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=-1)",
         ),
     ),
     _recipe(
         "job_taken_from_living_worker",
-        "a worker has its job for itself as long as its session lives: others take it back at once",
+        "A worker keeps its job while its session lives: other workers reclaim the job immediately",
         Change(
-            _JOB_MOVES,
-            "            target=Compare.CREATE,\n            result=Compare.EQUAL,\n            create_revision=0,\n",
-            "            target=Compare.CREATE,\n            result=Compare.GREATER,\n            create_revision=0,\n",
+            _JOB_TRANSITIONS,
+            "result=Compare.EQUAL,",
+            "result=Compare.GREATER,",
         ),
     ),
     _recipe(
         "jobs_of_dead_workers_forgotten",
-        "no job is lost: those of workers that are gone stay with them",
+        "No job is lost: the jobs of dead workers are never reclaimed",
         Change(
-            _JOB_MOVES,
-            "if now_s - self._recovered_s < consumers * LOOK_INTERVAL_S:",
+            _JOB_TRANSITIONS,
+            "if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:",
             "if now_s >= consumers:",
         ),
     ),
     _recipe(
         "two_take_the_same_job",
-        "a job has one worker: it is taken although another one was faster",
-        Change(_JOB, "        compare=[is_there(job)],\n", "        compare=[],\n"),
+        "A job has one worker: a worker takes a job that another has already taken",
+        Change(_JOB, "compare=[compare_unchanged(job)],", "compare=[],"),
     ),
     _recipe(
         "change_seen_by_halves",
-        "what was changed together is seen together: a view is shown after each key",
+        "Atomic changes are observed atomically: the cache publishes a view after each key",
         Change(
-            _FOLLOW,
-            "                            keys[event.kv.key] = event.kv\n                    yield keys\n",
-            "                            keys[event.kv.key] = event.kv\n                        yield keys\n",
+            _PREFIX_CACHE,
+            "                    yield keys\n",
+            "                        yield keys\n",
         ),
     ),
 )

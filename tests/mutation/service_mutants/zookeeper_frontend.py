@@ -1,4 +1,4 @@
-"""Bugs in the ZooKeeper door: watches, replies, and the life of sessions."""
+"""Mutants of the ZooKeeper frontend: watches, responses and session lifetimes."""
 
 from __future__ import annotations
 
@@ -6,27 +6,27 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CLOCK: Final = "quorate.services.common.expiry_queue"
+_EXPIRY_QUEUE: Final = "quorate.services.common.expiry_queue"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
-_DOOR: Final = "quorate.services.zookeeper.frontend"
-_SESSIONS: Final = "quorate.services.zookeeper.server.session_manager"
+_FRONTEND: Final = "quorate.services.zookeeper.frontend"
+_SESSION_MANAGER: Final = "quorate.services.zookeeper.server.session_manager"
 _WATCHES: Final = "quorate.services.zookeeper.server.watches"
 
 MUTANTS: Final = (
     Mutant(
         "fire_watch_late",
-        "a watch fires before its client can see the change: the event comes 20 ms behind it",
+        "A watch fires before its client can see the change: the event is sent 20 ms late",
         (
             Change(
-                _DOOR,
-                """                        connection.out.append(frame)
+                _FRONTEND,
+                """connection.output.append(frame)
                         self.counters.events += 1
                         self.scheduler.schedule(connection)
 """,
-                """                        asyncio.get_running_loop().call_later(
+                """asyncio.get_running_loop().call_later(
                             0.02,
                             lambda late=connection, event=frame: (
-                                late.is_served() and (late.out.append(event), self.scheduler.schedule(late))
+                                late.is_active() and (late.output.append(event), self.scheduler.schedule(late))
                             ),
                         )
                         self.counters.events += 1
@@ -36,28 +36,28 @@ MUTANTS: Final = (
     ),
     Mutant(
         "delete_fires_no_child_watch_of_node",
-        "a watch fires before its client can see the change: who watches the children of a node is not told of its end",
+        "A watch fires before its client can see the change: deleting a znode does not fire its child watches",
         (
             Change(
                 _WATCHES,
-                "= self._child.take(path) if event_type == NODE_DELETED else ()",
-                "= ()",
+                "extra_watchers: Iterable[W] = self._child.pop_watchers(path) if event_type == NODE_DELETED else ()",
+                "extra_watchers: Iterable[W] = ()",
             ),
         ),
     ),
     Mutant(
         "reconnect_forgets_missed_change",
-        "a watch survives its connection: a change that came between two connections is told to nobody",
+        "Watches survive reconnection: a change made while the client was disconnected fires no event",
         (Change(_WATCHES, "elif zxids[0] > seen_zxid:", "elif False:"),),
     ),
     Mutant(
         "reconnect_forgets_child_watches",
-        "a watch survives its connection: those on children are not set again",
+        "Watches survive reconnection: child watches are not registered again",
         (
             Change(
                 _WATCHES,
                 """            else:
-                fits = self._child.add(path, watcher) and fits
+                all_added = self._child.add(path, watcher) and all_added
 """,
                 "",
             ),
@@ -65,12 +65,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "restore_keeps_connections",
-        "a watch fires before its client can see the change: what a snapshot brought in one go fired none",
+        "A watch fires before its client can see the change: changes that arrive in a snapshot fire no events",
         (
             Change(
-                _DOOR,
+                _FRONTEND,
                 """        self.connections.abort(
-            self.connections, "the store was replaced by a snapshot, and their watches have missed what it holds"
+            self.connections, "a snapshot replaced the store, so their watches may have missed events"
         )
 """,
                 "",
@@ -79,38 +79,53 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads_overtake_own_writes",
-        "FIFO client order: a read is answered ahead of the writes that its session sent before it",
-        (Change(_CONNECTION, "if op == 4 and not in_flight and", "if op == 4 and"),),
+        "FIFO client order: a read overtakes earlier writes of the same session",
+        (
+            Change(
+                _CONNECTION,
+                "if op == 4 and not in_flight and path_bytes == length - 13:",
+                "if op == 4 and path_bytes == length - 13:",
+            ),
+        ),
     ),
     Mutant(
         "new_leader_expires_sessions_early",
-        "a session lives for its timeout: a new leader gives those that it has not heard of yet the grace alone",
-        (Change(_CLOCK, "now_ms + timeout_ms + grace_ms", "now_ms + grace_ms"),),
+        "A session lasts for its timeout: a new leader allows only the grace period before expiring it",
+        (
+            Change(
+                _EXPIRY_QUEUE,
+                "self._deadline_ms = {id_: now_ms + timeout_ms + grace_ms for id_, timeout_ms in self._timeout_m"
+                "s.items()}",
+                "self._deadline_ms = {id_: now_ms + grace_ms for id_, timeout_ms in self._timeout_ms.items()}",
+            ),
+        ),
     ),
     Mutant(
         "touches_of_followers_dropped",
-        "a session lives as long as its client pings: pings through a follower are confirmed, and not counted",
+        "A session lasts while its client pings: pings sent through a follower are confirmed but ignored",
         (
             Change(
-                _SESSIONS,
-                "refused = [session for session in sessions if not self._clock.touch(session, now_ms)]",
-                "refused: list[int] = []",
+                _SESSION_MANAGER,
+                "rejected = [session for session in sessions if not self._expiry_queue.renew(session, now_ms)]",
+                "rejected: list[int] = []",
             ),
         ),
     ),
     Mutant(
         "reconnected_session_expired_from_queue",
-        "an acknowledged reconnection restarts the timeout: a session that was already queued for expiry still expires",
-        (Change(_SESSIONS, "if not clock.is_ending(session):", "if False:"),),
+        "An acknowledged reconnection restarts the timeout: a session already queued for expiry still expires",
+        (Change(_SESSION_MANAGER, "if not expiry_queue.is_expiring(session):", "if False:"),),
     ),
     Mutant(
         "read_changes_store",
-        "replicas hold the same: a read changes the ACL of what it read, on the node that answers",
+        "Replicas are identical: a read modifies the znode's ACL on the node that serves it",
         (
             Change(
                 _CONNECTION,
-                "                        content = znode.data_buffer\n",
-                '                        content = znode.data_buffer\n                        znode.acl += b"x"\n',
+                "data_buffer = znode.data_buffer\n",
+                """data_buffer = znode.data_buffer
+                        znode.acl += b"x"
+""",
             ),
         ),
     ),

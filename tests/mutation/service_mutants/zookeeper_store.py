@@ -1,4 +1,4 @@
-"""Bugs in the ZooKeeper store: its tree, its table of sessions, its snapshots."""
+"""Mutants of the ZooKeeper store: the znode tree, the session table and snapshots."""
 
 from __future__ import annotations
 
@@ -14,96 +14,109 @@ _TREE: Final = "quorate.services.zookeeper.store.tree"
 MUTANTS: Final = (
     Mutant(
         "session_creates_its_ephemeral_again",
-        "a path has one znode: a session that asks for its ephemeral once more gets another in its place",
+        "Creating an existing path fails: a session that creates its ephemeral znode again replaces it",
         (
             Change(
                 _TREE,
-                "        if name in siblings:\n            return refusal(ErrorCode.NODE_EXISTS, zxid)\n",
-                "        if name in siblings:\n"
-                "            if not flags & EPHEMERAL or _unpack_stat(siblings[name].stat)[7] != session_id:\n"
-                "                return refusal(ErrorCode.NODE_EXISTS, zxid)\n"
-                "            self.delete(path, -1, zxid)\n"
-                "            return self.create(path, data_buffer, acl, flags, session_id, zxid, time_ms, with_stat)\n",
+                "return error_result(ErrorCode.NODE_EXISTS, zxid)\n",
+                """if not flags & EPHEMERAL or _unpack_stat(siblings[name].stat)[7] != session_id:
+                return error_result(ErrorCode.NODE_EXISTS, zxid)
+            self.delete(path, -1, zxid)
+            return self.factory(path, data_buffer, acl, flags, session_id, zxid, time_ms, with_stat)
+""",
             ),
         ),
     ),
     Mutant(
         "session_ends_in_one_call",
-        "the end of a session with many ephemerals leaves time for heartbeats: all go in one call of the store",
+        "Ending a session does not block heartbeats: all of its ephemeral znodes are deleted in a single step",
         (
             Change(
                 _STORE,
-                "yield from end_ephemerals(self.tree, session_id, paths, zxid)",
-                "finish(end_ephemerals(self.tree, session_id, paths, zxid))",
+                "yield from delete_ephemerals(self.tree, session_id, paths, zxid)",
+                "finish(delete_ephemerals(self.tree, session_id, paths, zxid))",
             ),
-            Change(_STORE, "import Steps\n", "import Steps, finish\n"),
+            Change(
+                _STORE, "from quorate.runtime.steps import Steps", "from quorate.runtime.steps import Steps, finish"
+            ),
         ),
     ),
     Mutant(
         "multi_in_one_call",
-        "a multi of any size leaves time for heartbeats: all of it is done in one call of the store",
+        "A large multi does not block heartbeats: all of its operations run in a single step",
         (
             Change(
                 _MULTI,
-                "            if together or work >= STEP:\n                yield work\n                work = 0\n",
+                """            if bulk_count or work >= WORK_PER_STEP:
+                yield work
+                work = 0
+""",
                 "",
             ),
         ),
     ),
     Mutant(
         "end_of_session_takes_what_others_made",
-        "ephemerals vanish with their own session: the end of another one, which had that path before, takes them too",
+        "An ephemeral znode ends only with its own session: a former owner of the path deletes it too",
         (
             Change(
                 _STORE,
-                "        yield from end_ephemerals(",
-                "        for path in sorted(self.__dict__.pop(session_id, set()) - set(paths)):\n"
-                "            self.tree.delete(path, -1, zxid)\n"
-                "        yield from end_ephemerals(",
+                "paths = [*self.tree.ephemerals.pop(session_id, ())]\n",
+                """paths = [*self.tree.ephemerals.pop(session_id, ())]
+        for path in sorted(self.__dict__.pop(session_id, set()) - set(paths)):
+            self.tree.delete(path, -1, zxid)
+""",
             ),
             Change(
                 _STORE,
-                '        return self.tree.delete(path, reader.int32("version"), zxid)\n',
-                "        for owner, paths in self.tree.ephemerals.items():\n"
-                "            if path in paths:\n"
-                "                self.__dict__.setdefault(owner, set()).add(path)\n"
-                '        return self.tree.delete(path, reader.int32("version"), zxid)\n',
+                """path = reader.string("path")
+        return self.tree.delete(path, reader.int32("version"), zxid)
+""",
+                """path = reader.string("path")
+        for owner, paths in self.tree.ephemerals.items():
+            if path in paths:
+                self.__dict__.setdefault(owner, set()).add(path)
+        return self.tree.delete(path, reader.int32("version"), zxid)
+""",
             ),
         ),
     ),
     Mutant(
         "lose_session_table_in_snapshot",
-        "sessions survive restarts: who restores a snapshot knows none, and is another state machine from then on",
-        (Change(_STORE, "SnapshotWriter(self.tree, list(self.sessions.values()),", "SnapshotWriter(self.tree, [],"),),
+        "Sessions survive restarts: snapshots omit the session table, so a restored replica diverges",
+        (
+            Change(
+                _STORE,
+                "return SnapshotWriter(self.tree, list(self.sessions.values()), self.zxid, self.time_ms)",
+                "return SnapshotWriter(self.tree, [], self.zxid, self.time_ms)",
+            ),
+        ),
     ),
     Mutant(
         "snapshot_forgets_ephemerals",
-        "ephemerals vanish with their session: who restored a snapshot does not know whose they are",
+        "Ephemeral znodes end with their session: restoring a snapshot loses their owners",
         (
             Change(
                 _SNAPSHOT,
-                """        self._ephemerals.setdefault(owner, {})[path] = None
-""",
-                """        self._ephemerals.setdefault(owner, {})
-""",
+                "self._ephemerals.setdefault(owner, {})[path] = None",
+                "self._ephemerals.setdefault(owner, {})",
             ),
         ),
     ),
     Mutant(
         "snapshot_forgets_zxid",
-        "zxids only grow: who restores a snapshot counts on from where it stood before",
+        "Zxids only increase: restoring a snapshot does not restore the zxid",
         (
             Change(
                 _STORE,
-                """        self.zxid = loaded.zxid
-""",
+                "        self.zxid = state.zxid\n",
                 "",
             ),
         ),
     ),
     Mutant(
         "snapshot_overlay_not_recorded",
-        "a snapshot is of one position: what changes while it is written gets into it, and is applied again behind it",
+        "A snapshot captures one log index: it includes changes made while it is being written",
         (
             Change(
                 _TREE,
@@ -114,72 +127,81 @@ MUTANTS: Final = (
     ),
     Mutant(
         "ephemeral_outlives_session",
-        "ephemerals vanish exactly with their session: one of them stays",
+        "Ephemeral znodes end with their session: a session's only ephemeral znode is left behind",
         (
             Change(
                 _STORE,
-                "        yield from end_ephemerals(",
-                "        paths = paths if len(paths) > 1 else []\n        yield from end_ephemerals(",
+                "paths = [*self.tree.ephemerals.pop(session_id, ())]\n",
+                """paths = [*self.tree.ephemerals.pop(session_id, ())]
+        paths = paths if len(paths) > 1 else []
+""",
             ),
         ),
     ),
     Mutant(
         "ephemeral_end_fires_no_events",
-        "a watch fires before its client can see the change: of ephemerals that go with their session nobody is told",
+        "A watch fires before its client can see the change: deleting a session's ephemerals fires no events",
         (
             Change(
                 _STORE,
-                "(*events_of(DELETED, sorted(paths)),",
-                "(*events_of(DELETED, []),",
+                'return (0, zxid, b"", (*sibling_events(DELETED, sorted(paths)), session_event(SESSION_ENDED, se'
+                "ssion_id)))",
+                'return (0, zxid, b"", (*sibling_events(DELETED, []), session_event(SESSION_ENDED, session_id)))',
             ),
         ),
     ),
     Mutant(
         "late_child_lost_with_its_container",
-        "a container goes when it is empty: a child that came after the leader had looked goes with it",
+        "Only empty containers are deleted: a child created after the leader's check is deleted too",
         (
             Change(_TREE, "if self.emptied_at(path) is None:", "if path not in self.containers:"),
-            Change(_TREE, "        if count:\n", "        if count and path not in self.containers:\n"),
+            Change(_TREE, "if num_children:", "if num_children and path not in self.containers:"),
         ),
     ),
     Mutant(
         "snapshot_forgets_containers",
-        "a container goes when it is empty: who restored a snapshot takes it for a plain znode, and keeps it",
+        "Empty containers are deleted: restoring a snapshot turns them into ordinary znodes",
         (Change(_SNAPSHOT, "containers=self._containers,", "containers={},"),),
     ),
     Mutant(
         "create_after_session_end",
-        "ephemerals vanish exactly with their session: a create that was on its way makes one for none",
+        "Ephemeral znodes end with their session: a create in flight succeeds after the session has ended",
         (
             Change(
                 _STORE,
-                "            if session is None:\n                results",
-                "            if _is_gone(session, op):\n                results",
+                """if session is None:
+                results.append(error_result(ErrorCode.SESSION_EXPIRED, zxid))
+""",
+                """if _is_gone(session, op):
+                results.append(error_result(ErrorCode.SESSION_EXPIRED, zxid))
+""",
             ),
             Change(
                 _STORE,
-                "elif session.generation != generation:",
-                "elif session is not None and session.generation != generation:",
+                "elif session.epoch != epoch:",
+                "elif session is not None and session.epoch != epoch:",
             ),
             Change(
                 _STORE,
-                """Handler = Callable[[bytes, int, int], Result]""",
-                """def _is_gone(session: Session | None, op: int) -> bool:
+                "Handler = Callable[[bytes, int, int], Result]\n",
+                """
+def _is_gone(session: Session | None, op: int) -> bool:
     return session is None and op not in (Op.CREATE, Op.CREATE2)
 
 
-Handler = Callable[[bytes, int, int], Result]""",
+Handler = Callable[[bytes, int, int], Result]
+""",
             ),
         ),
     ),
     Mutant(
         "former_owner_still_writes",
-        "FIFO client order: what a session sent through its former node takes effect behind what it did since",
-        (Change(_STORE, "elif session.generation != generation:", "elif False:"),),
+        "FIFO client order: a write sent through the session's previous node is applied after newer requests",
+        (Change(_STORE, "elif session.epoch != epoch:", "elif False:"),),
     ),
     Mutant(
         "version_check_skipped",
-        "compare and set: a set whose expected version is older than the znode's succeeds, and an update is lost",
+        "Compare-and-set: a write with an outdated expected version succeeds, which loses an update",
         (
             Change(
                 _TREE,
@@ -190,28 +212,28 @@ Handler = Callable[[bytes, int, int], Result]""",
     ),
     Mutant(
         "multi_not_atomic",
-        "a multi does all or nothing: what came before the operation that failed stays done",
-        (Change(_MULTI, "tree.take_back()", "[1]"),),
+        "A multi is atomic: the operations before a failed one are not rolled back",
+        (Change(_MULTI, "for znode_count in tree.roll_back():", "for znode_count in [1]:"),),
     ),
     Mutant(
         "multi_check_ignored",
-        "a multi does all or nothing: a check of a version that is another one stops nothing",
+        "A multi is atomic: a failed version check does not abort it",
         (
             Change(
                 _MULTI,
-                "return tree.check(path, run.number, zxid)",
+                "return tree.check(path, run.flags_or_version, zxid)",
                 'return (0, zxid, b"", ())',
             ),
         ),
     ),
     Mutant(
         "sequential_counter_reused",
-        "sequential names only grow: a number that is free again is given again, to whoever queues",
-        (Change(_TREE, "creates = ((cversion + count) & 0xFFFFFFFF) >> 1", "creates = count"),),
+        "Sequence numbers only increase: numbers are reused after children are deleted",
+        (Change(_TREE, "creates = ((cversion + num_children) & 0xFFFFFFFF) >> 1", "creates = num_children"),),
     ),
     Mutant(
         "delete_fires_no_child_watch",
-        "a watch fires before its client can see the change: who watches children is not told of one that went",
+        "A watch fires before its client can see the change: a deletion does not fire the parent's child watches",
         (
             Change(
                 _TREE,

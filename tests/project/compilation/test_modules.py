@@ -5,10 +5,10 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-from quorate.compilation.modules import GROUPS, PARTS
+from quorate.compilation.modules import MODULE_GROUPS, SOURCE_PATHS
 from tests.project.test_architecture import MODULES, Module, imports_of
 
-COMPILED = {module for modules in GROUPS.values() for module in modules}
+COMPILED = {module for modules in MODULE_GROUPS.values() for module in modules}
 
 
 def classes_of(module: Module) -> list[ast.ClassDef]:
@@ -44,7 +44,7 @@ def test_no_object_is_made_without_its_init() -> None:
 
 
 def test_the_digest_covers_all_that_is_imported() -> None:
-    parts = {part.removesuffix(".py") for part in PARTS}
+    parts = {part.removesuffix(".py") for part in SOURCE_PATHS}
     waiting, seen = list(COMPILED), set(COMPILED)
     while waiting:
         for target, _ in imports_of(MODULES[waiting.pop()]):

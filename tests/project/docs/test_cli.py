@@ -27,8 +27,8 @@ def test_the_sessions_on_the_page() -> None:
             "ZOOKEEPER_URL": f"zookeeper://{server.zookeeper}",
         }
         terminal = Terminal(["bash", "-c", script], environment)
-        terminal.end()
-    printed = terminal.said.split("\0")
+        terminal.wait()
+    printed = terminal.output.split("\0")
     found = [(command, output) for (command, _), output in zip(steps, printed, strict=False)]
     assert [*map(without_revisions, found)] == [*map(without_revisions, steps)]
 

@@ -16,7 +16,7 @@ import pytest
 import quorate
 from tests.support.client import doc_examples
 from tests.support.client.doc_examples import DOCS, Page
-from tests.support.client.recipe_helpers import LIMIT_S
+from tests.support.client.recipe_helpers import TIMEOUT_S
 from tests.support.e2e.cluster import PortReservation
 from tests.support.etcd.python_etcd3 import prepare
 
@@ -80,7 +80,7 @@ def test_python_etcd3_runs_against_our_server(quorate_server: quorate.Server) ->
     suite, python = prepare()
     port = quorate_server.address.rpartition(":")[2]
     program: list[str | Path] = [python, doc_examples.__file__, "recipes/from_python_etcd3.md", "etcd3", f"2379={port}"]
-    subprocess.run(program, env={**os.environ, "PYTHONPATH": str(suite)}, check=True, timeout=LIMIT_S)
+    subprocess.run(program, env={**os.environ, "PYTHONPATH": str(suite)}, check=True, timeout=TIMEOUT_S)
 
 
 def test_each_name_is_explained() -> None:

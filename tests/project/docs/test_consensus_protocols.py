@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.consensus.api.replica import PeerLost, Propose
+from quorate.consensus.api.replica import PeerDisconnected, Propose
 from quorate.consensus.paxos.messages import Accept
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
@@ -37,7 +37,7 @@ def an_order_that_survives_its_leader() -> str:
 
 def is_accept(flight: InFlight, position: int) -> bool:
     message = flight.message
-    return isinstance(message, Accept) and any(entry.position == position for entry in message.entries)
+    return isinstance(message, Accept) and any(entry.index == position for entry in message.entries)
 
 
 def a_history_that_is_cut() -> str:
@@ -53,7 +53,7 @@ def a_history_that_is_cut() -> str:
     lab.crash(3)
     lab.loses = lambda flight: False
     for node in (1, 2):
-        lab.step(node, PeerLost(3))
+        lab.step(node, PeerDisconnected(3))
     lab.run(until_ms=600)
     assert lab.leaders() == [2]
     lab.start_again(3)

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.services.api import Freshness, Level
-from quorate.simulation.harness.cluster import host_of
+from quorate.services.api import ConsistencyLevel, ReadOptions
+from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.tracing.diagram_text import render_text
 from quorate.simulation.tracing.trace import Trace
 from tests.support.objects_cluster import APPLES, Cluster
@@ -25,7 +25,7 @@ class Story:
         self.cluster = Cluster()
         self.leader, self.follower = self.cluster.leader, self.cluster.follower
         self.cluster.add(self.leader, APPLES, 1)
-        self.cluster.simulation.pass_until(self.cluster.simulation.now_s + 1)
+        self.cluster.simulation.run_until(self.cluster.simulation.now_s + 1)
         self.trace = Trace()
         self._began_s = self.cluster.simulation.now_s
         self.token = 0
@@ -34,26 +34,26 @@ class Story:
     def _now_s(self) -> float:
         return self.cluster.simulation.now_s - self._began_s
 
-    def ask(self, who: str, node: int, text: str, freshness: Freshness | None = None) -> None:
+    def ask(self, who: str, node: int, text: str, freshness: ReadOptions | None = None) -> None:
         """Without a `freshness`, one is added."""
         place = "leader" if node == self.leader else "follower"
         self.trace.receive(place, self._now_s(), self.trace.send(who, self._now_s(), place, text))
         door = self.cluster.door(node)
         method, arguments = ("add", b'{"n":1}') if freshness is None else ("count", b"{}")
-        call = door.call(APPLES, method, arguments, freshness=freshness)
+        call = door.call(APPLES, method, arguments, read_options=freshness)
         asked = self.cluster.simulation.start(self.cluster.nodes.machine(node), call)
 
         def answer() -> None:
             outcome = asked.result()
             self.token = outcome.token
-            told = outcome.answer.decode()
+            told = outcome.value.decode()
             age = "" if freshness is None or outcome.age_ms is None else f", {outcome.age_ms} ms old"
             self.trace.receive(who, self._now_s(), self.trace.send(place, self._now_s(), who, f"{told}{age}"))
 
         asked.add_done_callback(lambda _: answer())
 
     def wait(self, seconds: float) -> None:
-        self.cluster.simulation.pass_until(self.cluster.simulation.now_s + seconds)
+        self.cluster.simulation.run_until(self.cluster.simulation.now_s + seconds)
 
     def draw(self) -> str:
         return render_text(self.trace.events, WIDTH)
@@ -65,8 +65,8 @@ def a_node_behind() -> str:
     story.ask("ann", story.leader, "add 1")
     while not story.token:
         story.wait(0.0001)
-    story.ask("ann", story.follower, "eventual", Freshness(Level.EVENTUAL))
-    story.ask("ann", story.follower, "session", Freshness(Level.SESSION, token=story.token))
+    story.ask("ann", story.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
+    story.ask("ann", story.follower, "session", ReadOptions(ConsistencyLevel.SESSION, token=story.token))
     story.wait(0.1)
     return story.draw()
 
@@ -75,21 +75,21 @@ def a_node_cut_off() -> str:
     """Nothing reaches the follower any more, and it does not know that."""
     story = Story()
     network = story.cluster.simulation.network
-    others = [host_of(node) for node in range(3) if node != story.follower]
-    story.ask("bob", story.follower, "strong", Freshness())
+    others = [node_host(node) for node in range(3) if node != story.follower]
+    story.ask("bob", story.follower, "strong", ReadOptions())
     story.wait(0.1)
     for other in others:
-        network.cut(other, host_of(story.follower))
+        network.cut(other, node_host(story.follower))
     story.trace.note("follower", story._now_s(), "fault", "cut off")
     story.ask("ann", story.leader, "add 1")
     story.wait(0.1)
-    story.ask("bob", story.follower, "eventual", Freshness(Level.EVENTUAL))
-    story.ask("bob", story.follower, "at most 1 s old", Freshness(Level.BOUNDED, max_age_ms=1000))
+    story.ask("bob", story.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
+    story.ask("bob", story.follower, "at most 1 s old", ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000))
     story.wait(1)
-    story.ask("bob", story.follower, "at most 1 s old", Freshness(Level.BOUNDED, max_age_ms=1000))
+    story.ask("bob", story.follower, "at most 1 s old", ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000))
     story.wait(1)
     for other in others:
-        network.mend(other, host_of(story.follower))
+        network.heal(other, node_host(story.follower))
     story.trace.note("follower", story._now_s(), "fault", "is back")
     story.wait(5)
     return story.draw()

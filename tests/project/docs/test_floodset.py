@@ -8,15 +8,15 @@ import pytest
 
 from quorate.simulation.tracing.diagram_text import render_text
 from quorate.simulation.tracing.trace import Trace
-from quorate.textbook.floodset.floodset import Outcome, flood
-from quorate.textbook.floodset.late_message import one_late_message
+from quorate.textbook.floodset.floodset import FloodSetResult, run_floodset
+from quorate.textbook.floodset.late_message import run_late_message_scenario
 from quorate.textbook.floodset.rounds import Crash
 from tests.support.paths import DOCS
 
 PAGE = DOCS / "protocols" / "synchronous.md"
 
 
-def draw(outcome: Outcome, crashes: Collection[Crash], rounds: int) -> str:
+def draw(outcome: FloodSetResult, crashes: Collection[Crash], rounds: int) -> str:
     """Round r is second r: all speak at its beginning, hear in its middle, and think at its end."""
     trace = Trace()
     numbers: dict[int, int] = {}
@@ -29,7 +29,7 @@ def draw(outcome: Outcome, crashes: Collection[Crash], rounds: int) -> str:
             if crash.round == round_:
                 trace.note(name(crash.process), round_ + 0.1, "crash", "")
         for index, delivery in enumerate(outcome.deliveries):
-            if delivery.heard_round == round_:
+            if delivery.received_round == round_:
                 trace.receive(name(delivery.receiver), round_ + 0.5, numbers[index])
         if round_ == rounds:
             for node, decision in outcome.decisions.items():
@@ -42,18 +42,18 @@ def name(node: int) -> str:
 
 
 def a_late_message() -> str:
-    _, late = one_late_message()
+    _, late = run_late_message_scenario()
     return draw(late, [Crash(1, 1, frozenset({2}))], 2)
 
 
 def the_same_in_time() -> str:
-    in_time, _ = one_late_message()
+    in_time, _ = run_late_message_scenario()
     return draw(in_time, [Crash(1, 1, frozenset({2}))], 2)
 
 
 def too_few_rounds() -> str:
     crashes = [Crash(1, 1, frozenset({2})), Crash(2, 2, frozenset({3}))]
-    return draw(flood({1: "a", 2: "b", 3: "c", 4: "d"}, 2, crashes), crashes, 2)
+    return draw(run_floodset({1: "a", 2: "b", 3: "c", 4: "d"}, 2, crashes), crashes, 2)
 
 
 @pytest.mark.parametrize("drawing", [a_late_message, the_same_in_time, too_few_rounds])

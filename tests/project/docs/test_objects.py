@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.objects.model.loader import Code
+from quorate.objects.model.loader import UserCode
 from tests.support.paths import DOCS
 
 PAGE = DOCS / "objects.md"
@@ -76,4 +76,4 @@ def test_the_page(shop: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pyt
     run(REMINDER, names)
     run(ACCOUNT, names)
     run(NEWER, names)
-    Code([names["Reminder"], names["Account"], names["Stock"]])
+    UserCode([names["Reminder"], names["Account"], names["Stock"]])

@@ -11,7 +11,7 @@ from quorate.simulation.tracing.trace import Trace
 from quorate.textbook.two_phase_commit.effects import Send
 from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, Decision, Outcome, Vote
 from quorate.textbook.two_phase_commit.records import AnyRecord
-from quorate.textbook.two_phase_commit.table import Add, operation
+from quorate.textbook.two_phase_commit.table import Add, encode_operation
 from tests.support.paths import DOCS
 from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, Host, Life, Packet, World
 
@@ -19,7 +19,7 @@ PAGE = DOCS / "protocols" / "two_phase_commit.md"
 WIDTH = 108
 HOP_MS = 10
 STOCK, PAYMENT = "stock", "payment"
-ORDER = {STOCK: operation(Add("apples", -2)), PAYMENT: operation(Add("ann", -30), Add("till", 30))}
+ORDER = {STOCK: encode_operation(Add("apples", -2)), PAYMENT: encode_operation(Add("ann", -30), Add("till", 30))}
 
 
 class DrawnWorld(World):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from examples.tcp_lock.client import LockClient
-from examples.tcp_lock.locks import AlreadyAsked, Locks, NoSession, NotAsked
+from examples.tcp_lock.locks import AlreadyRequestedError, Locks, NoSessionError, NotRequestedError
 
 import quorate
 from quorate.simulation.user import ClientWorld, CommandClient, Simulate
@@ -25,7 +25,7 @@ def locks_with(*sessions: str, lease_ms: int = HOUR_MS) -> Locks:
 
 
 def holder(locks: Locks, name: str = "door") -> tuple[str, int]:
-    ((queue, token),) = locks.places([name]).values()
+    ((queue, token),) = locks.get_queues([name]).values()
     return (queue[0] if queue else "", token)
 
 
@@ -60,10 +60,10 @@ def test_tokens_grow_over_all_locks_and_all_time() -> None:
 @pytest.mark.parametrize(
     ("command", "error"),
     [
-        (lambda locks: locks.lock("nobody", "door"), NoSession),
-        (lambda locks: locks.lock("a", "door"), AlreadyAsked),
-        (lambda locks: locks.unlock("b", "door"), NotAsked),
-        (lambda locks: locks.unlock("a", "gate"), NotAsked),
+        (lambda locks: locks.lock("nobody", "door"), NoSessionError),
+        (lambda locks: locks.lock("a", "door"), AlreadyRequestedError),
+        (lambda locks: locks.unlock("b", "door"), NotRequestedError),
+        (lambda locks: locks.unlock("a", "gate"), NotRequestedError),
     ],
 )
 def test_what_cannot_be_done_changes_nothing(command: Callable[[Locks], Any], error: type[Exception]) -> None:
@@ -87,7 +87,7 @@ def test_a_session_that_nobody_renews_ends_by_replicated_time() -> None:
     assert locks.expire() == ["a"]
     assert holder(locks) == ("b", 2)
     locks.close("a")
-    with pytest.raises(NoSession):
+    with pytest.raises(NoSessionError):
         locks.lock("a", "door")
 
 
@@ -114,7 +114,7 @@ async def use_lock(world: ClientWorld) -> None:
                 await locks.submit(Locks.open, session, HOUR_MS)
                 with world.history.operation("acquire") as operation:
                     await locks.submit(Locks.lock, session, "door")
-                    while (places := await locks.query(Locks.places, ["door"]))["door"][0][0] != session:
+                    while (places := await locks.query(Locks.get_queues, ["door"]))["door"][0][0] != session:
                         world.coverage["waited"] += 1
                         await asyncio.sleep(world.random.uniform(0.0, 0.1))
                     operation.ok()

@@ -49,15 +49,15 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_space_is_taken_by_writing_zeros(file: Path) -> None:
     with file.open("r+b") as opened:
-        fsync.reserve(opened.fileno(), 3_000_000)
-        fsync.reserve(opened.fileno(), 10)
+        fsync.preallocate(opened.fileno(), 3_000_000)
+        fsync.preallocate(opened.fileno(), 10)
     assert file.read_bytes() == b"abc" + bytes(3_000_000 - 3)
     assert file.stat().st_blocks * 512 >= 3_000_000
 
 
 def test_a_large_snapshot_does_not_stop_the_loop_for_long(file: Path) -> None:
     with file.open("r+b") as opened:
-        fsync.reserve(opened.fileno(), 1 << 40)
+        fsync.preallocate(opened.fileno(), 1 << 40)
     assert file.stat().st_size == 1 << 40
     assert file.stat().st_blocks * 512 < 100 << 20
 
@@ -73,5 +73,5 @@ def test_a_disk_that_is_full_leaves_the_file_as_it_was(file: Path, monkeypatch: 
 
     monkeypatch.setattr(os, "pwrite", write_while_there_is_room)
     with file.open("r+b") as opened, pytest.raises(OSError, match="no space"):
-        fsync.reserve(opened.fileno(), 3_000_000)
+        fsync.preallocate(opened.fileno(), 3_000_000)
     assert file.read_bytes() == b"abc"

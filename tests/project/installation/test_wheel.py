@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.compilation.finder import BUILT, State, state
+from quorate.compilation.finder import BUILD_DIR, BuildState, build_state
 from tests.support.installation import smoke_check
 from tests.support.paths import ROOT
 
@@ -25,8 +25,8 @@ print(quorate.node.replication.driver.__file__)
 @pytest.mark.thorough
 @pytest.mark.processes
 def test_a_node_runs_from_a_wheel(tmp_path: Path) -> None:
-    compiled = state() is State.CURRENT
-    environment = {**os.environ, "QUORATE_COMPILED_MODULES": str(BUILT) if compiled else ""}
+    compiled = build_state() is BuildState.CURRENT
+    environment = {**os.environ, "QUORATE_COMPILED_MODULES": str(BUILD_DIR) if compiled else ""}
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
     build = [*pip, "wheel", "--no-deps", "--wheel-dir", str(tmp_path), str(ROOT)]
     built = subprocess.run(build, capture_output=True, text=True, env=environment)
@@ -42,7 +42,7 @@ def test_a_node_runs_from_a_wheel(tmp_path: Path) -> None:
     environment["PYTHONPATH"] = str(installed)
     told = subprocess.check_output([sys.executable, "-c", WHAT_RUNS], env=environment, text=True, cwd=tmp_path)
     what, file = told.split()
-    assert what == (State.CURRENT if compiled else State.MISSING).name
+    assert what == (BuildState.CURRENT if compiled else BuildState.MISSING).name
     assert Path(file).is_relative_to(installed)
     done = subprocess.run([sys.executable, smoke_check.__file__], capture_output=True, text=True, env=environment)
     assert done.returncode == 0, done.stderr

@@ -1,135 +1,140 @@
-"""Faults that change the members do so, and what they leave behind settles."""
+"""Tests that membership faults change the members and that the cluster settles afterwards."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.support.simulation.fault_cluster import Stage
+from tests.support.simulation.fault_cluster import FaultHarness
 
 
-def _stage(seed: str = "members") -> Stage:
-    stage = Stage(seed=seed, spares=2)
-    stage.write_from(0)
-    stage.wait_for(lambda: (newest := stage.world.operator.newest()) is not None and not newest.under_way())
-    return stage
+def _start_harness(seed: str = "members") -> FaultHarness:
+    harness = FaultHarness(seed=seed, spares=2)
+    harness.start_writer(0)
+    harness.wait_for(
+        lambda: (latest := harness.world.operator.latest_members()) is not None and not latest.pending_groups()
+    )
+    return harness
 
 
-def _voters(stage: Stage) -> list[int]:
-    newest = stage.world.operator.newest()
-    assert newest is not None
-    return newest.voters
+def _voters(harness: FaultHarness) -> list[int]:
+    latest = harness.world.operator.latest_members()
+    assert latest is not None
+    return latest.voters
 
 
-def _settle(stage: Stage) -> None:
-    stage.world.heal()
-    stage.wait_for(lambda: not stage.world.operator.unsettled(), within_s=40.0)
-    assert stage.writes_within(2.0) > 10
-    assert not stage.violations
+def _settle(harness: FaultHarness) -> None:
+    harness.world.heal()
+    harness.wait_for(lambda: not harness.world.operator.unsettled_reason(), within_s=40.0)
+    assert harness.writes_within(2.0) > 10
+    assert not harness.violations
 
 
-def test_a_spare_is_added_and_promoted() -> None:
-    stage = _stage()
-    stage.begin("add-member", amount=1.0)
-    stage.wait_for(lambda: len(_voters(stage)) == 4)
-    _settle(stage)
-    assert stage.count("add-member") == 1
-    assert stage.observer.coverage()["learners_promoted"] == 2
+def test_spare_is_added_and_promoted() -> None:
+    harness = _start_harness()
+    harness.inject("add-member", amount=1.0)
+    harness.wait_for(lambda: len(_voters(harness)) == 4)
+    _settle(harness)
+    assert harness.count("add-member") == 1
+    assert harness.observer.coverage()["learners_promoted"] == 2
 
 
-def test_the_leader_is_replaced_and_its_process_ends() -> None:
-    stage = _stage()
-    leader = stage.elected()
-    stage.begin("replace-member", "leader")
-    stage.wait_for(lambda: stage.count("nodes ended as removed") == 1)
-    assert leader not in stage.world.in_service and leader not in _voters(stage)
-    _settle(stage)
+def test_replaced_leader_exits() -> None:
+    harness = _start_harness()
+    leader = harness.wait_for_leader()
+    harness.inject("replace-member", "leader")
+    harness.wait_for(lambda: harness.count("nodes ended as removed") == 1)
+    assert leader not in harness.world.in_service and leader not in _voters(harness)
+    _settle(harness)
 
 
-def test_a_node_that_was_removed_may_be_added_with_an_empty_folder() -> None:
-    stage = _stage()
+def test_removed_node_can_rejoin_with_empty_data_dir() -> None:
+    harness = _start_harness()
     for added in (1, 2, 3):
-        stage.begin("add-member", amount=1.0, for_s=6.0)  # goes on while it is removed: it must not be added again
-        while stage.count("add-member") < added or len(_voters(stage)) == 3:
-            stage.pass_time(0.1)
-        stage.begin("remove-member", "follower", for_s=6.0)
-        stage.wait_for(lambda: len(_voters(stage)) == 3)
-        stage.pass_time(7.0)
-    _settle(stage)
+        # Still active during the removal, but must not add the node again.
+        harness.inject("add-member", amount=1.0, for_s=6.0)
+        while harness.count("add-member") < added or len(_voters(harness)) == 3:
+            harness.advance(0.1)
+        harness.inject("remove-member", "follower", for_s=6.0)
+        harness.wait_for(lambda: len(_voters(harness)) == 3)
+        harness.advance(7.0)
+    _settle(harness)
 
 
-def test_a_removal_that_is_not_forced_leaves_a_failure_to_be_borne() -> None:
-    stage = _stage()
-    stage.begin("remove-member", "follower", for_s=3.0)
-    stage.pass_time(4.0)
-    assert _voters(stage) == [0, 1, 2] and stage.count("changes refused") > 2
-    stage.begin("remove-member", "follower", 1.0, for_s=3.0)
-    stage.pass_time(4.0)
-    assert len(_voters(stage)) == 2
-    _settle(stage)
+def test_removal_that_loses_fault_tolerance_requires_force() -> None:
+    harness = _start_harness()
+    harness.inject("remove-member", "follower", for_s=3.0)
+    harness.advance(4.0)
+    assert _voters(harness) == [0, 1, 2] and harness.count("changes refused") > 2
+    harness.inject("remove-member", "follower", 1.0, for_s=3.0)
+    harness.advance(4.0)
+    assert len(_voters(harness)) == 2
+    _settle(harness)
 
 
 @pytest.mark.parametrize("target", ["leader", "follower"])
-def test_somebody_goes_amid_a_change(target: str) -> None:
-    stage = _stage()
-    stage.begin("crash-during-reconfig", target, 0.0, for_s=8.0)
-    stage.begin("replace-member", "0", for_s=8.0)
-    stage.pass_time(8.5)
-    assert stage.count("crash-during-reconfig") >= 1
-    assert not stage.observer.on_configuration
-    _settle(stage)
+def test_node_crashes_during_reconfiguration(target: str) -> None:
+    harness = _start_harness()
+    harness.inject("crash-during-reconfig", target, 0.0, for_s=8.0)
+    harness.inject("replace-member", "0", for_s=8.0)
+    harness.advance(8.5)
+    assert harness.count("crash-during-reconfig") >= 1
+    assert not harness.observer.on_configuration
+    _settle(harness)
 
 
 @pytest.mark.thorough
-def test_a_voter_sleeps_until_a_later_one_is_refilled() -> None:
-    stage = _stage()
-    sleeper = stage.follower()
-    stage.begin("crash-during-reconfig", str(sleeper), for_s=30.0)
-    stage.begin("add-member", "", 1.0, for_s=6.0)
-    stage.begin("add-member", "", 1.0, for_s=6.0)
-    stage.wait_for(lambda: len(_voters(stage)) == 5)
-    # Until all groups have followed, the former voters decide as well, and the sleeper is one of them.
-    stage.wait_for(lambda: (newest := stage.world.operator.newest()) is not None and not newest.under_way())
-    assert not stage.cluster.is_up(sleeper)
-    stage.begin("wipe", "3", for_s=0.05)
-    stage.wait_for(lambda: stage.count("crash-during-reconfig") == 1)
-    assert stage.cluster.is_up(sleeper) and not stage.observer.on_configuration
-    stage.pass_time(14.0)
-    _settle(stage)
-    assert _voters(stage) == [0, 1, 2, 3, 4]
+def test_voter_stays_down_until_newer_voter_is_resynced() -> None:
+    harness = _start_harness()
+    down_voter = harness.follower()
+    harness.inject("crash-during-reconfig", str(down_voter), for_s=30.0)
+    harness.inject("add-member", "", 1.0, for_s=6.0)
+    harness.inject("add-member", "", 1.0, for_s=6.0)
+    harness.wait_for(lambda: len(_voters(harness)) == 5)
+    # Until all groups have switched, the old voters still count, and the crashed node is one of them.
+    harness.wait_for(
+        lambda: (latest := harness.world.operator.latest_members()) is not None and not latest.pending_groups()
+    )
+    assert not harness.cluster.is_up(down_voter)
+    harness.inject("wipe", "3", for_s=0.05)
+    harness.wait_for(lambda: harness.count("crash-during-reconfig") == 1)
+    assert harness.cluster.is_up(down_voter) and not harness.observer.on_configuration
+    harness.advance(14.0)
+    _settle(harness)
+    assert _voters(harness) == [0, 1, 2, 3, 4]
 
 
-def test_leaderships_are_handed_over() -> None:
-    stage = _stage()
-    stage.begin("leader-transfer", "all", 0.3, for_s=5.0)
-    stage.pass_time(6.0)
-    assert stage.count("transfers done") > 3
-    _settle(stage)
+def test_leader_transfer_fault_transfers_leadership() -> None:
+    harness = _start_harness()
+    harness.inject("leader-transfer", "all", 0.3, for_s=5.0)
+    harness.advance(6.0)
+    assert harness.count("transfers done") > 3
+    _settle(harness)
 
 
-def test_a_wiped_leader_is_filled_and_votes_again() -> None:
-    stage = _stage()
-    leader = stage.elected()
-    stage.begin("wipe", "leader", 1.0, for_s=0.5)
-    assert not any(stage.world.operator.may_lose(node) for node in range(3) if node != leader)
-    stage.wait_for(lambda: all(stage.world.operator.may_lose(node) for node in range(3)))
-    _settle(stage)
-    assert _voters(stage) == [0, 1, 2]
+def test_wiped_leader_is_resynced_and_votes_again() -> None:
+    harness = _start_harness()
+    leader = harness.wait_for_leader()
+    harness.inject("wipe", "leader", 1.0, for_s=0.5)
+    assert not any(harness.world.operator.can_lose_data(node) for node in range(3) if node != leader)
+    harness.wait_for(lambda: all(harness.world.operator.can_lose_data(node) for node in range(3)))
+    _settle(harness)
+    assert _voters(harness) == [0, 1, 2]
 
 
-def test_a_node_may_be_removed_before_it_has_served_with_its_new_folder() -> None:
-    stage = _stage()
-    node = stage.follower()
-    known = stage.world.operator.newest()
-    assert known is not None
-    stage.begin("wipe", str(node), 1.0, for_s=0.5)
-    stage.wait_for(
+def test_wiped_node_can_be_removed_before_it_serves_again() -> None:
+    harness = _start_harness()
+    node = harness.follower()
+    before = harness.world.operator.latest_members()
+    assert before is not None
+    harness.inject("wipe", str(node), 1.0, for_s=0.5)
+    harness.wait_for(
         lambda: (
-            (newest := stage.world.operator.newest()) is not None
-            and newest.members[node].incarnation != known.members[node].incarnation
+            (latest := harness.world.operator.latest_members()) is not None
+            and latest.members[node].incarnation != before.members[node].incarnation
         )
     )
-    stage.begin("partition-isolation", str(node), for_s=1.0)
-    stage.begin("remove-member", str(node), 1.0, for_s=1.0)
-    stage.wait_for(lambda: stage.count("nodes ended as removed") == 1)
-    _settle(stage)
-    assert node not in _voters(stage)
+    harness.inject("partition-isolation", str(node), for_s=1.0)
+    harness.inject("remove-member", str(node), 1.0, for_s=1.0)
+    harness.wait_for(lambda: harness.count("nodes ended as removed") == 1)
+    _settle(harness)
+    assert node not in _voters(harness)

@@ -1,367 +1,367 @@
-"""Faults of machines, disks and clocks do what they say, end when they should, and the supervisor knows them."""
+"""Tests that machine, disk and clock faults take effect, end on time and are distinguished from real failures."""
 
 from __future__ import annotations
 
 import pytest
 
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.faults.disks import noticeable_bits
-from quorate.simulation.harness.cluster import client_host, host_of
-from quorate.simulation.runtime.disk import SYNC_S
+from quorate.simulation.faults.disks import corruptible_bits
+from quorate.simulation.harness.cluster import client_host, node_host
+from quorate.simulation.runtime.disk import SYNC_LATENCY_S
 from quorate.simulation.runtime.plan import Injection
-from quorate.storage.wal.errors import CorruptLog
-from quorate.storage.wal.recovery import read_log
+from quorate.storage.wal.errors import CorruptWalError
+from quorate.storage.wal.recovery import read_wal_contents
 from quorate.storage.wal.segments import segment_path
-from tests.support.simulation.fault_cluster import Stage
+from tests.support.simulation.fault_cluster import FaultHarness
 
 
-def test_a_crashed_node_is_down_for_its_time() -> None:
-    stage = Stage()
-    leader = stage.elected()
-    stage.begin("crash", "leader", for_s=2.0)
-    assert stage.world.up() == [node for node in range(3) if node != leader]
-    stage.pass_time(1.99)
-    assert not stage.cluster.is_up(leader)
-    stage.pass_time(0.02)
-    assert stage.cluster.is_up(leader)
-    assert (stage.count("crash"), stage.count("crashes"), stage.count("restarts")) == (1, 1, 1)
-    assert stage.count("power losses") == 0
+def test_crashed_node_is_down_for_the_fault_duration() -> None:
+    harness = FaultHarness()
+    leader = harness.wait_for_leader()
+    harness.inject("crash", "leader", for_s=2.0)
+    assert harness.world.running_nodes() == [node for node in range(3) if node != leader]
+    harness.advance(1.99)
+    assert not harness.cluster.is_up(leader)
+    harness.advance(0.02)
+    assert harness.cluster.is_up(leader)
+    assert (harness.count("crash"), harness.count("crashes"), harness.count("restarts")) == (1, 1, 1)
+    assert harness.count("power losses") == 0
 
 
-def test_all_crash_at_once_and_come_back() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(2)
-    stage.begin("crash", "all", for_s=0.5)
-    assert stage.world.up() == []
-    stage.pass_time(0.51)
-    assert stage.world.up() == [0, 1, 2]
-    stage.elected()
-    stage.pass_time(3)
-    assert stage.writes_within(1.0) > 5
-    assert not stage.violations
+def test_cluster_recovers_after_all_nodes_crash() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(2)
+    harness.inject("crash", "all", for_s=0.5)
+    assert harness.world.running_nodes() == []
+    harness.advance(0.51)
+    assert harness.world.running_nodes() == [0, 1, 2]
+    harness.wait_for_leader()
+    harness.advance(3)
+    assert harness.writes_within(1.0) > 5
+    assert not harness.violations
 
 
-def test_a_node_comes_back_only_when_no_fault_wants_it_down() -> None:
-    stage = Stage()
-    stage.elected()
-    stage.begin("crash", "1", for_s=3.0)
-    stage.begin("power-loss", "1,2", for_s=1.0)
-    stage.pass_time(1.5)
-    assert stage.world.up() == [0, 2]
-    assert stage.count("crashes") == 2
-    stage.pass_time(1.6)
-    assert stage.world.up() == [0, 1, 2]
+def test_node_restarts_only_after_all_its_faults_end() -> None:
+    harness = FaultHarness()
+    harness.wait_for_leader()
+    harness.inject("crash", "1", for_s=3.0)
+    harness.inject("power-loss", "1,2", for_s=1.0)
+    harness.advance(1.5)
+    assert harness.world.running_nodes() == [0, 2]
+    assert harness.count("crashes") == 2
+    harness.advance(1.6)
+    assert harness.world.running_nodes() == [0, 1, 2]
 
 
-def test_power_loss_takes_what_was_not_synced_even_from_a_process_that_is_dead() -> None:
-    stage = Stage()
-    stage.elected()
-    disk = stage.cluster.disks[1]
-    stage.begin("crash", "1", for_s=3.0)
+def test_power_loss_affects_unsynced_writes_of_crashed_process() -> None:
+    harness = FaultHarness()
+    harness.wait_for_leader()
+    disk = harness.cluster.disks[1]
+    harness.inject("crash", "1", for_s=3.0)
     file = disk.open("note", create=True)
     file.write_at(0, b"written and not synced")
-    stage.begin("power-loss", "1", for_s=1.0)
+    harness.inject("power-loss", "1", for_s=1.0)
     assert disk.unsynced_changes() == 0
-    assert (stage.count("power losses"), stage.count("torn writes")) == (1, 1)
-    stage.pass_time(2)
-    assert not stage.cluster.is_up(1)
+    assert (harness.count("power losses"), harness.count("torn writes")) == (1, 1)
+    harness.advance(2)
+    assert not harness.cluster.is_up(1)
 
 
-def test_power_is_lost_in_the_middle_of_an_operation() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(1)
-    stage.begin("power-loss-during-io", "0", 5.0, for_s=2.0)
-    assert stage.cluster.is_up(0)
-    stage.wait_for(lambda: not stage.cluster.is_up(0), within_s=1)
-    assert stage.count("power-loss-during-io") == stage.count("crashes") == stage.count("power losses") == 1
-    stage.wait_for(lambda: stage.cluster.is_up(0), within_s=2)
-    stage.pass_time(2)
-    assert stage.cluster.disks[0].ops_until_death is None
-    assert not stage.violations
+def test_power_loss_during_io() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(1)
+    harness.inject("power-loss-during-io", "0", 5.0, for_s=2.0)
+    assert harness.cluster.is_up(0)
+    harness.wait_for(lambda: not harness.cluster.is_up(0), within_s=1)
+    assert harness.count("power-loss-during-io") == harness.count("crashes") == harness.count("power losses") == 1
+    harness.wait_for(lambda: harness.cluster.is_up(0), within_s=2)
+    harness.advance(2)
+    assert harness.cluster.disks[0].ops_until_power_loss is None
+    assert not harness.violations
 
 
-def test_power_that_was_not_lost_in_time_is_not_lost_later() -> None:
-    stage = Stage()
-    stage.elected()
-    stage.begin("power-loss-during-io", "0", 1e9, for_s=1.0)
-    stage.pass_time(1.01)
-    assert stage.cluster.disks[0].ops_until_death is None
-    assert stage.count("power-loss-during-io") == 0
+def test_pending_power_loss_is_cancelled_when_fault_ends() -> None:
+    harness = FaultHarness()
+    harness.wait_for_leader()
+    harness.inject("power-loss-during-io", "0", 1e9, for_s=1.0)
+    harness.advance(1.01)
+    assert harness.cluster.disks[0].ops_until_power_loss is None
+    assert harness.count("power-loss-during-io") == 0
 
 
-def test_a_node_stops_in_order() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(2)
-    follower = stage.follower()
-    stage.begin("graceful-stop", str(follower), for_s=3.0)
-    stage.wait_for(lambda: not stage.cluster.is_up(follower), within_s=2)
-    # An orderly stop leaves nothing to a later loss of power.
-    assert stage.cluster.disks[follower].unsynced_changes() == 0
-    assert stage.count("crashes") == 0
-    stage.wait_for(lambda: stage.cluster.is_up(follower), within_s=3)
-    assert stage.count("restarts") == 1
-    assert not stage.violations
+def test_graceful_stop_leaves_no_unsynced_writes() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(2)
+    follower = harness.follower()
+    harness.inject("graceful-stop", str(follower), for_s=3.0)
+    harness.wait_for(lambda: not harness.cluster.is_up(follower), within_s=2)
+    # After a graceful stop, a power loss cannot lose any data.
+    assert harness.cluster.disks[follower].unsynced_changes() == 0
+    assert harness.count("crashes") == 0
+    harness.wait_for(lambda: harness.cluster.is_up(follower), within_s=3)
+    assert harness.count("restarts") == 1
+    assert not harness.violations
 
 
-def test_a_paused_leader_does_nothing_and_wakes_up_deposed() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(2)
-    old = stage.elected()
-    stage.begin("pause", "leader", for_s=3.0)
-    machine = stage.cluster.machine(old)
+def test_paused_leader_is_idle_and_steps_down_on_resume() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(2)
+    old_leader = harness.wait_for_leader()
+    harness.inject("pause", "leader", for_s=3.0)
+    machine = harness.cluster.machine(old_leader)
     busy_until_s = machine.busy_until_s
-    stage.pass_time(2.9)
+    harness.advance(2.9)
     assert machine.busy_until_s == busy_until_s
-    assert stage.cluster.nodes[old].status()["role"] == "leader"
-    stage.pass_time(1)
-    assert stage.cluster.nodes[old].status()["role"] == "follower"
-    assert not stage.violations
+    assert harness.cluster.nodes[old_leader].status()["role"] == "leader"
+    harness.advance(1)
+    assert harness.cluster.nodes[old_leader].status()["role"] == "follower"
+    assert not harness.violations
 
 
-def test_a_client_is_paused_until_the_last_of_two_pauses_ends() -> None:
-    stage = Stage()
-    stage.elected()
-    stage.write_from(1)
-    stage.pass_time(1)
-    stage.begin("pause", "client-1", for_s=2.0)
-    stage.begin("pause", "client-1", for_s=1.0)
-    assert stage.writes_within(1.9) == 0
-    stage.pass_time(0.2)
-    assert stage.writes_within(1.0) > 5
+def test_client_stays_paused_until_last_pause_ends() -> None:
+    harness = FaultHarness()
+    harness.wait_for_leader()
+    harness.start_writer(1)
+    harness.advance(1)
+    harness.inject("pause", "client-1", for_s=2.0)
+    harness.inject("pause", "client-1", for_s=1.0)
+    assert harness.writes_within(1.9) == 0
+    harness.advance(0.2)
+    assert harness.writes_within(1.0) > 5
 
 
-def test_a_slow_disk_is_slow_for_a_while() -> None:
-    stage = Stage()
-    disk = stage.cluster.disks[2]
-    stage.begin("slow-disk", "2", 0.2, for_s=1.0)
-    stage.begin("slow-disk", "2", 0.01, for_s=2.0)
-    assert disk.draw_sync_s() >= 0.05
-    stage.pass_time(1.01)
-    assert 0.0025 <= disk.draw_sync_s() <= 0.01
-    stage.pass_time(1)
-    assert disk.sync_s == SYNC_S
+def test_slow_disk_raises_sync_latency_temporarily() -> None:
+    harness = FaultHarness()
+    disk = harness.cluster.disks[2]
+    harness.inject("slow-disk", "2", 0.2, for_s=1.0)
+    harness.inject("slow-disk", "2", 0.01, for_s=2.0)
+    assert disk.sample_sync_s() >= 0.05
+    harness.advance(1.01)
+    assert 0.0025 <= disk.sample_sync_s() <= 0.01
+    harness.advance(1)
+    assert disk.sync_s == SYNC_LATENCY_S
 
 
-def test_a_full_disk_stops_writes_and_no_node() -> None:
-    stage = Stage()
-    stage.write_from(0, size_bytes=2000, pause_s=0.01)
-    stage.pass_time(2)
-    stage.begin("full-disk", "all", 0.0, for_s=8.0)
-    stage.pass_time(5)
-    assert stage.writes_within(2.0) == 0
-    assert stage.world.up() == [0, 1, 2]
-    stage.pass_time(3.5)
-    assert stage.cluster.disks[0].capacity_bytes is None
-    assert stage.writes_within(2.0) > 20
-    assert not stage.violations
+def test_full_disk_blocks_writes_without_stopping_nodes() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0, size_bytes=2000, pause_s=0.01)
+    harness.advance(2)
+    harness.inject("full-disk", "all", 0.0, for_s=8.0)
+    harness.advance(5)
+    assert harness.writes_within(2.0) == 0
+    assert harness.world.running_nodes() == [0, 1, 2]
+    harness.advance(3.5)
+    assert harness.cluster.disks[0].capacity_bytes is None
+    assert harness.writes_within(2.0) > 20
+    assert not harness.violations
 
 
-def test_a_node_with_a_failing_disk_ends_and_is_started_again() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(2)
-    leader = stage.elected()
-    stage.begin("failing-disk", str(leader), for_s=1.0)
-    stage.wait_for(lambda: not stage.cluster.is_up(leader), within_s=1)
-    stage.wait_for(lambda: leader in stage.cluster.nodes and leader not in stage.cluster.starting, within_s=5)
-    stage.pass_time(3)
-    assert stage.world.up() == [0, 1, 2]
-    assert stage.count("restarts") >= 1
-    assert not stage.violations
+def test_node_with_failing_disk_exits_and_is_restarted() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(2)
+    leader = harness.wait_for_leader()
+    harness.inject("failing-disk", str(leader), for_s=1.0)
+    harness.wait_for(lambda: not harness.cluster.is_up(leader), within_s=1)
+    harness.wait_for(lambda: leader in harness.cluster.nodes and leader not in harness.cluster.starting, within_s=5)
+    harness.advance(3)
+    assert harness.world.running_nodes() == [0, 1, 2]
+    assert harness.count("restarts") >= 1
+    assert not harness.violations
 
 
-def test_a_node_that_fails_for_no_reason_is_a_violation() -> None:
-    stage = Stage()
-    follower = stage.follower()
-    stage.cluster.nodes[follower]._fail(OSError("nothing is wrong with the disk"))
-    stage.pass_time(0.1)
-    assert [violation.check for violation in stage.violations] == ["node failed"]
+def test_unexplained_node_failure_is_a_violation() -> None:
+    harness = FaultHarness()
+    follower = harness.follower()
+    harness.cluster.nodes[follower]._fail(OSError("nothing is wrong with the disk"))
+    harness.advance(0.1)
+    assert [violation.check for violation in harness.violations] == ["node failed"]
 
 
-def test_a_node_that_runs_does_not_end_for_want_of_room() -> None:
-    stage = Stage()
-    follower = stage.follower()
-    stage.begin("full-disk", str(follower))
-    stage.cluster.nodes[follower]._fail(OSError("no space left"))
-    stage.pass_time(0.1)
-    assert [violation.check for violation in stage.violations] == ["node failed"]
+def test_running_node_failing_on_full_disk_is_a_violation() -> None:
+    harness = FaultHarness()
+    follower = harness.follower()
+    harness.inject("full-disk", str(follower))
+    harness.cluster.nodes[follower]._fail(OSError("no space left"))
+    harness.advance(0.1)
+    assert [violation.check for violation in harness.violations] == ["node failed"]
 
 
-def test_a_failed_sync_explains_an_end_only_in_the_life_in_which_it_failed() -> None:
-    stage = Stage()
-    follower = stage.follower()
-    stage.begin("failing-disk", str(follower), for_s=0.0)
-    stage.begin("crash", str(follower), for_s=1.0)
-    stage.pass_time(3)
-    stage.cluster.nodes[follower]._fail(OSError("the disk is sound again"))
-    stage.pass_time(0.1)
-    assert [violation.check for violation in stage.violations] == ["node failed"]
+def test_failed_sync_does_not_excuse_failure_after_restart() -> None:
+    harness = FaultHarness()
+    follower = harness.follower()
+    harness.inject("failing-disk", str(follower), for_s=0.0)
+    harness.inject("crash", str(follower), for_s=1.0)
+    harness.advance(3)
+    harness.cluster.nodes[follower]._fail(OSError("the disk is sound again"))
+    harness.advance(0.1)
+    assert [violation.check for violation in harness.violations] == ["node failed"]
 
 
-def test_a_damaged_node_sets_its_folder_aside_and_is_filled_again() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(3)
-    stage.begin("crash", "1", for_s=1.0)
-    stage.world.damage(1, segment_path("log", 1), 8 * 70)
-    assert not stage.world.operator.may_lose(0) and not stage.world.operator.may_lose(2)
-    stage.pass_time(2)
-    assert stage.count("folders set aside") == 1
-    stage.wait_for(lambda: stage.world.operator.may_lose(0))
-    assert stage.observer.coverage()["refills"] == 2
-    stage.world.heal()
-    stage.wait_for(lambda: not stage.world.operator.unsettled())
-    assert stage.world.up() == [0, 1, 2]
-    assert stage.writes_within(1.0) > 5
-    assert not stage.violations
+def test_corrupt_node_quarantines_data_dir_and_is_resynced() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(3)
+    harness.inject("crash", "1", for_s=1.0)
+    harness.world.corrupt(1, segment_path("log", 1), 8 * 70)
+    assert not harness.world.operator.can_lose_data(0) and not harness.world.operator.can_lose_data(2)
+    harness.advance(2)
+    assert harness.count("folders set aside") == 1
+    harness.wait_for(lambda: harness.world.operator.can_lose_data(0))
+    assert harness.observer.coverage()["refills"] == 2
+    harness.world.heal()
+    harness.wait_for(lambda: not harness.world.operator.unsettled_reason())
+    assert harness.world.running_nodes() == [0, 1, 2]
+    assert harness.writes_within(1.0) > 5
+    assert not harness.violations
 
 
-def test_damage_that_nobody_did_is_a_violation() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(3)
-    stage.begin("crash", "1", for_s=1.0)
-    stage.cluster.disks[1].flip_bit(segment_path("log", 1), 8 * 70)
-    stage.pass_time(2)
-    assert [violation.check for violation in stage.violations][:1] == ["node failed"]
-    assert "crc" in stage.violations[0].text.lower() or "segment" in stage.violations[0].text
+def test_corruption_not_injected_by_a_fault_is_a_violation() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(3)
+    harness.inject("crash", "1", for_s=1.0)
+    harness.cluster.disks[1].flip_bit(segment_path("log", 1), 8 * 70)
+    harness.advance(2)
+    assert [violation.check for violation in harness.violations][:1] == ["node failed"]
+    assert "crc" in harness.violations[0].text.lower() or "segment" in harness.violations[0].text
 
 
 @pytest.mark.parametrize("fault", ["corruption", "wipe"])
-def test_never_so_many_folders_are_lost_that_the_rest_were_no_quorum(fault: str) -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(2)
-    stage.begin(fault, "1", 8.0 if fault == "corruption" else 1.0, for_s=0.5)
-    stage.begin(fault, "2", 8.0 if fault == "corruption" else 1.0, for_s=0.5)
-    stage.begin(fault, "all", 8.0 if fault == "corruption" else 1.0, for_s=0.5)
-    # The one that is lost already may be lost again.
-    assert stage.count(fault) == 2 and set(stage.world.operator.damaged) <= {1}
-    assert stage.cluster.is_up(0) and stage.cluster.is_up(2)
-    stage.pass_time(5)
-    assert stage.world.up() == [0, 1, 2]
-    assert not stage.violations
+def test_data_loss_faults_leave_a_quorum_intact(fault: str) -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(2)
+    harness.inject(fault, "1", 8.0 if fault == "corruption" else 1.0, for_s=0.5)
+    harness.inject(fault, "2", 8.0 if fault == "corruption" else 1.0, for_s=0.5)
+    harness.inject(fault, "all", 8.0 if fault == "corruption" else 1.0, for_s=0.5)
+    # A node that has already lost its data may lose it again.
+    assert harness.count(fault) == 2 and set(harness.world.operator.corrupted) <= {1}
+    assert harness.cluster.is_up(0) and harness.cluster.is_up(2)
+    harness.advance(5)
+    assert harness.world.running_nodes() == [0, 1, 2]
+    assert not harness.violations
 
 
-def test_every_bit_that_may_be_damaged_in_a_log_is_noticed_or_means_nothing() -> None:
-    """As `noticeable_bits` claims: what is read afterwards is the same, or an error."""
-    stage = Stage()
-    stage.write_from(0, size_bytes=500)
-    stage.pass_time(6)
-    stage.begin("power-loss", "1")
-    disk = stage.cluster.disks[1]
-    sound = read_log(disk, "log").groups
-    noticed = 0
-    spots = {path: bits for path, bits in noticeable_bits(disk).items() if path.startswith("log/")}
-    assert spots
-    for path, bits in spots.items():
+def test_every_corruptible_wal_bit_is_detected_or_harmless() -> None:
+    """As `corruptible_bits` guarantees, reading the WAL returns the same data or raises an error."""
+    harness = FaultHarness()
+    harness.start_writer(0, size_bytes=500)
+    harness.advance(6)
+    harness.inject("power-loss", "1")
+    disk = harness.cluster.disks[1]
+    intact = read_wal_contents(disk, "log").groups
+    detected = 0
+    bits_by_path = {path: bits for path, bits in corruptible_bits(disk).items() if path.startswith("log/")}
+    assert bits_by_path
+    for path, bits in bits_by_path.items():
         for bit in range(0, bits, max(1, bits // 40)):
             disk.flip_bit(path, bit)
             try:
-                assert read_log(disk, "log").groups == sound
-            except CorruptLog:
-                noticed += 1
+                assert read_wal_contents(disk, "log").groups == intact
+            except CorruptWalError:
+                detected += 1
             disk.flip_bit(path, bit)
-    assert noticed > 20
+    assert detected > 20
 
 
-def test_a_client_is_killed_only_where_it_begins_anew() -> None:
-    stage = Stage()
+def test_only_restartable_clients_are_crashed() -> None:
+    harness = FaultHarness()
     host = client_host(1)
-    first = stage.simulation.machines[host]
-    stage.begin("crash", "client-1", for_s=1.0)
-    assert first.alive and not stage.count("clients crashed")
-    first.begin_anew = lambda: stage.simulation.boot(host)
-    stage.begin("clock-skew", "client-1", 0.02, for_s=10.0)
-    stage.begin("crash", "client-1", for_s=1.0)
-    assert not first.alive and stage.count("clients crashed") == 1
-    stage.pass_time(1.5)
-    second = stage.simulation.machines[host]
+    first = harness.simulation.machines[host]
+    harness.inject("crash", "client-1", for_s=1.0)
+    assert first.alive and not harness.count("clients crashed")
+    first.restart = lambda: harness.simulation.boot(host)
+    harness.inject("clock-skew", "client-1", 0.02, for_s=10.0)
+    harness.inject("crash", "client-1", for_s=1.0)
+    assert not first.alive and harness.count("clients crashed") == 1
+    harness.advance(1.5)
+    second = harness.simulation.machines[host]
     before_s = second.local_s()
-    stage.pass_time(1.0)
+    harness.advance(1.0)
     assert 1e-5 < abs(second.local_s() - before_s - 1) <= 0.02
 
 
-def test_clocks_run_at_rates_of_their_own_after_a_restart_too() -> None:
-    stage = Stage()
-    stage.elected()
-    stage.begin("clock-skew", "all", 0.02, for_s=10.0)
-    stage.begin("crash", "0", for_s=1.0)
-    stage.pass_time(2)
-    machines = [stage.cluster.machine(node) for node in range(3)]
+def test_clock_skew_differs_per_node_and_survives_restart() -> None:
+    harness = FaultHarness()
+    harness.wait_for_leader()
+    harness.inject("clock-skew", "all", 0.02, for_s=10.0)
+    harness.inject("crash", "0", for_s=1.0)
+    harness.advance(2)
+    machines = [harness.cluster.machine(node) for node in range(3)]
 
     def rates() -> list[float]:
         before_s = [machine.local_s() for machine in machines]
-        stage.pass_time(1.0)
+        harness.advance(1.0)
         return [machine.local_s() - before for machine, before in zip(machines, before_s, strict=True)]
 
     skewed = rates()
     assert len(set(skewed)) == 3
     assert all(0.98 <= rate <= 1.02 and abs(rate - 1) > 1e-5 for rate in skewed)
-    stage.pass_time(8)
+    harness.advance(8)
     assert rates() == pytest.approx([1.0, 1.0, 1.0], abs=1e-6)
 
 
-def test_the_wall_clock_jumps_and_the_monotonic_one_does_not() -> None:
-    stage = Stage()
-    machine = stage.cluster.machine(0)
+def test_clock_jump_moves_wall_clock_but_not_monotonic_clock() -> None:
+    harness = FaultHarness()
+    machine = harness.cluster.machine(0)
     wall_ms, local_s = machine.wall_ms(), machine.local_s()
-    stage.begin("clock-jump", "0", -60_000.0, for_s=1.0)
+    harness.inject("clock-jump", "0", -60_000.0, for_s=1.0)
     assert machine.wall_ms() - wall_ms == -60_000
     assert machine.local_s() == pytest.approx(local_s)
-    stage.pass_time(1.01)
+    harness.advance(1.01)
     assert 1000 <= machine.wall_ms() - wall_ms < 1100
 
 
-def test_nodes_take_snapshots_when_asked() -> None:
-    stage = Stage()
-    stage.write_from(0)
-    stage.pass_time(2)
-    stage.begin("snapshot", "all", for_s=0.0)
-    stage.pass_time(0.5)
-    assert stage.count("snapshot") == 3
+def test_snapshot_fault_triggers_snapshots() -> None:
+    harness = FaultHarness()
+    harness.start_writer(0)
+    harness.advance(2)
+    harness.inject("snapshot", "all", for_s=0.0)
+    harness.advance(0.5)
+    assert harness.count("snapshot") == 3
     for node in range(3):
-        assert stage.cluster.nodes[node].status()["groups"][0]["snapshot_index"] > 0
+        assert harness.cluster.nodes[node].status()["groups"][0]["snapshot_index"] > 0
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_a_coup_brings_down_one_leader_after_the_other_but_never_a_majority(nodes: int) -> None:
-    stage = Stage(nodes)
-    stage.elected()
-    stage.write_from(0)
-    before = stage.observer.coverage()["elections"]
-    stage.begin("leader-churn", amount=0.05, for_s=6.0)
-    network = stage.simulation.network
-    fewest = nodes
+def test_leader_churn_deposes_leaders_but_keeps_a_majority(nodes: int) -> None:
+    harness = FaultHarness(nodes)
+    harness.wait_for_leader()
+    harness.start_writer(0)
+    before = harness.observer.coverage()["elections"]
+    harness.inject("leader-churn", amount=0.05, for_s=6.0)
+    network = harness.simulation.network
+    min_working = nodes
     for _ in range(600):
-        stage.pass_time(0.01)
-        up = stage.world.up()
+        harness.advance(0.01)
+        up = harness.world.running_nodes()
         cuts = {
-            node: sum(network.quality(host_of(node), host_of(other)).cuts for other in range(nodes) if other != node)
+            node: sum(network.link(node_host(node), node_host(other)).cuts for other in range(nodes) if other != node)
             for node in up
         }
         working = [node for node in up if cuts[node] < nodes - 1]
-        fewest = min(fewest, len(working))
-    assert fewest == nodes // 2 + 1
-    assert stage.observer.coverage()["elections"] >= before + 5
-    assert stage.count("leader-churn") >= 5
-    stage.pass_time(3)
-    assert stage.world.up() == list(range(nodes))
-    assert not any(quality.cuts for quality in network.qualities.values())
-    assert stage.writes_within(2.0) > 20
-    assert not stage.violations
+        min_working = min(min_working, len(working))
+    assert min_working == nodes // 2 + 1
+    assert harness.observer.coverage()["elections"] >= before + 5
+    assert harness.count("leader-churn") >= 5
+    harness.advance(3)
+    assert harness.world.running_nodes() == list(range(nodes))
+    assert not any(quality.cuts for quality in network.links.values())
+    assert harness.writes_within(2.0) > 20
+    assert not harness.violations
 
 
-def test_targets() -> None:
-    stage = Stage(nodes=5)
-    leader = stage.elected()
+def test_fault_targets_resolve_to_nodes_and_clients() -> None:
+    harness = FaultHarness(nodes=5)
+    leader = harness.wait_for_leader()
 
     def resolve(target: str) -> list[int]:
-        return stage.world.resolve(Injection("crash", 1.0, 1.0, target))
+        return harness.world.target_nodes(Injection("crash", 1.0, 1.0, target))
 
     assert resolve("leader") == [leader]
     assert resolve("all") == [0, 1, 2, 3, 4]
@@ -370,14 +370,14 @@ def test_targets() -> None:
     assert resolve("follower") != [leader] and len(resolve("follower")) == 1
     assert leader in resolve("majority") and len(resolve("majority")) == 3
     injection = Injection("pause", 1.0, 1.0, "client-3,leader")
-    assert stage.world.clients_of(injection) == [client_host(3)]
-    stage.begin("crash", "all")
+    assert harness.world.target_clients(injection) == [client_host(3)]
+    harness.inject("crash", "all")
     assert resolve("leader") == resolve("leader")
     assert len(resolve("leader")) == 1
 
 
-def test_every_fault_says_what_it_is() -> None:
+def test_every_fault_has_name_and_description() -> None:
     for name, fault in FAULTS.items():
         assert fault.name == name == name.lower()
-        assert fault.about and "\n" not in fault.about
-    assert host_of(0) != client_host(0)
+        assert fault.description and "\n" not in fault.description
+    assert node_host(0) != client_host(0)

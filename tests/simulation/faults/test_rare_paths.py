@@ -1,4 +1,4 @@
-"""The accidents lead to the places for which they were made, and nothing goes wrong there."""
+"""Tests that the targeted fault sequences reach their rare code paths without a violation."""
 
 from __future__ import annotations
 
@@ -7,45 +7,45 @@ from random import Random
 
 import pytest
 
-from quorate.simulation.faults import FAULTS, Setting
-from quorate.simulation.faults.scenarios.rare_paths import ACCIDENTS
-from quorate.simulation.runner.run import ACCIDENTAL_COVERAGE, TAILS, run
+from quorate.simulation.faults import FAULTS, FaultContext
+from quorate.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
+from quorate.simulation.runner.run import RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY, run
 from quorate.simulation.runtime.plan import Injection, Plan
 from tests.support.marks import thorough
 
 BEGIN_S = 2.0
 QUIET_S = 1.0
 SEEDS = 12
-"""Two or three are enough as a rule."""
+"""Maximum number of seeds to try. Two or three are usually enough."""
 
 
 @pytest.mark.parametrize(
-    ("protocol", "places"),
+    ("protocol", "coverage_keys"),
     [
-        ("raft", (*ACCIDENTAL_COVERAGE, TAILS)),
+        ("raft", (*RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY)),
         *thorough(("paxos", ("members told by a promise",))),
     ],
 )
-def test_accidents_lead_where_they_should(protocol: str, places: tuple[str, ...]) -> None:
-    passed: Counter[str] = Counter()
+def test_fault_sequences_reach_their_rare_paths(protocol: str, coverage_keys: tuple[str, ...]) -> None:
+    coverage: Counter[str] = Counter()
     for seed in range(SEEDS):
-        outcome = run(_one_after_the_other(protocol, seed))
-        assert outcome.violation is None, outcome.violation
-        passed += outcome.coverage
-        if all(passed[place] for place in places):
+        result = run(_plan_with_all_sequences(protocol, seed))
+        assert result.violation is None, result.violation
+        coverage += result.coverage
+        if all(coverage[key] for key in coverage_keys):
             return
-    raise AssertionError(f"{SEEDS} seeds did not lead to {[place for place in places if not passed[place]]}")
+    raise AssertionError(f"{SEEDS} seeds did not cover {[key for key in coverage_keys if not coverage[key]]}")
 
 
-def _one_after_the_other(protocol: str, seed: int) -> Plan:
+def _plan_with_all_sequences(protocol: str, seed: int) -> Plan:
     random, at_s = Random(seed), BEGIN_S
     injections: list[Injection] = []
-    for accident in ACCIDENTS:
-        if accident.protocol == protocol or (accident.protocol is None and protocol == "raft"):
-            length_s = accident.length_s[0]
-            injections += accident.draw(random, Setting(3, 10, at_s, at_s + length_s, frozenset({protocol})))
+    for sequence in RARE_PATH_SEQUENCES:
+        if sequence.protocol == protocol or (sequence.protocol is None and protocol == "raft"):
+            length_s = sequence.duration_range_s[0]
+            injections += sequence.generate(random, FaultContext(3, 10, at_s, at_s + length_s, frozenset({protocol})))
             at_s += length_s + QUIET_S
-    in_order = tuple(sorted(injections, key=lambda injection: injection.at_s))
+    ordered = tuple(sorted(injections, key=lambda injection: injection.at_s))
     return Plan(
-        seed=seed, protocol=protocol, operations_per_s=50.0, duration_s=at_s, faults=tuple(FAULTS), injections=in_order
+        seed=seed, protocol=protocol, operations_per_s=50.0, duration_s=at_s, faults=tuple(FAULTS), injections=ordered
     )

@@ -1,6 +1,6 @@
-"""Multi-Paxos and ZAB with mistakes put in, walked through the lab: which invariant sees which within a few seeds.
+"""Tests that bugs injected into Multi-Paxos and ZAB break the expected invariant within a few random walks.
 
-As `test_injected_raft_bugs` does it for Raft.
+`test_injected_raft_bugs` does the same for Raft.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import msgspec
 import pytest
 
 from quorate.consensus.api.replica import Message, NodeId, Send
-from quorate.consensus.common.read_index import Rounds
-from quorate.consensus.common.state import ServerCore
+from quorate.consensus.common.read_index import HeartbeatRounds
+from quorate.consensus.common.state import ReplicaState
 from quorate.consensus.paxos import state as paxos_core
-from quorate.consensus.paxos.candidate import Candidate, Heard
+from quorate.consensus.paxos.candidate import Candidate, PromiseProgress
 from quorate.consensus.paxos.hard_state import encode_hard_state
-from quorate.consensus.paxos.messages import PreVoted, Promise
+from quorate.consensus.paxos.messages import PreVoteResponse, Promise
 from quorate.consensus.zab import state as zab_core
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.leader import Leader as ZabLeader
@@ -31,111 +31,116 @@ from tests.unit.consensus.zab import test_zab_random_walk
 STEPS = 2000
 SEEDS = 24
 
-Mistake = tuple[object, str, Callable[..., Any]]
-"""(class or module, method or function, what to put in its place)."""
+Patch = tuple[object, str, Callable[..., Any]]
+"""The class or module to patch, the attribute name, and the replacement."""
 
 
-def ride_on_the_round_before() -> Callable[[Rounds, int, int | None], int]:
-    begin = Rounds.begin
+def reuse_previous_round() -> Callable[[HeartbeatRounds, int, int | None], int]:
+    begin = HeartbeatRounds.begin
 
-    def hasty(self: Rounds, now_ms: int, barrier_position: int | None) -> int:
-        number = begin(self, now_ms, barrier_position)
-        self._rides = deque([replace(ride, round=min(ride.round, number - 1)) for ride in self._rides])
+    def patched(self: HeartbeatRounds, now_ms: int, read_index: int | None) -> int:
+        number = begin(self, now_ms, read_index)
+        self._batches = deque([replace(batch, round=min(batch.round, number - 1)) for batch in self._batches])
         return number
 
-    return hasty
+    return patched
 
 
-def speaks_at_once(core: type[ServerCore], kind: type[Message]) -> Callable[[ServerCore, NodeId, Message], None]:
-    send = core.send
+def send_before_persist(
+    state_class: type[ReplicaState], message_type: type[Message]
+) -> Callable[[ReplicaState, NodeId, Message], None]:
+    send = state_class.send
 
-    def speak(self: ServerCore, to: NodeId, message: Message) -> None:
-        if isinstance(message, kind):
+    def patched(self: ReplicaState, to: NodeId, message: Message) -> None:
+        if isinstance(message, message_type):
             self.effects.messages.append(Send(to, message))
         else:
             send(self, to, message)
 
-    return speak
+    return patched
 
 
-def take_every_answer(self: Candidate, sender: NodeId, message: PreVoted) -> None:
-    self._answers.setdefault(sender, message.granted)
-    incarnation = self.core.configuration.incarnation(sender) or ""
-    self.heard.setdefault(sender, Heard(incarnation, self.first_position, complete=message.granted))
+def count_pre_votes_as_promises(self: Candidate, sender: NodeId, message: PreVoteResponse) -> None:
+    self._votes.setdefault(sender, message.granted)
+    incarnation = self.state.configuration.voter_incarnation(sender) or ""
+    self.promises.setdefault(sender, PromiseProgress(incarnation, self.first_index, complete=message.granted))
 
 
-def stay_with_ones_own_value() -> Callable[[Candidate, NodeId, str, Promise], None]:
+def prefer_own_value() -> Callable[[Candidate, NodeId, str, Promise], None]:
     receive = Candidate.receive_promise
 
-    def stubborn(self: Candidate, sender: NodeId, incarnation: str, message: Promise) -> None:
-        held = self.core.log
-        news = tuple(value for value in message.accepted if held.get(value.entry.position) is None)
-        receive(self, sender, incarnation, msgspec.structs.replace(message, accepted=news, commit_position=0))
+    def patched(self: Candidate, sender: NodeId, incarnation: str, message: Promise) -> None:
+        log = self.state.log
+        missing = tuple(value for value in message.accepted if log.get(value.entry.index) is None)
+        receive(self, sender, incarnation, msgspec.structs.replace(message, accepted=missing, commit_index=0))
 
-    return stubborn
+    return patched
 
 
-def forget_the_promise(promised: int, chosen_position: int, reaccepted: dict[tuple[int, int], int]) -> bytes:
-    return encode_hard_state(0, chosen_position, reaccepted)
+def encode_without_promise(promised: int, chosen_index: int, reaccepted: dict[tuple[int, int], int]) -> bytes:
+    return encode_hard_state(0, chosen_index, reaccepted)
 
 
 def lead_without_a_quorum(self: Discovery) -> bool:
-    return self.epoch is not None and self.core.promise_is_durable()
+    return self.epoch is not None and self.state.promise_is_durable()
 
 
-def save_the_epoch_first() -> Callable[[zab_core.Core], None]:
-    accept = zab_core.Core.accept_history
+def save_the_epoch_first() -> Callable[[zab_core.ZabState], None]:
+    accept = zab_core.ZabState.accept_history
 
-    def hasty(self: zab_core.Core) -> None:
+    def patched(self: zab_core.ZabState) -> None:
         accept(self)
         self.effects.records.insert(0, self.effects.records.pop())
 
-    return hasty
+    return patched
 
 
-def commit_before_the_opening(self: ZabLeader) -> None:
-    held_position = self.core.quorum.highest_quorum_value(self._match_positions)
-    if held_position > self.core.commit_position:
-        self._commit(held_position)
+def commit_before_noop(self: ZabLeader) -> None:
+    quorum_index = self.state.quorum.highest_quorum_value(self._match_indexes)
+    if quorum_index > self.state.commit_index:
+        self._commit(quorum_index)
 
 
-PAXOS: dict[str, tuple[Mistake, str]] = {
-    "count one's own acceptance before its ballot is durable": (
-        (paxos_core.Core, "accepted_position", ServerCore.accepted_position),
+PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
+    "count own acceptance before its ballot is durable": (
+        (paxos_core.PaxosState, "accepted_index", ReplicaState.accepted_index),
         "durable before spoken",
     ),
-    "count pre-votes as promises": ((Candidate, "receive_pre_voted", take_every_answer), "election by promises"),
-    "propose one's own value though a promise carries another": (
-        (Candidate, "receive_promise", stay_with_ones_own_value()),
+    "count pre-votes as promises": (
+        (Candidate, "receive_pre_vote_response", count_pre_votes_as_promises),
+        "election by promises",
+    ),
+    "propose own value although a promise carries another": (
+        (Candidate, "receive_promise", prefer_own_value()),
         "leader completeness",
     ),
-    "do not save the promise": ((paxos_core, "encode_hard_state", forget_the_promise), "durable before spoken"),
+    "do not save the promise": ((paxos_core, "encode_hard_state", encode_without_promise), "durable before spoken"),
     "promise before it is durable": (
-        (paxos_core.Core, "send", speaks_at_once(paxos_core.Core, Promise)),
+        (paxos_core.PaxosState, "send", send_before_persist(paxos_core.PaxosState, Promise)),
         "durable before spoken",
     ),
-    "ride on the round before": ((Rounds, "begin", ride_on_the_round_before()), "read barrier"),
+    "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read barrier"),
 }
-ZAB: dict[str, tuple[Mistake, str]] = {
+ZAB_BUGS: dict[str, tuple[Patch, str]] = {
     "lead before a quorum has promised": ((Discovery, "is_complete", lead_without_a_quorum), "discovery"),
     "save the current epoch before its history": (
-        (zab_core.Core, "accept_history", save_the_epoch_first()),
+        (zab_core.ZabState, "accept_history", save_the_epoch_first()),
         "initial history",
     ),
-    "commit before the opening entry is on a quorum": (
-        (ZabLeader, "_advance_commit", commit_before_the_opening),
+    "commit before the no-op entry is on a quorum": (
+        (ZabLeader, "_advance_commit", commit_before_noop),
         "commit after sync",
     ),
     "acknowledge the leader before it is durable": (
-        (zab_core.Core, "send", speaks_at_once(zab_core.Core, AckLeader)),
+        (zab_core.ZabState, "send", send_before_persist(zab_core.ZabState, AckLeader)),
         "durable before spoken",
     ),
-    "ride on the round before": ((Rounds, "begin", ride_on_the_round_before()), "read barrier"),
+    "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read barrier"),
 }
 
 
-def first_seen(explore: Callable[[int, int, int], object]) -> str | None:
-    """The check that the first walk breaks which breaks any."""
+def first_failed_check(explore: Callable[[int, int, int], object]) -> str | None:
+    """Return the check that fails in the first failing walk, or `None` if all walks pass."""
     for seed in range(SEEDS):
         try:
             explore(3, seed, STEPS)
@@ -144,15 +149,15 @@ def first_seen(explore: Callable[[int, int, int], object]) -> str | None:
     return None
 
 
-@pytest.mark.parametrize("name", PAXOS)
-def test_a_mistake_in_multi_paxos_is_seen(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    mistake, check = PAXOS[name]
-    monkeypatch.setattr(*mistake)
-    assert first_seen(test_paxos_random_walk.explore) == check
+@pytest.mark.parametrize("name", PAXOS_BUGS)
+def test_injected_multi_paxos_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    patch, check = PAXOS_BUGS[name]
+    monkeypatch.setattr(*patch)
+    assert first_failed_check(test_paxos_random_walk.explore) == check
 
 
-@pytest.mark.parametrize("name", ZAB)
-def test_a_mistake_in_zab_is_seen(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    mistake, check = ZAB[name]
-    monkeypatch.setattr(*mistake)
-    assert first_seen(test_zab_random_walk.explore) == check
+@pytest.mark.parametrize("name", ZAB_BUGS)
+def test_injected_zab_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    patch, check = ZAB_BUGS[name]
+    monkeypatch.setattr(*patch)
+    assert first_failed_check(test_zab_random_walk.explore) == check

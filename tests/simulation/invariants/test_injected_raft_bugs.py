@@ -1,6 +1,6 @@
-"""Raft with mistakes put in, walked through the lab: which invariant sees which mistake within a few seeds.
+"""Tests that bugs injected into Raft break the expected invariant within a few random walks.
 
-The table below is also what tells that a check has grown weaker.
+The table of bugs also reveals when a check has become weaker.
 """
 
 from __future__ import annotations
@@ -12,17 +12,24 @@ from typing import Any
 
 import pytest
 
-from quorate.consensus.api.replica import BarrierPassed, Effects, Event, NodeId, Send
+from quorate.consensus.api.replica import Effects, Event, NodeId, ReadIndexConfirmed, Send
 from quorate.consensus.common.progress import Progress
-from quorate.consensus.common.read_index import Barrier, Rounds
+from quorate.consensus.common.read_index import HeartbeatRounds, PendingRead
 from quorate.consensus.raft import state
 from quorate.consensus.raft.candidate import Candidate
 from quorate.consensus.raft.follower import Follower
 from quorate.consensus.raft.hard_state import encode_hard_state
 from quorate.consensus.raft.leader import Leader
-from quorate.consensus.raft.messages import Append, Appended, Commit, RaftMessage, RequestVote, Vote
+from quorate.consensus.raft.messages import (
+    AppendEntries,
+    AppendEntriesResponse,
+    Commit,
+    RaftMessage,
+    RequestVote,
+    RequestVoteResponse,
+)
 from quorate.consensus.raft.replica import RaftReplica
-from quorate.consensus.raft.state import Core
+from quorate.consensus.raft.state import RaftState
 from quorate.consensus.registry import PROTOCOLS
 from quorate.simulation.invariants.raft import RaftInvariants
 from quorate.simulation.runtime.violation import Violation
@@ -32,224 +39,249 @@ from tests.support.consensus.random_walk import Walk
 STEPS = 3000
 SEEDS = 20
 
-Mistake = tuple[object, str, Callable[..., Any]]
-"""(class or module, method or function, what to put in its place)."""
+Patch = tuple[object, str, Callable[..., Any]]
+"""The class or module to patch, the attribute name, and the replacement."""
 
 
-def vote_again(self: Core, node: NodeId) -> None:
+def vote_again(self: RaftState, node: NodeId) -> None:
     self.voted_for = node
     self._save_state()
 
 
-def would_vote_again(self: RaftReplica, sender: NodeId, message: RequestVote) -> bool:
-    log = self._core.log
-    return message.term >= self._core.term and (
-        (message.last_term, message.last_position) >= (log.last_generation, log.last_position)
+def grant_second_vote(self: RaftReplica, sender: NodeId, message: RequestVote) -> bool:
+    log = self._state.log
+    return message.term >= self._state.term and (
+        (message.last_term, message.last_index) >= (log.last_term, log.last_index)
     )
 
 
-def would_vote_for_any_log(self: RaftReplica, sender: NodeId, message: RequestVote) -> bool:
-    core, role = self._core, self._role
-    if message.term == core.term and isinstance(role, Follower) and role.leader not in (None, sender):
+def grant_vote_to_any_log(self: RaftReplica, sender: NodeId, message: RequestVote) -> bool:
+    raft_state, role = self._state, self._role
+    if message.term == raft_state.term and isinstance(role, Follower) and role.leader not in (None, sender):
         return False
-    return message.term > core.term or (message.term == core.term and core.voted_for in (None, sender))
+    return message.term > raft_state.term or (
+        message.term == raft_state.term and raft_state.voted_for in (None, sender)
+    )
 
 
-def would_vote_for_the_longer_log(self: RaftReplica, sender: NodeId, message: RequestVote) -> bool:
-    return would_vote_for_any_log(self, sender, message) and message.last_position >= self._core.log.last_position
+def grant_vote_to_longer_log(self: RaftReplica, sender: NodeId, message: RequestVote) -> bool:
+    return grant_vote_to_any_log(self, sender, message) and message.last_index >= self._state.log.last_index
 
 
 def save_no_vote(term: int, voted_for: NodeId | None) -> bytes:
     return encode_hard_state(term, None)
 
 
-def take_pre_votes_for_votes(self: Candidate, sender: NodeId, message: Vote) -> None:
+def count_pre_votes_as_votes(self: Candidate, sender: NodeId, message: RequestVoteResponse) -> None:
     if not self.pre_vote or not message.granted or message.term == self.term:
-        self._answers.setdefault(sender, message.granted)
+        self._votes.setdefault(sender, message.granted)
 
 
-def truncate_in_memory(self: Core, position: int) -> None:
-    self.log.truncate_from(position)
-    self.durable_position = min(self.durable_position, position - 1)
-    self._unpersisted = deque([(ticket, min(last, position - 1)) for ticket, last in self._unpersisted])
+def truncate_in_memory(self: RaftState, index: int) -> None:
+    self.log.truncate_from(index)
+    self.durable_index = min(self.durable_index, index - 1)
+    self._unpersisted = deque([(ticket, min(last, index - 1)) for ticket, last in self._unpersisted])
 
 
 def commit_by_counting(self: Leader) -> None:
-    """`_advance_commit` without the look at the term."""
-    core = self.core
-    held_position, former_position = core.quorum.highest_quorum_value(self._match_positions), core.commit_position
-    if core.commit(held_position):
-        for entry in core.log.between(max(former_position, core.log.base_position) + 1, held_position):
-            if entry.position > self.opening_position:
+    """A copy of `_advance_commit` that omits the term check."""
+    raft_state = self.state
+    quorum_index, old_commit_index = (
+        raft_state.quorum.highest_quorum_value(self._match_indexes),
+        raft_state.commit_index,
+    )
+    if raft_state.commit(quorum_index):
+        for entry in raft_state.log.between(max(old_commit_index, raft_state.log.base_index) + 1, quorum_index):
+            if entry.index > self.noop_index:
                 self.uncommitted_bytes -= len(entry.payload)
-        self._begin_wanted_round()
+        self._maybe_begin_read_round()
         for progress in self._progress_by_id.values():
-            self._tell_commit(progress)
-        if held_position >= self._change_position:
-            self._configuration_committed()
+            self._send_commit(progress)
+        if quorum_index >= self._pending_config_index:
+            self._on_configuration_committed()
 
 
-def speaks_at_once(*kinds: type) -> Callable[[Core, NodeId, RaftMessage], None]:
-    send = Core.send
+def send_before_persist(*message_types: type) -> Callable[[RaftState, NodeId, RaftMessage], None]:
+    send = RaftState.send
 
-    def speak(self: Core, to: NodeId, message: RaftMessage) -> None:
-        if isinstance(message, kinds):
+    def patched(self: RaftState, to: NodeId, message: RaftMessage) -> None:
+        if isinstance(message, message_types):
             self.effects.messages.append(Send(to, message))
         else:
             send(self, to, message)
 
-    return speak
+    return patched
 
 
-def replace_what_matches(self: Follower, previous_position: int, message: Append, count: int) -> bool:
-    if previous_position < self.core.log.last_position:
-        self.core.truncate_from(previous_position + 1)
-    self.core.append_all(message.entries[len(message.entries) - count :])
+def truncate_matching_entries(self: Follower, previous_index: int, message: AppendEntries, count: int) -> bool:
+    if previous_index < self.state.log.last_index:
+        self.state.truncate_from(previous_index + 1)
+    self.state.append_all(message.entries[len(message.entries) - count :])
     return True
 
 
 def count_own_log_before_it_is_durable(self: Leader) -> None:
-    self._match_positions[self.core.node_id] = self.core.log.last_position
+    self._match_indexes[self.state.node_id] = self.state.log.last_index
     self._advance_commit()
 
 
-def pass_without_a_round(self: Leader, barrier: Barrier) -> None:
-    if barrier.asker is None:
-        self.core.effects.barriers_passed.append(BarrierPassed(barrier.barrier_id, self.core.commit_position))
+def confirm_read_without_round(self: Leader, read: PendingRead) -> None:
+    if read.read_nonce is None:
+        self.state.effects.reads_confirmed.append(ReadIndexConfirmed(read.read_id, self.state.commit_index))
 
 
-def ride_on_the_round_before() -> Callable[[Rounds, int, int | None], int]:
-    begin = Rounds.begin
+def reuse_previous_round() -> Callable[[HeartbeatRounds, int, int | None], int]:
+    begin = HeartbeatRounds.begin
 
-    def hasty(self: Rounds, now_ms: int, barrier_position: int | None) -> int:
-        number = begin(self, now_ms, barrier_position)
-        self._rides = deque([replace(ride, round=min(ride.round, number - 1)) for ride in self._rides])
+    def patched(self: HeartbeatRounds, now_ms: int, read_index: int | None) -> int:
+        number = begin(self, now_ms, read_index)
+        self._batches = deque([replace(batch, round=min(batch.round, number - 1)) for batch in self._batches])
         return number
 
-    return hasty
+    return patched
 
 
-def begin_round_at_what_was_handed_out(self: Leader) -> None:
-    core = self.core
-    position = core.handed_position if self._is_opened() else None
-    self._answered_rounds[core.node_id] = self.rounds.begin(core.now_ms, position)
+def begin_round_at_delivered_index(self: Leader) -> None:
+    raft_state = self.state
+    index = raft_state.delivered_index if self._is_noop_committed() else None
+    self._acked_rounds[raft_state.node_id] = self.rounds.begin(raft_state.now_ms, index)
     self._confirm_rounds()
 
 
-def tell_what_it_has_not_counted(self: Leader, progress: Progress) -> None:
-    if progress.match_position > progress.commit_told:
-        progress.commit_told = progress.match_position
-        self.core.send(progress.peer, Commit(self.core.term, progress.match_position))
+def send_match_index_as_commit(self: Leader, progress: Progress) -> None:
+    if progress.match_index > progress.sent_commit_index:
+        progress.sent_commit_index = progress.match_index
+        self.state.send(progress.peer, Commit(self.state.term, progress.match_index))
 
 
-def hand_out_what_is_not_durable() -> Callable[[Core], Effects]:
-    finish = Core.finish
+def deliver_before_durable() -> Callable[[RaftState], Effects]:
+    finish = RaftState.finish_step
 
-    def hasty(self: Core) -> Effects:
-        durable_position, self.durable_position = self.durable_position, self.commit_position
+    def patched(self: RaftState) -> Effects:
+        durable_index, self.durable_index = self.durable_index, self.commit_index
         effects = finish(self)
-        self.durable_position = durable_position
+        self.durable_index = durable_index
         return effects
 
-    return hasty
+    return patched
 
 
-def stand_without_asking(self: RaftReplica) -> None:
-    self._stand()
+def campaign_without_pre_vote(self: RaftReplica) -> None:
+    self._campaign()
 
 
-def hand_over_at_once(self: Leader) -> None:
+def transfer_without_catch_up(self: Leader) -> None:
     assert self.transfer is not None
-    self._tell_to_stand(self.transfer.target)
+    self._send_transfer_request(self.transfer.target)
 
 
-MISTAKES: dict[str, tuple[tuple[Mistake, ...], str, str | None]] = {
-    # name: (what is changed, the check that sees it first, what sees it without Raft's own invariants)
+BUGS: dict[str, tuple[tuple[Patch, ...], str, str | None]] = {
+    # name: (patches, first check to fail, first check to fail without the Raft-specific invariants)
     "vote twice in a term": (
-        ((Core, "vote_for", vote_again), (RaftReplica, "_would_vote", would_vote_again)),
+        ((RaftState, "vote_for", vote_again), (RaftReplica, "_can_grant_vote", grant_second_vote)),
         "one vote",
         "election safety",
     ),
     "forget the up-to-date check": (
-        ((RaftReplica, "_would_vote", would_vote_for_any_log),),
+        ((RaftReplica, "_can_grant_vote", grant_vote_to_any_log),),
         "election restriction",
         "leader completeness",
     ),
     "compare logs by their length alone": (
-        ((RaftReplica, "_would_vote", would_vote_for_the_longer_log),),
+        ((RaftReplica, "_can_grant_vote", grant_vote_to_longer_log),),
         "election restriction",
         "leader completeness",
     ),
     "do not save the vote": (((state, "encode_hard_state", save_no_vote),), "durable before spoken", None),
-    "count pre-votes as votes": (((Candidate, "receive_vote", take_pre_votes_for_votes),), "election by votes", None),
-    "do not record a truncation": (((Core, "truncate_from", truncate_in_memory),), "log matching", None),
-    # Without Raft's own: nothing within hundreds of seeds.
+    "count pre-votes as votes": (((Candidate, "receive_vote", count_pre_votes_as_votes),), "election by votes", None),
+    "do not record a truncation": (((RaftState, "truncate_from", truncate_in_memory),), "log matching", None),
+    # Without the Raft-specific invariants, hundreds of seeds do not detect this bug.
     "commit an earlier term's entry by counting": (
         ((Leader, "_advance_commit", commit_by_counting),),
         "commit by counting",
         None,
     ),
-    "vote before it is durable": (((Core, "send", speaks_at_once(Vote)),), "durable before spoken", None),
+    "vote before it is durable": (
+        ((RaftState, "send", send_before_persist(RequestVoteResponse)),),
+        "durable before spoken",
+        None,
+    ),
     "acknowledge before it is durable": (
-        ((Core, "send", speaks_at_once(Appended)),),
+        ((RaftState, "send", send_before_persist(AppendEntriesResponse)),),
         "durable before spoken",
         "durable quorum",
     ),
-    "truncate matching entries": (((Follower, "_save", replace_what_matches),), "durable quorum", "durable quorum"),
+    "truncate matching entries": (
+        ((Follower, "_append_new_entries", truncate_matching_entries),),
+        "durable quorum",
+        "durable quorum",
+    ),
     "a leader counts itself too early": (
-        ((Leader, "persisted", count_own_log_before_it_is_durable),),
+        ((Leader, "on_persisted", count_own_log_before_it_is_durable),),
         "durable quorum",
         "durable quorum",
     ),
-    "hand out before it is durable": (
-        ((Core, "finish", hand_out_what_is_not_durable()),),
+    "deliver an entry before it is durable": (
+        ((RaftState, "finish_step", deliver_before_durable()),),
         "durable before applied",
         "durable before applied",
     ),
-    "skip the opening entry before a barrier": (
-        ((Leader, "_is_opened", lambda self: True),),
+    "serve reads before the no-op entry is committed": (
+        ((Leader, "_is_noop_committed", lambda self: True),),
         "read barrier",
         "read barrier",
     ),
-    "pass a barrier without a round": (((Leader, "barrier", pass_without_a_round),), "read barrier", "read barrier"),
-    "ride on the round before": (((Rounds, "begin", ride_on_the_round_before()),), "read barrier", None),
-    "read what was handed out": (
-        ((Leader, "_begin_round", begin_round_at_what_was_handed_out),),
+    "confirm a read without a heartbeat round": (
+        ((Leader, "request_read_index", confirm_read_without_round),),
+        "read barrier",
+        "read barrier",
+    ),
+    "reuse the previous heartbeat round": (((HeartbeatRounds, "begin", reuse_previous_round()),), "read barrier", None),
+    "use the delivered index as the read index": (
+        ((Leader, "_begin_round", begin_round_at_delivered_index),),
         "read barrier",
         None,
     ),
-    "tell a follower to commit what it alone holds": (
-        ((Leader, "_tell_commit", tell_what_it_has_not_counted),),
+    "send a follower its match index as the commit index": (
+        ((Leader, "_send_commit", send_match_index_as_commit),),
         "durable quorum",
         "durable quorum",
     ),
-    "would have another leader": (((RaftReplica, "_leader_is_alive", lambda self: False),), "pre-vote", None),
-    "stand without asking": (((RaftReplica, "_begin_election", stand_without_asking),), "pre-vote", None),
-    "hand over to a server that lags": (((Leader, "_hand_over", hand_over_at_once),), "hand-over", None),
-    "be ready at once": (((Leader, "is_ready", lambda self: True),), "ready leader", "ready leader"),
-    "claim to be in touch": (
-        ((RaftReplica, "quorum_contact_ms", lambda self: self._core.now_ms if self._leadership().ready else None),),
+    "grant a pre-vote while the leader is alive": (
+        ((RaftReplica, "_leader_is_alive", lambda self: False),),
+        "pre-vote",
+        None,
+    ),
+    "campaign without a pre-vote": (((RaftReplica, "_begin_election", campaign_without_pre_vote),), "pre-vote", None),
+    "transfer leadership to a lagging server": (
+        ((Leader, "_maybe_trigger_transfer", transfer_without_catch_up),),
+        "hand-over",
+        None,
+    ),
+    "report readiness immediately": (((Leader, "is_ready", lambda self: True),), "ready leader", "ready leader"),
+    "claim quorum contact without evidence": (
+        ((RaftReplica, "quorum_contact_ms", lambda self: self._state.now_ms if self._leadership().ready else None),),
         "quorum contact",
         "quorum contact",
     ),
 }
 
 
-def first_seen(own: bool) -> str | None:
-    """The check that the first walk breaks which breaks any."""
-    return next((seen for seed in range(SEEDS) if (seen := seen_on(seed, own)) is not None), None)
+def first_failed_check(raft_checks: bool) -> str | None:
+    """Return the check that fails in the first failing walk, or `None` if all walks pass."""
+    return next((check for seed in range(SEEDS) if (check := failed_check(seed, raft_checks)) is not None), None)
 
 
-def seen_on(seed: int, own: bool) -> str | None:
-    """The check that a walk breaks, with or without Raft's own invariants."""
+def failed_check(seed: int, raft_checks: bool) -> str | None:
+    """Return the check that fails in one walk, with or without the Raft-specific invariants."""
     walk = Walk(PROTOCOLS["raft"], 3, seed)
     raft = RaftInvariants(walk.invariants.group)
 
-    def watch(server: Server, event: Event, effects: Effects) -> None:
-        raft.stepped(server.config.node_id, event, effects, server.running().status)
+    def on_step(server: Server, event: Event, effects: Effects) -> None:
+        raft.on_step(server.config.node_id, event, effects, server.running().status)
 
-    if own:
-        walk.lab.watchers.append(watch)
+    if raft_checks:
+        walk.lab.watchers.append(on_step)
     try:
         walk.run(STEPS)
     except Violation as violation:
@@ -257,22 +289,22 @@ def seen_on(seed: int, own: bool) -> str | None:
     return None
 
 
-@pytest.mark.parametrize("name", MISTAKES)
-def test_a_mistake_is_seen(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    changes, check, general_check = MISTAKES[name]
-    for owner, method, instead in changes:
-        monkeypatch.setattr(owner, method, instead)
-    assert first_seen(own=True) == check
+@pytest.mark.parametrize("name", BUGS)
+def test_injected_raft_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    patches, check, general_check = BUGS[name]
+    for owner, method, replacement in patches:
+        monkeypatch.setattr(owner, method, replacement)
+    assert first_failed_check(raft_checks=True) == check
     if general_check is not None:
-        assert first_seen(own=False) == general_check
+        assert first_failed_check(raft_checks=False) == general_check
 
 
-def test_what_was_committed_by_counting_could_be_lost_in_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_by_counting_also_breaks_election_restriction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Leader, "_advance_commit", commit_by_counting)
-    monkeypatch.setattr(RaftInvariants, "_check_counted", lambda self, view, last: None)
-    monkeypatch.setattr(RaftInvariants, "_check_unopened", lambda self, view, reign, position: None)
-    assert first_seen(own=True) == "election restriction"
+    monkeypatch.setattr(RaftInvariants, "_check_earlier_term_commit", lambda self, view, last: None)
+    monkeypatch.setattr(RaftInvariants, "_check_commit_before_noop", lambda self, view, leadership, index: None)
+    assert first_failed_check(raft_checks=True) == "election restriction"
 
 
-def test_without_a_mistake_nothing_is_seen() -> None:
-    assert first_seen(own=True) is None
+def test_unmodified_raft_has_no_violations() -> None:
+    assert first_failed_check(raft_checks=True) is None

@@ -1,4 +1,4 @@
-"""Each invariant, by the name of its check, seen to fail on the smallest sequence that breaks it."""
+"""Tests that each protocol-independent invariant fails on a minimal sequence that violates it."""
 
 from __future__ import annotations
 
@@ -10,47 +10,47 @@ from quorate.consensus.api.records import (
     CompactedThrough,
     Entry,
     Record,
-    Recovered,
+    RecoveredState,
     SaveEntry,
     SaveState,
     TruncateFrom,
 )
 from quorate.consensus.api.replica import (
-    BarrierPassed,
     Compacted,
     Effects,
     Event,
     InstallSnapshot,
     Leadership,
     Persisted,
-    ReadBarrier,
+    ReadIndex,
+    ReadIndexConfirmed,
     Role,
     SnapshotSent,
     Tick,
 )
 from quorate.simulation.invariants.common import GroupInvariants
-from quorate.simulation.invariants.durable_log import DurableRecords
+from quorate.simulation.invariants.durable_log import LogModel
 from quorate.simulation.runtime.violation import Violation
 
 
-def entry(position: int, generation: int = 1, text: bytes = b"") -> Entry:
-    return Entry(position, generation, text)
+def entry(index: int, term: int = 1, payload: bytes = b"") -> Entry:
+    return Entry(index, term, payload)
 
 
-class Nodes:
-    """Three nodes of one group whose replicas are made to do whatever a test wants."""
+class FakeGroup:
+    """Three nodes of one group whose replica effects are scripted by the test."""
 
     def __init__(self) -> None:
         self.group = GroupInvariants((0, 1, 2), clock_slack_s=0.002)
         self.ticket = 0
         for node in range(3):
-            self.group.built(node, Recovered(), 0)
+            self.group.on_start(node, RecoveredState(), 0)
 
     def step(self, node: int, event: Event, effects: Effects, now_ms: int = 0, true_s: float = 0.0) -> None:
-        self.group.stepped(node, event, effects, now_ms, true_s)
+        self.group.on_step(node, event, effects, now_ms, true_s)
 
     def write(self, node: int, *records: Record, install: InstallSnapshot | None = None) -> int:
-        """Returns the ticket."""
+        """Write `records` on `node` without persisting them, and return the ticket."""
         self.ticket += 1
         self.step(node, Tick(), Effects(records=list(records), ticket=self.ticket, install=install))
         return self.ticket
@@ -59,419 +59,426 @@ class Nodes:
         self.step(node, Persisted(self.ticket), Effects())
 
     def save(self, nodes: str, *entries: Entry) -> None:
-        """The entries become durable on these nodes ("01")."""
+        """Make `entries` durable on `nodes`, given as a string of digits such as "01"."""
         for node in map(int, nodes):
             self.write(node, *map(SaveEntry, entries))
             self.persist(node)
 
-    def hand_out(self, node: int, *entries: Entry) -> None:
+    def deliver(self, node: int, *entries: Entry) -> None:
         self.step(node, Tick(), Effects(committed=list(entries)))
 
     def commit(self, *entries: Entry) -> None:
-        """Durable everywhere, handed out everywhere."""
+        """Make `entries` durable and deliver them on all nodes."""
         self.save("012", *entries)
         for node in range(3):
-            self.hand_out(node, *entries)
+            self.deliver(node, *entries)
 
     def lead(
-        self, node: int, generation: int, *, ready: bool = False, leader: int | None = None, true_s: float = 0.0
+        self, node: int, term: int, *, ready: bool = False, leader: int | None = None, true_s: float = 0.0
     ) -> None:
-        """The node leads; with `leader` it follows that one."""
+        """Make `node` the leader, or a follower of `leader` if that is given."""
         role = Role.LEADER if leader is None else Role.FOLLOWER
-        leadership = Leadership(role, node if leader is None else leader, generation, ready)
+        leadership = Leadership(role, node if leader is None else leader, term, ready)
         self.step(node, Tick(), Effects(leadership=leadership), int(true_s * 1000), true_s)
 
 
-def two_leaders(nodes: Nodes) -> None:
+def two_leaders(nodes: FakeGroup) -> None:
     nodes.lead(0, 1)
     nodes.lead(1, 1)
 
 
-def one_follows_another_leader(nodes: Nodes) -> None:
+def follower_of_different_leader(nodes: FakeGroup) -> None:
     nodes.lead(0, 1)
     nodes.lead(2, 1, leader=1)
 
 
-def led_again_after_a_restart(nodes: Nodes) -> None:
+def same_term_led_after_restart(nodes: FakeGroup) -> None:
     nodes.lead(0, 1)
-    nodes.group.built(0, Recovered(), 0)
+    nodes.group.on_start(0, RecoveredState(), 0)
     nodes.lead(0, 1)
 
 
-def another_entry_of_one_generation(nodes: Nodes) -> None:
-    nodes.save("0", entry(1, text=b"a"))
-    nodes.save("1", entry(1, text=b"b"))
+def different_entries_in_same_term(nodes: FakeGroup) -> None:
+    nodes.save("0", entry(1, payload=b"a"))
+    nodes.save("1", entry(1, payload=b"b"))
 
 
-def another_entry_before(nodes: Nodes) -> None:
+def different_preceding_entries(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1, 1), entry(2, 3))
     nodes.save("1", entry(1, 2), entry(2, 3))
 
 
-def the_same_entry_object_after_another(nodes: Nodes) -> None:
+def shared_entry_with_different_predecessors(nodes: FakeGroup) -> None:
     shared = entry(2, 3)
     nodes.save("0", entry(1, 1), shared)
     nodes.save("1", entry(1, 2), shared)
 
 
-def a_gap_in_the_log(nodes: Nodes) -> None:
+def gap_in_log(nodes: FakeGroup) -> None:
     nodes.save("0", entry(2))
 
 
-def elected_without_a_committed_entry(nodes: Nodes) -> None:
+def elected_without_a_committed_entry(nodes: FakeGroup) -> None:
     nodes.save("01", entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
     nodes.lead(2, 2)
 
 
-def elected_with_another_entry(nodes: Nodes) -> None:
+def elected_with_conflicting_entry(nodes: FakeGroup) -> None:
     nodes.save("01", entry(1, 1))
     nodes.save("2", entry(1, 2))
-    nodes.hand_out(0, entry(1, 1))
+    nodes.deliver(0, entry(1, 1))
     nodes.lead(2, 3)
 
 
-def another_entry_is_handed_out(nodes: Nodes) -> None:
+def conflicting_entry_delivered(nodes: FakeGroup) -> None:
     nodes.save("01", entry(1, 1))
     nodes.save("2", entry(1, 2))
-    nodes.hand_out(0, entry(1, 1))
-    nodes.hand_out(2, entry(1, 2))
+    nodes.deliver(0, entry(1, 1))
+    nodes.deliver(2, entry(1, 2))
 
 
-def handed_out_twice(nodes: Nodes) -> None:
+def delivered_twice(nodes: FakeGroup) -> None:
     nodes.commit(entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
 
 
-def handed_out_with_a_gap(nodes: Nodes) -> None:
+def delivered_with_gap(nodes: FakeGroup) -> None:
     nodes.save("012", entry(1), entry(2))
-    nodes.hand_out(0, entry(2))
+    nodes.deliver(0, entry(2))
 
 
-def handed_out_and_truncated(nodes: Nodes) -> None:
+def delivered_then_truncated(nodes: FakeGroup) -> None:
     nodes.commit(entry(1))
     nodes.write(0, TruncateFrom(1))
 
 
-def installed_backwards(nodes: Nodes) -> None:
+def older_snapshot_installed(nodes: FakeGroup) -> None:
     nodes.commit(entry(1), entry(2))
     nodes.write(0, CompactedThrough(1, 1), install=InstallSnapshot(1, 1))
 
 
-def committed_on_a_minority(nodes: Nodes) -> None:
+def committed_on_a_minority(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
 
 
-def committed_before_the_second_persisted(nodes: Nodes) -> None:
+def committed_before_quorum_persisted(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1))
     nodes.write(1, SaveEntry(entry(1)))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
 
 
-def known_to_be_committed_too_early(nodes: Nodes) -> None:
+def commit_learned_too_early(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1))
     nodes.group.learn_commit(0, 1)
 
 
-def committed_and_then_forgotten_by_a_quorum(nodes: Nodes) -> None:
+def committed_entry_loses_quorum(nodes: FakeGroup) -> None:
     nodes.save("01", entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
     nodes.write(1, TruncateFrom(1))
 
 
-def handed_out_before_it_is_durable_here(nodes: Nodes) -> None:
+def delivered_before_locally_durable(nodes: FakeGroup) -> None:
     nodes.save("01", entry(1))
     nodes.write(2, SaveEntry(entry(1)))
-    nodes.hand_out(2, entry(1))
+    nodes.deliver(2, entry(1))
 
 
-def a_snapshot_of_what_was_not_applied(nodes: Nodes) -> None:
+def snapshot_of_unapplied_entries(nodes: FakeGroup) -> None:
     nodes.commit(entry(1))
     nodes.save("0", entry(2))
     nodes.step(0, Compacted(2), Effects())
 
 
-def compacted_beyond_what_was_applied(nodes: Nodes) -> None:
+def compacted_beyond_applied_index(nodes: FakeGroup) -> None:
     nodes.save("012", entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
     nodes.write(1, CompactedThrough(1, 1))
 
 
-def installed_what_is_not_committed(nodes: Nodes) -> None:
+def uncommitted_snapshot_installed(nodes: FakeGroup) -> None:
     nodes.write(0, CompactedThrough(1, 1), install=InstallSnapshot(1, 1))
 
 
-def installed_another_history(nodes: Nodes) -> None:
+def conflicting_snapshot_installed(nodes: FakeGroup) -> None:
     nodes.save("01", entry(1, 1))
-    nodes.hand_out(0, entry(1, 1))
+    nodes.deliver(0, entry(1, 1))
     nodes.write(2, CompactedThrough(1, 2), install=InstallSnapshot(1, 2))
 
 
-def ready_before_earlier_entries_are_handed_out(nodes: Nodes) -> None:
+def ready_before_earlier_entries_delivered(nodes: FakeGroup) -> None:
     nodes.save("012", entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
     nodes.lead(1, 2, ready=True)
 
 
-def a_barrier_that_misses_a_commit(nodes: Nodes) -> None:
+def read_index_misses_commit(nodes: FakeGroup) -> None:
     nodes.commit(entry(1))
-    nodes.step(2, ReadBarrier(7), Effects())
-    nodes.step(2, Tick(), Effects(barriers_passed=[BarrierPassed(7, 0)]))
+    nodes.step(2, ReadIndex(7), Effects())
+    nodes.step(2, Tick(), Effects(reads_confirmed=[ReadIndexConfirmed(7, 0)]))
 
 
-def a_barrier_beyond_what_is_safe(nodes: Nodes) -> None:
+def read_index_beyond_commit(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1))
-    nodes.step(0, ReadBarrier(7), Effects())
-    nodes.step(0, Tick(), Effects(barriers_passed=[BarrierPassed(7, 1)]))
+    nodes.step(0, ReadIndex(7), Effects())
+    nodes.step(0, Tick(), Effects(reads_confirmed=[ReadIndexConfirmed(7, 1)]))
 
 
-def a_barrier_passes_twice(nodes: Nodes) -> None:
-    nodes.step(0, ReadBarrier(7), Effects(barriers_passed=[BarrierPassed(7, 0)]))
-    nodes.step(0, Tick(), Effects(barriers_passed=[BarrierPassed(7, 0)]))
+def read_confirmed_twice(nodes: FakeGroup) -> None:
+    nodes.step(0, ReadIndex(7), Effects(reads_confirmed=[ReadIndexConfirmed(7, 0)]))
+    nodes.step(0, Tick(), Effects(reads_confirmed=[ReadIndexConfirmed(7, 0)]))
 
 
-def a_barrier_passes_and_fails(nodes: Nodes) -> None:
-    nodes.step(0, ReadBarrier(7), Effects(barriers_passed=[BarrierPassed(7, 0)]))
-    nodes.step(0, Tick(), Effects(barriers_failed=[7]))
+def read_confirmed_and_failed(nodes: FakeGroup) -> None:
+    nodes.step(0, ReadIndex(7), Effects(reads_confirmed=[ReadIndexConfirmed(7, 0)]))
+    nodes.step(0, Tick(), Effects(reads_failed=[7]))
 
 
-def contact_after_another_election(nodes: Nodes) -> None:
+def contact_after_another_election(nodes: FakeGroup) -> None:
     nodes.lead(0, 1, ready=True, true_s=1.0)
     nodes.lead(1, 2, true_s=2.0)
     nodes.step(0, Tick(), Effects(), now_ms=2003, true_s=2.003)
     nodes.group.check_contact(0, 2003)
 
 
-def contact_without_leading(nodes: Nodes) -> None:
+def contact_without_leading(nodes: FakeGroup) -> None:
     nodes.group.check_contact(0, 0)
 
 
-def contact_in_the_future(nodes: Nodes) -> None:
+def contact_in_the_future(nodes: FakeGroup) -> None:
     nodes.lead(0, 1, ready=True)
     nodes.group.check_contact(0, 1)
 
 
-def the_generation_goes_back(nodes: Nodes) -> None:
+def term_decreases(nodes: FakeGroup) -> None:
     nodes.lead(0, 2)
     nodes.lead(0, 1, leader=1)
 
 
-def an_entry_is_gone_after_a_crash(nodes: Nodes) -> None:
+def entry_lost_in_crash(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1), entry(2))
-    nodes.group.built(0, Recovered(entries=(entry(1),)), 0)
+    nodes.group.on_start(0, RecoveredState(entries=(entry(1),)), 0)
 
 
-def a_vote_is_gone_after_a_crash(nodes: Nodes) -> None:
+def vote_lost_in_crash(nodes: FakeGroup) -> None:
     nodes.write(0, SaveState(b"term 1"))
     nodes.write(0, SaveState(b"term 2"))
     nodes.persist(0)
-    nodes.group.built(0, Recovered(b"term 1"), 0)
+    nodes.group.on_start(0, RecoveredState(b"term 1"), 0)
 
 
-def a_later_record_survives_without_an_earlier_one(nodes: Nodes) -> None:
+def later_record_survives_without_earlier(nodes: FakeGroup) -> None:
     nodes.write(0, SaveState(b"term 2"))
     nodes.write(0, SaveEntry(entry(1)))
-    nodes.group.built(0, Recovered(None, entries=(entry(1),)), 0)
+    nodes.group.on_start(0, RecoveredState(None, entries=(entry(1),)), 0)
 
 
-def truncated_entries_come_back(nodes: Nodes) -> None:
+def truncated_entries_reappear(nodes: FakeGroup) -> None:
     nodes.save("0", entry(1, 1), entry(2, 1))
     nodes.write(0, TruncateFrom(2))
     nodes.persist(0)
-    nodes.group.built(0, Recovered(entries=(entry(1, 1), entry(2, 1))), 0)
+    nodes.group.on_start(0, RecoveredState(entries=(entry(1, 1), entry(2, 1))), 0)
 
 
-def a_compaction_is_gone_after_a_crash(nodes: Nodes) -> None:
+def compaction_lost_in_crash(nodes: FakeGroup) -> None:
     nodes.commit(entry(1), entry(2))
     nodes.write(0, CompactedThrough(1, 1))
     nodes.persist(0)
-    nodes.group.built(0, Recovered(entries=(entry(1), entry(2))), 0)
+    nodes.group.on_start(0, RecoveredState(entries=(entry(1), entry(2))), 0)
 
 
-BREACHES: dict[str, tuple[Callable[[Nodes], None], ...]] = {
-    "election safety": (two_leaders, one_follows_another_leader, led_again_after_a_restart),
+VIOLATING_SCENARIOS: dict[str, tuple[Callable[[FakeGroup], None], ...]] = {
+    "election safety": (two_leaders, follower_of_different_leader, same_term_led_after_restart),
     "log matching": (
-        another_entry_of_one_generation,
-        another_entry_before,
-        the_same_entry_object_after_another,
-        a_gap_in_the_log,
+        different_entries_in_same_term,
+        different_preceding_entries,
+        shared_entry_with_different_predecessors,
+        gap_in_log,
     ),
-    "leader completeness": (elected_without_a_committed_entry, elected_with_another_entry),
+    "leader completeness": (elected_without_a_committed_entry, elected_with_conflicting_entry),
     "state machine safety": (
-        another_entry_is_handed_out,
-        handed_out_twice,
-        handed_out_with_a_gap,
-        handed_out_and_truncated,
-        installed_backwards,
+        conflicting_entry_delivered,
+        delivered_twice,
+        delivered_with_gap,
+        delivered_then_truncated,
+        older_snapshot_installed,
     ),
     "durable quorum": (
         committed_on_a_minority,
-        committed_before_the_second_persisted,
-        known_to_be_committed_too_early,
-        committed_and_then_forgotten_by_a_quorum,
+        committed_before_quorum_persisted,
+        commit_learned_too_early,
+        committed_entry_loses_quorum,
     ),
-    "durable before applied": (handed_out_before_it_is_durable_here,),
+    "durable before applied": (delivered_before_locally_durable,),
     "snapshot": (
-        a_snapshot_of_what_was_not_applied,
-        compacted_beyond_what_was_applied,
-        installed_what_is_not_committed,
-        installed_another_history,
+        snapshot_of_unapplied_entries,
+        compacted_beyond_applied_index,
+        uncommitted_snapshot_installed,
+        conflicting_snapshot_installed,
     ),
-    "ready leader": (ready_before_earlier_entries_are_handed_out,),
+    "ready leader": (ready_before_earlier_entries_delivered,),
     "read barrier": (
-        a_barrier_that_misses_a_commit,
-        a_barrier_beyond_what_is_safe,
-        a_barrier_passes_twice,
-        a_barrier_passes_and_fails,
+        read_index_misses_commit,
+        read_index_beyond_commit,
+        read_confirmed_twice,
+        read_confirmed_and_failed,
     ),
     "quorum contact": (contact_after_another_election, contact_without_leading, contact_in_the_future),
-    "generation order": (the_generation_goes_back,),
+    "generation order": (term_decreases,),
     "durability": (
-        an_entry_is_gone_after_a_crash,
-        a_vote_is_gone_after_a_crash,
-        a_later_record_survives_without_an_earlier_one,
-        truncated_entries_come_back,
-        a_compaction_is_gone_after_a_crash,
+        entry_lost_in_crash,
+        vote_lost_in_crash,
+        later_record_survives_without_earlier,
+        truncated_entries_reappear,
+        compaction_lost_in_crash,
     ),
 }
 
 
 @pytest.mark.parametrize(
-    ("check", "breach"),
-    [pytest.param(check, breach, id=breach.__name__) for check, breaches in BREACHES.items() for breach in breaches],
+    ("check", "scenario"),
+    [
+        pytest.param(check, scenario, id=scenario.__name__)
+        for check, scenarios in VIOLATING_SCENARIOS.items()
+        for scenario in scenarios
+    ],
 )
-def test_a_breach_is_seen(check: str, breach: Callable[[Nodes], None]) -> None:
-    with pytest.raises(Violation) as seen:
-        breach(Nodes())
-    assert seen.value.check == check
+def test_violation_is_detected_by_expected_check(check: str, scenario: Callable[[FakeGroup], None]) -> None:
+    with pytest.raises(Violation) as caught:
+        scenario(FakeGroup())
+    assert caught.value.check == check
 
 
-# --- what must not be taken for a breach ---------------------------------------------------------
+# --- valid behavior that must not be reported --------------------------------------------------------------
 
 
-@pytest.mark.parametrize("first", ["leader", "follower that hears of its leader in the same step"])
-def test_a_leader_whose_election_is_known_late_owes_nothing_to_what_a_later_one_committed(first: str) -> None:
-    """Node 2 wins generation 2 by node 1's vote, which is late; meanwhile node 0 finds its own entry of generation 1
-    again, and commits it in generation 3.  (Seed 281 of `--protocol paxos` with three nodes.)"""
-    nodes = Nodes()
+@pytest.mark.parametrize("first", ["leader", "follower that learns of its leader in the same step"])
+def test_late_leader_need_not_have_entries_committed_in_later_term(first: str) -> None:
+    """Regression test for seed 281 of `--protocol paxos` with three nodes.
+
+    Node 2 wins term 2 with a delayed vote from node 1. Meanwhile, node 0 recovers its own entry from term 1 and commits
+    it in term 3.
+    """
+    nodes = FakeGroup()
     nodes.lead(0, 1)
     nodes.save("0", entry(1, 1))
     nodes.lead(0, 3)
     nodes.save("01", entry(1, 1))
     if first == "leader":
-        nodes.hand_out(0, entry(1, 1))
+        nodes.deliver(0, entry(1, 1))
     else:
         nodes.step(1, Tick(), Effects(committed=[entry(1, 1)], leadership=Leadership(Role.FOLLOWER, 0, 3, False)))
     nodes.lead(2, 2)
     nodes.lead(2, 2, ready=True)
 
 
-def test_what_was_under_way_may_survive_a_crash_up_to_any_record() -> None:
+def test_any_prefix_of_in_flight_records_may_survive_crash() -> None:
     saved = [entry(1), entry(2), entry(3)]
     for survived in range(4):
-        nodes = Nodes()
+        nodes = FakeGroup()
         nodes.write(0, SaveState(b"term 1"))
         nodes.persist(0)
         nodes.write(0, SaveEntry(saved[0]), SaveEntry(saved[1]))
         nodes.write(0, SaveEntry(saved[2]))
-        nodes.group.built(0, Recovered(b"term 1", entries=tuple(saved[:survived])), 0)
-        # What was found is durable now, and is asked for the next time.
-        nodes.group.built(0, Recovered(b"term 1", entries=tuple(saved[:survived])), 0)
+        nodes.group.on_start(0, RecoveredState(b"term 1", entries=tuple(saved[:survived])), 0)
+        # The recovered entries are now durable, so the next restart must recover them too.
+        nodes.group.on_start(0, RecoveredState(b"term 1", entries=tuple(saved[:survived])), 0)
         if survived:
             with pytest.raises(Violation):
-                nodes.group.built(0, Recovered(b"term 1", entries=tuple(saved[: survived - 1])), 0)
+                nodes.group.on_start(0, RecoveredState(b"term 1", entries=tuple(saved[: survived - 1])), 0)
 
 
-def test_of_a_damaged_disk_nothing_is_asked_but_only_once() -> None:
-    nodes = Nodes()
+def test_corrupt_disk_skips_durability_check_for_one_restart() -> None:
+    nodes = FakeGroup()
     nodes.save("0", entry(1), entry(2))
-    nodes.group.damaged(0)
-    nodes.group.built(0, Recovered(entries=(entry(1),)), 0)
+    nodes.group.on_disk_corrupted(0)
+    nodes.group.on_start(0, RecoveredState(entries=(entry(1),)), 0)
     with pytest.raises(Violation):
-        nodes.group.built(0, Recovered(), 0)
+        nodes.group.on_start(0, RecoveredState(), 0)
 
 
-def test_an_entry_that_a_damaged_node_forgot_does_not_count_for_a_quorum() -> None:
-    nodes = Nodes()
+def test_entry_lost_to_corruption_does_not_count_toward_quorum() -> None:
+    nodes = FakeGroup()
     nodes.save("01", entry(1))
-    nodes.group.damaged(1)
-    nodes.group.built(1, Recovered(), 0)
+    nodes.group.on_disk_corrupted(1)
+    nodes.group.on_start(1, RecoveredState(), 0)
     with pytest.raises(Violation):
-        nodes.hand_out(0, entry(1))
+        nodes.deliver(0, entry(1))
 
 
-def test_a_committed_entry_may_be_truncated_where_a_quorum_keeps_it() -> None:
-    nodes = Nodes()
+def test_committed_entry_may_be_truncated_if_quorum_keeps_it() -> None:
+    nodes = FakeGroup()
     nodes.save("012", entry(1))
-    nodes.hand_out(0, entry(1))
+    nodes.deliver(0, entry(1))
     nodes.write(2, TruncateFrom(1))
     assert nodes.group.counts.truncations == 1
 
 
-def test_a_leader_elected_late_in_an_old_generation_need_not_have_newer_entries() -> None:
-    nodes = Nodes()
+def test_leader_elected_late_in_old_term_need_not_have_newer_entries() -> None:
+    nodes = FakeGroup()
     nodes.save("01", entry(1, 5))
-    nodes.hand_out(0, entry(1, 5))
+    nodes.deliver(0, entry(1, 5))
     nodes.lead(2, 4)
     nodes.lead(2, 4, ready=True)
 
 
-def test_a_barrier_waits_for_an_answer_until_it_passes_or_fails_or_its_node_starts_anew() -> None:
-    nodes = Nodes()
-    for barrier_id in (1, 2, 3):
-        nodes.step(0, ReadBarrier(barrier_id), Effects())
-    nodes.step(0, Tick(), Effects(barriers_passed=[BarrierPassed(1, 0)], barriers_failed=[3]))
-    assert nodes.group.unanswered_barriers(0) == [2]
-    assert nodes.group.unanswered_barriers(1) == []
-    nodes.group.built(0, Recovered(), 0)
-    assert nodes.group.unanswered_barriers(0) == []
+def test_read_is_pending_until_confirmed_failed_or_node_restarts() -> None:
+    nodes = FakeGroup()
+    for read_id in (1, 2, 3):
+        nodes.step(0, ReadIndex(read_id), Effects())
+    nodes.step(0, Tick(), Effects(reads_confirmed=[ReadIndexConfirmed(1, 0)], reads_failed=[3]))
+    assert nodes.group.pending_read_ids(0) == [2]
+    assert nodes.group.pending_read_ids(1) == []
+    nodes.group.on_start(0, RecoveredState(), 0)
+    assert nodes.group.pending_read_ids(0) == []
 
 
-def test_a_barrier_may_pass_at_a_position_that_only_its_leader_knows_to_be_committed() -> None:
-    nodes = Nodes()
+def test_read_index_may_be_known_as_committed_only_to_leader() -> None:
+    nodes = FakeGroup()
     nodes.save("12", entry(1))
-    nodes.step(0, ReadBarrier(1), Effects())
-    nodes.step(0, Tick(), Effects(barriers_passed=[BarrierPassed(1, 1)]))
+    nodes.step(0, ReadIndex(1), Effects())
+    nodes.step(0, Tick(), Effects(reads_confirmed=[ReadIndexConfirmed(1, 1)]))
 
 
-def test_contact_is_judged_by_the_true_time_of_the_step_that_it_names() -> None:
-    nodes = Nodes()
+def test_quorum_contact_is_checked_against_true_time() -> None:
+    nodes = FakeGroup()
     nodes.lead(0, 1, ready=True, true_s=1.0)
-    # Node 0's clock is far ahead, and goes at half speed.
+    # Node 0's clock is far ahead and runs at half speed.
     nodes.step(0, Tick(), Effects(), now_ms=50_000, true_s=2.0)
     nodes.lead(1, 2, true_s=2.5)
     nodes.step(0, Tick(), Effects(), now_ms=50_250, true_s=2.501)
     nodes.group.check_contact(0, 50_000)
-    nodes.group.check_contact(0, 50_250)  # may have begun before the election, for all that its milliseconds say
+    nodes.group.check_contact(0, 50_250)  # at millisecond resolution, this step may precede the election
     nodes.step(0, Tick(), Effects(), now_ms=50_300, true_s=2.6)
     with pytest.raises(Violation):
         nodes.group.check_contact(0, 50_300)
 
 
-def test_an_installed_snapshot_stands_for_what_it_covers() -> None:
-    nodes = Nodes()
+def test_installed_snapshot_counts_as_the_entries_it_covers() -> None:
+    nodes = FakeGroup()
     nodes.save("01", entry(1), entry(2), entry(3))
-    nodes.hand_out(0, entry(1), entry(2))
+    nodes.deliver(0, entry(1), entry(2))
     nodes.write(0, CompactedThrough(2, 1))
     nodes.step(0, SnapshotSent(2, 2), Effects())
     nodes.write(2, CompactedThrough(2, 1), install=InstallSnapshot(2, 1))
     nodes.persist(2)
     nodes.save("2", entry(3))
-    nodes.hand_out(2, entry(3))
+    nodes.deliver(2, entry(3))
     nodes.lead(2, 2)
     assert nodes.group.counts.snapshots_installed == nodes.group.counts.snapshots_sent == 1
 
 
-# --- the records -------------------------------------------------------------------------------
+# --- log model -------------------------------------------------------------------------------------------
 
 
-def test_records_fold_as_a_log_is_read_back() -> None:
-    records = DurableRecords(Recovered())
+def test_log_model_replays_records_like_wal_recovery() -> None:
+    records = LogModel(RecoveredState())
     for record in (
         SaveEntry(entry(1)),
         SaveEntry(entry(2)),
-        SaveEntry(entry(4)),  # out of order, as some protocols accept
+        SaveEntry(entry(4)),  # out of order, which some protocols allow
         SaveEntry(entry(3)),
         SaveState(b"x"),
         TruncateFrom(4),
@@ -480,10 +487,10 @@ def test_records_fold_as_a_log_is_read_back() -> None:
         SaveEntry(entry(1, 2)),
     ):
         records.write(record)
-    assert records.recover() == Recovered(b"x", CompactedThrough(1, 1), (entry(2), entry(3)))
+    assert records.recover() == RecoveredState(b"x", CompactedThrough(1, 1), (entry(2), entry(3)))
     records.write(CompactedThrough(9, 2))
-    assert records.recover() == Recovered(b"x", CompactedThrough(9, 2))
+    assert records.recover() == RecoveredState(b"x", CompactedThrough(9, 2))
     records.write(SaveEntry(entry(10, 2)))
-    assert [records.generation_at(position) for position in (8, 9, 10, 11)] == [None, 2, 2, None]
+    assert [records.term_at(index) for index in (8, 9, 10, 11)] == [None, 2, 2, None]
     records.write(TruncateFrom(10))
-    assert (records.entries, records.end_position) == ({}, 9)
+    assert (records.entries, records.end_index) == ({}, 9)

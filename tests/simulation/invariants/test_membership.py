@@ -1,4 +1,4 @@
-"""Each step from one committed configuration to the next that must not be, and those that may."""
+"""Tests for the invariant on transitions between committed configurations."""
 
 from __future__ import annotations
 
@@ -8,34 +8,38 @@ from quorate.consensus.api.membership import Configuration
 from quorate.simulation.invariants.membership import ChangeCounts, ConfigurationHistory
 from quorate.simulation.runtime.violation import Violation
 
-FIRST = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
-WITH_LEARNER = Configuration.make(1, FIRST.voters, {3: "d"})
-JOINT = Configuration.make(2, {0: "a", 1: "b", 3: "d"}, {}, FIRST.voters)
+INITIAL = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
+WITH_LEARNER = Configuration.make(1, INITIAL.voters, {3: "d"})
+JOINT = Configuration.make(2, {0: "a", 1: "b", 3: "d"}, {}, INITIAL.voters)
 FINAL = Configuration.make(2, JOINT.voters)
 
 
 def history(*committed: Configuration) -> ConfigurationHistory:
-    found = ConfigurationHistory()
-    found.begin(FIRST)
-    for place, configuration in enumerate(committed):
-        found.commit(10 + place, configuration, leader=2)
-    return found
+    configurations = ConfigurationHistory()
+    configurations.set_initial(INITIAL)
+    for offset, configuration in enumerate(committed):
+        configurations.commit(10 + offset, configuration, leader=2)
+    return configurations
 
 
-def test_a_replacement_by_joint_consensus() -> None:
-    found = history(WITH_LEARNER, JOINT, FINAL)
-    assert found.latest == FINAL and found.position == 12
-    assert found.counts == ChangeCounts(
+def test_replacement_by_joint_consensus_is_valid() -> None:
+    configurations = history(WITH_LEARNER, JOINT, FINAL)
+    assert configurations.latest == FINAL and configurations.index == 12
+    assert configurations.counts == ChangeCounts(
         configuration_changes=3, joint_configurations=1, learners_promoted=1, members_removed=1, leaders_removed=1
     )
 
 
-def test_a_refill() -> None:
-    without = Configuration.make(2, {0: "a", 1: "b"}, {2: "new"}, FIRST.voters)
-    settled = Configuration.make(2, without.voters, without.learners)
-    back = Configuration.make(3, {0: "a", 1: "b", 2: "new"}, {}, without.voters)
-    found = history(without, settled, back, Configuration.make(3, back.voters))
-    assert (found.counts.refills, found.counts.members_removed, found.counts.learners_promoted) == (1, 0, 1)
+def test_resync_with_new_incarnation_is_valid() -> None:
+    demoted = Configuration.make(2, {0: "a", 1: "b"}, {2: "new"}, INITIAL.voters)
+    settled = Configuration.make(2, demoted.voters, demoted.learners)
+    promoted = Configuration.make(3, {0: "a", 1: "b", 2: "new"}, {}, demoted.voters)
+    configurations = history(demoted, settled, promoted, Configuration.make(3, promoted.voters))
+    assert (
+        configurations.counts.refills,
+        configurations.counts.members_removed,
+        configurations.counts.learners_promoted,
+    ) == (1, 0, 1)
 
 
 @pytest.mark.parametrize(
@@ -47,17 +51,29 @@ def test_a_refill() -> None:
         (WITH_LEARNER, FINAL),
         (Configuration.make(2, {0: "a", 1: "b"}),),
         (JOINT,),
-        (Configuration.make(1, FIRST.voters, {3: "other"}), JOINT),
-        (WITH_LEARNER, Configuration.make(1, JOINT.voters, {}, FIRST.voters)),
+        (Configuration.make(1, INITIAL.voters, {3: "other"}), JOINT),
+        (WITH_LEARNER, Configuration.make(1, JOINT.voters, {}, INITIAL.voters)),
         (WITH_LEARNER, Configuration.make(2, JOINT.voters, {}, {0: "a", 1: "b"})),
         (Configuration.make(2, {0: "a", 1: "b", 2: "new"}),),
     ],
     ids=[
-        *("version falls", "joint given up", "joint twice", "not jointly", "removed at once", "no learner before"),
-        *("learner of another folder", "joint without a version", "joint with others", "another folder at once"),
+        *(
+            "version decreases",
+            "joint abandoned",
+            "joint twice",
+            "joint skipped",
+            "removed without joint",
+            "voter was never a learner",
+        ),
+        *(
+            "learner of another incarnation",
+            "joint without a new version",
+            "joint with wrong old voters",
+            "incarnation changed without joint",
+        ),
     ],
 )
-def test_what_must_not_follow(committed: tuple[Configuration, ...]) -> None:
+def test_invalid_configuration_transition_is_detected(committed: tuple[Configuration, ...]) -> None:
     history(*committed[:-1])
     with pytest.raises(Violation, match="configuration chain"):
         history(*committed)

@@ -1,4 +1,4 @@
-"""Whole nodes under observation: sound ones stay unsuspected whatever happens, and what is broken is seen."""
+"""Tests that the observer detects broken nodes and never reports correct ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import NodeExists, ZooKeeperError
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Recovered, SaveState
+from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import ConsensusProtocol, Message, Receive, ReplicaConfig, Tick
 from quorate.consensus.raft.messages import RaftMessage, RequestVote
 from quorate.node.config.config import LimitsConfig, StorageConfig
@@ -27,12 +27,16 @@ from quorate.services.zookeeper.store.tree import EPHEMERAL, Result
 from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host
 from quorate.simulation.invariants.membership import ChangeCounts
 from quorate.simulation.invariants.observer import Observer
-from quorate.simulation.invariants.state_hash import StoreAgreement
-from quorate.simulation.runtime.message_faults import MailboxFaults, MailboxRates
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.message_faults import MessageFaultRates, MessageFaults
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
-from quorate.simulation.workloads.zookeeper.observed_store import FinelySlicedStore, ObservedStore, observed_zookeeper
-from quorate.storage.wal.log import Log
+from quorate.simulation.workloads.zookeeper.observed_store import (
+    ObservedStore,
+    SmallChunkStore,
+    make_observed_zookeeper,
+)
+from quorate.storage.wal.log import WriteAheadLog
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Create, Op
 
 NODES = 3
@@ -44,25 +48,25 @@ SETTINGS = ClusterSettings(
 )
 
 
-class Run:
-    """A simulated cluster, under observation or not, with clients that write all the time."""
+class ClusterRun:
+    """A simulated cluster, with or without an observer, whose clients write continuously."""
 
     def __init__(self, seed: int, observed: bool = True) -> None:
         self.simulation = Simulation(seed)
         self.random = Random(f"{seed}/test")
         self.violations: list[Violation] = []
-        self.notes: list[tuple[int, str, str]] = []
+        self.trace_events: list[tuple[int, str, str]] = []
         self.written = 0
-        self.mailbox = MailboxFaults(Random(f"{seed}/mailbox"))
-        note = lambda node, kind, text: self.notes.append((node, kind, text))  # noqa: E731
-        self.observer = Observer(range(NODES), self.violations.append, self.mailbox, note)
-        self.agreement = StoreAgreement(self.observer.violated)
+        self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
+        record_event = lambda node, kind, text: self.trace_events.append((node, kind, text))  # noqa: E731
+        self.observer = Observer(range(NODES), self.violations.append, self.message_faults, record_event)
+        self.hash_checker = StateHashChecker(self.observer.report_violation)
         if observed:
             self.cluster = SimulatedCluster(self.simulation, SETTINGS, protocols=self._protocols, service=self._service)
         else:
-            unobserved = replace(ZOOKEEPER, create_store=FinelySlicedStore)
+            unobserved = replace(ZOOKEEPER, create_store=SmallChunkStore)
             self.cluster = SimulatedCluster(self.simulation, SETTINGS, service=lambda _: unobserved)
-        self.cluster.on_end = lambda node, error, served: self.violations.append(Violation("end", repr(error)))
+        self.cluster.on_exit = lambda node, error, served: self.violations.append(Violation("end", repr(error)))
         for node in range(NODES):
             self.cluster.start(node)
         for client in range(3):
@@ -70,11 +74,11 @@ class Run:
             self.simulation.start(machine, self._write(client))
 
     def _protocols(self, node: int) -> Mapping[str, ConsensusProtocol]:
-        receive = lambda sender, items: self.cluster.nodes[node].received(sender, items)  # noqa: E731
+        receive = lambda sender, items: self.cluster.nodes[node].on_messages(sender, items)  # noqa: E731
         return self.observer.protocols(node, [SERVICE_GROUP, CLUSTER_GROUP], self.cluster.machine(node).true_s, receive)
 
     def _service(self, node: int) -> Service:
-        return observed_zookeeper(self.agreement, node)
+        return make_observed_zookeeper(self.hash_checker, node)
 
     async def _write(self, number: int) -> None:
         random = Random(number)
@@ -93,89 +97,89 @@ class Run:
                 client.abandon()
                 await asyncio.sleep(0.1)
 
-    def go_on(self, seconds: float) -> None:
-        self.simulation.pass_until(self.simulation.now_s + seconds)
+    def advance(self, seconds: float) -> None:
+        self.simulation.run_until(self.simulation.now_s + seconds)
 
     def leader(self) -> int:
         for _ in range(300):
             leader = self.cluster.leader()
             if leader is not None:
                 return leader
-            self.go_on(0.1)
+            self.advance(0.1)
         raise AssertionError(f"no leader: {self.cluster.describe()}")
 
 
 @pytest.mark.thorough
-def test_sound_nodes_are_not_suspected_through_crashes_and_a_bad_network() -> None:
-    run = Run(1)
+def test_no_false_positives_under_crashes_and_message_faults() -> None:
+    run = ClusterRun(1)
     run.leader()
     for _ in range(8):
         before = run.written
-        run.mailbox.rates = run.random.choice(
-            (None, MailboxRates(dropped=0.05, delayed=0.1, duplicated=0.1, longest_delay_s=0.3))
+        run.message_faults.rates = run.random.choice(
+            (None, MessageFaultRates(dropped=0.05, delayed=0.1, duplicated=0.1, max_delay_s=0.3))
         )
-        # Each in turn stays away for so long that it needs a snapshot.
+        # In each round, one node stays down long enough to need a snapshot.
         node = run.random.choice((run.leader(), run.random.randrange(NODES)))
         run.cluster.kill(node, power_loss=run.random.random() < 0.5)
-        run.go_on(4.0)
+        run.advance(4.0)
         run.cluster.start(node)
-        run.go_on(2.0)
+        run.advance(2.0)
         assert run.written > before
     assert run.violations == []
     coverage = run.observer.coverage()
-    unseen = {name for name, count in coverage.items() if count == 0} - asdict(ChangeCounts()).keys()
-    # What depends on luck in so short a run may be missing.
-    lucky = {"truncations", "step_downs", "barriers_failed", "hand-overs", "elections_amid_joint_configurations"}
-    lucky |= {"answers_of_earlier_leaderships", "tails_cut_for_snapshots", "barriers_answered_after_a_restart"}
-    assert unseen <= lucky, coverage
-    assert {"role", "commit", "install"} <= {kind for _, kind, _ in run.notes}
+    uncovered = {name for name, count in coverage.items() if count == 0} - asdict(ChangeCounts()).keys()
+    # Such a short run may miss the cases that depend on timing.
+    optional = {"truncations", "step_downs", "barriers_failed", "hand-overs", "elections_amid_joint_configurations"}
+    optional |= {"answers_of_earlier_leaderships", "tails_cut_for_snapshots", "barriers_answered_after_a_restart"}
+    assert uncovered <= optional, coverage
+    assert {"role", "commit", "install"} <= {kind for _, kind, _ in run.trace_events}
 
 
-def test_to_be_observed_changes_nothing() -> None:
+def test_observer_does_not_change_the_run() -> None:
     digests = []
     for observed in (True, False):
-        run = Run(3, observed)
-        run.go_on(3.0)
+        run = ClusterRun(3, observed)
+        run.advance(3.0)
         run.cluster.kill(run.leader(), power_loss=True)
-        run.go_on(3.0)
+        run.advance(3.0)
         digests.append(run.simulation.digest())
         assert bool(run.observer.groups) is observed
     assert digests[0] == digests[1]
 
 
-def test_a_disk_that_keeps_nothing_is_seen_at_the_next_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = Run(4)
+def test_missing_sync_is_detected_on_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = ClusterRun(4)
     leader = run.leader()
-    with monkeypatch.context() as lie:
-        lie.setattr(Log, "sync", lambda self: None)
-        run.go_on(0.1)
+    with monkeypatch.context() as patch:
+        patch.setattr(WriteAheadLog, "sync", lambda self: None)
+        run.advance(0.1)
         run.cluster.kill(leader, power_loss=True)
     run.cluster.start(leader)
-    run.go_on(0.5)
+    run.advance(0.5)
     assert [violation.check for violation in run.violations] == ["durability"]
 
 
-def test_a_damaged_disk_is_not_the_nodes_fault(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = Run(4)
+def test_data_loss_on_corrupt_disk_is_not_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = ClusterRun(4)
     follower = (run.leader() + 1) % NODES
-    with monkeypatch.context() as lie:
-        lie.setattr(Log, "sync", lambda self: None)
-        run.go_on(0.1)
+    with monkeypatch.context() as patch:
+        patch.setattr(WriteAheadLog, "sync", lambda self: None)
+        run.advance(0.1)
         run.cluster.kill(follower, power_loss=True)
-    run.observer.damaged(follower)
+    run.observer.on_disk_corrupted(follower)
     run.cluster.start(follower)
-    run.go_on(0.5)
+    run.advance(0.5)
     assert run.violations == []
 
 
-def test_a_violation_does_not_stop_the_node_and_is_reported_once() -> None:
-    run = Run(5)
+def test_violation_is_reported_once_and_does_not_stop_node() -> None:
+    run = ClusterRun(5)
     run.leader()
-    run.observer.groups[SERVICE_GROUP].views[0].handed_position -= 1
-    run.go_on(2.0)
+    run.observer.groups[SERVICE_GROUP].views[0].delivered_index -= 1
+    run.advance(2.0)
     assert [violation.check for violation in run.violations] == ["state machine safety"]
     written = run.written
-    run.go_on(1.0)
+    run.advance(1.0)
     assert run.written > written
     assert all(not node.failed.done() for node in run.cluster.nodes.values())
 
@@ -190,15 +194,15 @@ def request() -> RaftMessage:
     return RequestVote(1, 0, 0, False)
 
 
-def test_groups_are_told_apart_by_the_order_in_which_a_node_builds_them() -> None:
+def test_groups_are_identified_by_build_order() -> None:
     violations: list[Violation] = []
     observer = Observer(range(3), violations.append)
     for _ in range(2):
         raft = observer.protocols(0, [7, 3], lambda: 0.0, lambda sender, items: None)["raft"]
-        first = raft.build(CONFIG, Recovered(), Random(1), 0)
-        second = raft.build(CONFIG, Recovered(), Random(1), 0)
+        first = raft.build(CONFIG, RecoveredState(), Random(1), 0)
+        second = raft.build(CONFIG, RecoveredState(), Random(1), 0)
         with pytest.raises(AssertionError, match="more groups"):
-            raft.build(CONFIG, Recovered(), Random(1), 0)
+            raft.build(CONFIG, RecoveredState(), Random(1), 0)
     first.step(Receive(1, request()), 0)
     states = {group: group_id for group_id, view in observer.groups.items() for group in [view.views[0].written.state]}
     assert set(states.values()) == {7, 3} and states[None] == 3
@@ -208,20 +212,22 @@ def test_groups_are_told_apart_by_the_order_in_which_a_node_builds_them() -> Non
 
 
 @pytest.mark.parametrize(
-    ("rates", "at_once", "late"),
+    ("rates", "delivered_immediately", "late_count"),
     [
-        (MailboxRates(), True, 0),
-        (MailboxRates(dropped=1.0), False, 0),
-        (MailboxRates(delayed=1.0, longest_delay_s=0.5), False, 1),
-        (MailboxRates(duplicated=1.0, longest_delay_s=0.5), True, 1),
+        (MessageFaultRates(), True, 0),
+        (MessageFaultRates(dropped=1.0), False, 0),
+        (MessageFaultRates(delayed=1.0, max_delay_s=0.5), False, 1),
+        (MessageFaultRates(duplicated=1.0, max_delay_s=0.5), True, 1),
     ],
     ids=["nothing", "dropped", "delayed", "duplicated"],
 )
-def test_what_the_mailbox_does_with_a_message(rates: MailboxRates, at_once: bool, late: int) -> None:
-    mailbox = MailboxFaults(Random(1))
-    mailbox.rates = rates
+def test_message_faults_drop_delay_or_duplicate_a_message(
+    rates: MessageFaultRates, delivered_immediately: bool, late_count: int
+) -> None:
+    message_faults = MessageFaults(Random(1))
+    message_faults.rates = rates
     violations: list[Violation] = []
-    observer = Observer(range(3), violations.append, mailbox)
+    observer = Observer(range(3), violations.append, message_faults)
     received: list[tuple[int, int]] = []
 
     def receive(sender: int, items: list[tuple[int, Message]]) -> None:
@@ -230,20 +236,20 @@ def test_what_the_mailbox_does_with_a_message(rates: MailboxRates, at_once: bool
             effects = replica.step(Receive(sender, message), 0)
             assert effects.messages or effects.messages_after_persist
 
-    replica = observer.protocols(0, [5], lambda: 0.0, receive)["raft"].build(CONFIG, Recovered(), Random(1), 0)
+    replica = observer.protocols(0, [5], lambda: 0.0, receive)["raft"].build(CONFIG, RecoveredState(), Random(1), 0)
     simulation = Simulation(0)
 
     async def work() -> bool:
         effects = replica.step(Receive(1, request()), 0)
         assert not received
-        # Only messages have to do with the mailbox.
+        # Message faults apply only to messages, not to other events.
         replica.step(Tick(), 10_000)
         return any(isinstance(record, SaveState) for record in effects.records)
 
     machine = simulation.boot("10.0.0.1")
-    assert simulation.run(machine, work()) is at_once
-    simulation.pass_until(2.0)
-    assert received == [(1, 5)] * late
+    assert simulation.run(machine, work()) is delivered_immediately
+    simulation.run_until(2.0)
+    assert received == [(1, 5)] * late_count
     assert violations == []
     assert observer.coverage()["messages_dropped"] == (rates.dropped == 1.0)
     assert observer.coverage()["messages_delayed"] == (rates.delayed == 1.0)
@@ -257,8 +263,8 @@ PASSWORD = bytes(PASSWORD_BYTES)
 
 def stores() -> tuple[ObservedStore, ObservedStore, list[Violation]]:
     violations: list[Violation] = []
-    agreement = StoreAgreement(violations.append)
-    return ObservedStore(agreement, 0), ObservedStore(agreement, 1), violations
+    hash_checker = StateHashChecker(violations.append)
+    return ObservedStore(hash_checker, 0), ObservedStore(hash_checker, 1), violations
 
 
 def ephemeral(session: int, path: bytes) -> bytes:
@@ -269,15 +275,15 @@ def commands() -> list[bytes]:
     return [create_session(1, 4_000, PASSWORD, 0), ephemeral(1, b"/e"), ephemeral(1, b"/f")]
 
 
-def test_equal_stores_agree_and_so_does_one_that_was_restored() -> None:
+def test_equal_and_restored_stores_agree() -> None:
     first, second, violations = stores()
     first.apply(commands(), 5)
     second.apply(commands(), 5)
-    first.look()
-    second.look()
+    first.check_state()
+    second.check_state()
     loader = second.restore()
-    for slice_ in first.snapshot():
-        loader.feed(slice_)
+    for chunk in first.snapshot():
+        loader.feed(chunk)
     loader.finish()
     assert violations == []
     assert first.zxid == second.zxid == 3 and len(first.tree.ephemerals[1]) == 2
@@ -286,42 +292,42 @@ def test_equal_stores_agree_and_so_does_one_that_was_restored() -> None:
 @pytest.mark.parametrize(
     ("batch", "time_ms"), [([*commands()[:2], ephemeral(1, b"/g")], 5), (commands(), 6)], ids=["commands", "time"]
 )
-def test_other_commands_or_another_time_are_seen(batch: list[bytes], time_ms: int) -> None:
+def test_different_commands_or_timestamps_are_detected(batch: list[bytes], time_ms: int) -> None:
     first, second, violations = stores()
     first.apply(commands(), 5)
     second.apply(batch, time_ms)
     assert [violation.check for violation in violations] == ["state machine agreement"]
 
 
-def test_other_results_are_seen() -> None:
+def test_different_results_are_detected() -> None:
     first, second, violations = stores()
     for store in (first, second):
         store.apply(commands()[:1], 5)
-    second.sessions[1] = msgspec.structs.replace(second.sessions[1], generation=9)
+    second.sessions[1] = msgspec.structs.replace(second.sessions[1], epoch=9)
     for store in (first, second):
         store.apply(commands()[1:], 5)
     assert [violation.check for violation in violations] == ["state machine agreement"]
 
 
-def test_another_state_is_seen_where_it_is_looked_at() -> None:
+def test_check_state_detects_different_state() -> None:
     first, second, violations = stores()
     for store in (first, second):
         store.apply(commands(), 5)
     znode = second.tree.get(b"/e")
     assert znode is not None
     znode.data_buffer = b"\0\0\0\1y"
-    first.look()
-    second.look()
+    first.check_state()
+    second.check_state()
     assert [violation.check for violation in violations] == ["state machine agreement"]
 
 
-def test_time_that_goes_back_is_seen_also_behind_a_snapshot() -> None:
+def test_time_going_backwards_is_detected_even_after_restore() -> None:
     first, second, violations = stores()
     first.apply(commands()[:1], 5)
     first.apply(commands()[1:2], 5)
     loader = second.restore()
-    for slice_ in first.snapshot():
-        loader.feed(slice_)
+    for chunk in first.snapshot():
+        loader.feed(chunk)
     loader.finish()
     assert violations == []
     first.apply(commands()[2:], 4)
@@ -329,7 +335,7 @@ def test_time_that_goes_back_is_seen_also_behind_a_snapshot() -> None:
     assert [violation.check for violation in violations] == ["time order"] * 2
 
 
-def test_ephemerals_that_outlive_their_session_are_seen() -> None:
+def test_ephemerals_outliving_their_session_are_detected() -> None:
     first, _, violations = stores()
     first.apply(commands(), 5)
     del first.sessions[1]
@@ -337,23 +343,23 @@ def test_ephemerals_that_outlive_their_session_are_seen() -> None:
     assert [violation.check for violation in violations] == ["ephemeral owner"]
 
 
-def test_an_ephemeral_that_no_list_knows_is_seen_where_it_is_looked_at() -> None:
+def test_check_state_detects_unlisted_ephemeral() -> None:
     first, _, violations = stores()
     first.apply(commands(), 5)
     del first.tree.ephemerals[1][b"/e"]
-    first.look()
+    first.check_state()
     assert [violation.check for violation in violations] == ["ephemeral owner"] * 2
 
 
-def test_a_command_that_takes_no_zxid_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_without_zxid_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Store.apply
 
-    def forgetful(self: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
+    def apply_without_zxid(self: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         results = apply(self, commands, time_ms)
         self.zxid -= 1
         return results
 
     first, _, violations = stores()
-    monkeypatch.setattr(Store, "apply", forgetful)
+    monkeypatch.setattr(Store, "apply", apply_without_zxid)
     first.apply(commands(), 5)
     assert [violation.check for violation in violations] == ["zxid order"]

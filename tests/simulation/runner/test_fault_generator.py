@@ -1,4 +1,4 @@
-"""What is drawn from seeds, and that clusters survive it."""
+"""Tests for generating fault injections from a seed, and for recovering from them."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.simulation.faults import FAULTS, Setting
+from quorate.simulation.faults import FAULTS, FaultContext
 from quorate.simulation.faults.scenarios.general import SEQUENCES
 from quorate.simulation.faults.scenarios.rare_paths import BACKLOG_S
 from quorate.simulation.harness.cluster import client_host
-from quorate.simulation.runner.fault_generator import draw_injections
-from quorate.simulation.runtime.disk import SYNC_S
+from quorate.simulation.runner.fault_generator import generate_injections
+from quorate.simulation.runtime.disk import SYNC_LATENCY_S
 from quorate.simulation.runtime.plan import Injection
 from tests.support.marks import thorough
-from tests.support.simulation.fault_cluster import Stage
+from tests.support.simulation.fault_cluster import FaultHarness
 
-SETTING = Setting(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))
-DISABLING = frozenset(
+CONTEXT = FaultContext(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))
+DISABLING_FAULTS = frozenset(
     {
         *(
             "crash",
@@ -36,90 +36,95 @@ DISABLING = frozenset(
         *("partition-halves", "partition-isolation", "partition-one-way", "partition-flapping"),
     }
 )
-"""Faults that take a node, or several, out of every quorum.  The others only make it harder."""
+"""Faults that keep one or more nodes out of every quorum. The other faults only degrade a node."""
 
 
-def _plans(count: int, setting: Setting = SETTING) -> list[tuple[Injection, ...]]:
-    return [draw_injections(seed, setting, list(FAULTS)) for seed in range(count)]
+def _plans(count: int, context: FaultContext = CONTEXT) -> list[tuple[Injection, ...]]:
+    return [generate_injections(seed, context, list(FAULTS)) for seed in range(count)]
 
 
 def test_injections_lie_within_the_phase() -> None:
-    setting = Setting(nodes=5, clients=3, begin_s=2.0, end_s=30.0)
-    for plan in _plans(200, setting):
+    context = FaultContext(nodes=5, clients=3, begin_s=2.0, end_s=30.0)
+    for plan in _plans(200, context):
         assert list(plan) == sorted(plan, key=lambda injection: injection.at_s)
         for injection in plan:
-            assert setting.begin_s <= injection.at_s
+            assert context.begin_s <= injection.at_s
             assert injection.for_s >= 0
-            assert injection.at_s + injection.for_s <= setting.end_s + 1e-9, injection
+            assert injection.at_s + injection.for_s <= context.end_s + 1e-9, injection
 
 
-def test_every_fault_and_every_sequence_is_drawn() -> None:
-    drawn = Counter(injection.fault for plan in _plans(100) for injection in plan)
-    assert set(drawn) == set(FAULTS)
-    assert min(drawn.values()) >= 5
+def test_every_fault_and_sequence_is_generated() -> None:
+    generated = Counter(injection.fault for plan in _plans(100) for injection in plan)
+    assert set(generated) == set(FAULTS)
+    assert min(generated.values()) >= 5
     for sequence in SEQUENCES:
-        assert sequence.parts <= set(FAULTS)
+        assert sequence.faults <= set(FAULTS)
 
 
-def test_what_is_meant_for_one_protocol_is_drawn_for_it_alone() -> None:
+def test_protocol_specific_sequences_are_generated_only_for_that_protocol() -> None:
     plans = {
         protocol: [
-            draw_injections(seed, replace(SETTING, protocols=frozenset({protocol})), list(FAULTS)) for seed in range(60)
+            generate_injections(seed, replace(CONTEXT, protocols=frozenset({protocol})), list(FAULTS))
+            for seed in range(60)
         ]
         for protocol in ("raft", "zab", "paxos")
     }
     assert plans["paxos"] != plans["raft"]
-    # The accident that stops nodes with a backlog is drawn for every protocol, and has a shorter burst of writes.
-    tails = {
+    # The sequence that stops nodes with a backlog applies to every protocol, but its write burst is shorter.
+    with_long_bursts = {
         name
         for name, plan in plans.items()
-        if any(each.fault == "write-burst" and each.for_s > BACKLOG_S for drawn in plan for each in drawn)
+        if any(
+            injection.fault == "write-burst" and injection.for_s > BACKLOG_S
+            for generated in plan
+            for injection in generated
+        )
     }
-    assert tails == {"raft", "zab"}, "a log with holes has no tail that is cut off"
+    assert with_long_bursts == {"raft", "zab"}, "a Paxos log can have gaps, so it has no tail to truncate"
 
 
-def test_runs_differ_in_kind() -> None:
-    kinds = [frozenset(injection.fault for injection in plan) for plan in _plans(100)]
-    assert len(set(kinds)) > 80
-    assert sum(len(kind) == 1 for kind in kinds) >= 5
-    assert sum(len(kind) > 12 for kind in kinds) >= 5
+def test_runs_use_different_sets_of_faults() -> None:
+    fault_sets = [frozenset(injection.fault for injection in plan) for plan in _plans(100)]
+    assert len(set(fault_sets)) > 80
+    assert sum(len(fault_set) == 1 for fault_set in fault_sets) >= 5
+    assert sum(len(fault_set) > 12 for fault_set in fault_sets) >= 5
 
 
-def test_only_what_is_enabled_is_drawn() -> None:
+def test_only_enabled_faults_are_generated() -> None:
     names = ["crash", "partition-halves"]
     for seed in range(50):
-        assert {injection.fault for injection in draw_injections(seed, SETTING, names)} <= set(names)
-    assert draw_injections(1, SETTING, []) == ()
+        assert {injection.fault for injection in generate_injections(seed, CONTEXT, names)} <= set(names)
+    assert generate_injections(1, CONTEXT, []) == ()
 
 
 @pytest.mark.parametrize(("nodes", "clients"), [(1, 0), (2, 1)])
-def test_small_worlds_bear_every_fault(nodes: int, clients: int) -> None:
-    stage = Stage(nodes, clients)
+def test_every_fault_works_on_tiny_clusters(nodes: int, clients: int) -> None:
+    harness = FaultHarness(nodes, clients)
     for seed in range(20):
-        for injection in draw_injections(seed, Setting(nodes, clients, 0.0, 60.0), list(FAULTS)):
-            stage.world.schedule([injection], FAULTS)
-    stage.simulation.pass_until(5.0)
-    assert not stage.violations
+        for injection in generate_injections(seed, FaultContext(nodes, clients, 0.0, 60.0), list(FAULTS)):
+            harness.world.schedule([injection], FAULTS)
+    harness.simulation.run_until(5.0)
+    assert not harness.violations
 
 
-def test_most_of_the_time_a_quorum_can_work_and_often_it_cannot() -> None:
-    step_s, steps, disabled, troubled = 0.25, 0, 0, 0
+def test_quorum_is_usually_but_not_always_available() -> None:
+    step_s, steps, disabled, faulty = 0.25, 0, 0, 0
     for plan in _plans(200):
-        bad = [injection for injection in plan if injection.for_s < SETTING.end_s]
-        for step in range(int(SETTING.end_s / step_s)):
+        temporary = [injection for injection in plan if injection.for_s < CONTEXT.end_s]
+        for step in range(int(CONTEXT.end_s / step_s)):
             at_s = step * step_s
-            now = [injection for injection in bad if injection.at_s <= at_s < injection.at_s + injection.for_s]
-            targets = [injection.target for injection in now if injection.fault in DISABLING]
+            active = [injection for injection in temporary if injection.at_s <= at_s < injection.at_s + injection.for_s]
+            targets = [injection.target for injection in active if injection.fault in DISABLING_FAULTS]
             nodes = sum(2 if target in ("all", "majority") else not target.startswith("client") for target in targets)
             steps += 1
             disabled += nodes >= 2
-            troubled += bool(now)
+            faulty += bool(active)
     assert 0.05 < disabled / steps < 0.25
-    assert 0.4 < troubled / steps < 0.75
+    assert 0.4 < faulty / steps < 0.75
 
 
-def test_draws_do_not_depend_on_the_order_of_names_or_on_hashes() -> None:
-    assert draw_injections(7, SETTING, list(FAULTS)) == draw_injections(7, SETTING, list(FAULTS)[::-1])
+def test_generation_is_independent_of_name_order_and_hash_seed() -> None:
+    assert generate_injections(7, CONTEXT, list(FAULTS)) == generate_injections(7, CONTEXT, list(FAULTS)[::-1])
     code = (
         "from tests.simulation.runner.test_fault_generator import run_with_faults, _plans\n"
         "import hashlib\n"
@@ -127,7 +132,7 @@ def test_draws_do_not_depend_on_the_order_of_names_or_on_hashes() -> None:
         "stage = run_with_faults(3, 10.0)\n"
         "print(stage.simulation.digest(), sorted(stage.world.coverage.items()))\n"
     )
-    answers = [
+    outputs = [
         subprocess.run(
             [sys.executable, "-c", code],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -137,77 +142,77 @@ def test_draws_do_not_depend_on_the_order_of_names_or_on_hashes() -> None:
         ).stdout
         for hash_seed in ("1", "2")
     ]
-    assert answers[0] == answers[1]
-    assert len(answers[0].splitlines()) == 2
+    assert outputs[0] == outputs[1]
+    assert len(outputs[0].splitlines()) == 2
 
 
-def run_with_faults(seed: int, duration_s: float) -> Stage:
-    """A cluster of three under drawn faults for a while, with clients that write; not healed yet."""
-    stage = Stage(clients=4, seed=seed, spares=2)
-    setting = Setting(nodes=3, clients=4, begin_s=0.0, end_s=duration_s)
-    stage.world.schedule(draw_injections(seed, setting, list(FAULTS)), FAULTS)
+def run_with_faults(seed: int, duration_s: float) -> FaultHarness:
+    """Run three nodes and writing clients under random faults, and return the harness without healing it."""
+    harness = FaultHarness(clients=4, seed=seed, spares=2)
+    context = FaultContext(nodes=3, clients=4, begin_s=0.0, end_s=duration_s)
+    harness.world.schedule(generate_injections(seed, context, list(FAULTS)), FAULTS)
     for client in range(4):
-        stage.write_from(client, size_bytes=200 if client else 2000, pause_s=0.1)
-    stage.simulation.pass_until(duration_s)
-    return stage
+        harness.start_writer(client, size_bytes=200 if client else 2000, pause_s=0.1)
+    harness.simulation.run_until(duration_s)
+    return harness
 
 
 @pytest.mark.parametrize("seed", [0, *thorough(1)])
-def test_a_cluster_comes_back_from_everything(seed: int) -> None:
-    stage = run_with_faults(seed, 20.0)
-    assert not stage.violations
-    stage.world.heal()
-    stage.pass_time(12)
-    assert not stage.violations
-    stage.wait_for(lambda: not stage.world.operator.unsettled(), within_s=40.0)
-    assert stage.cluster.leader() is not None
-    assert stage.writes_within(3.0) > 20
+def test_cluster_recovers_from_random_faults(seed: int) -> None:
+    harness = run_with_faults(seed, 20.0)
+    assert not harness.violations
+    harness.world.heal()
+    harness.advance(12)
+    assert not harness.violations
+    harness.wait_for(lambda: not harness.world.operator.unsettled_reason(), within_s=40.0)
+    assert harness.cluster.leader() is not None
+    assert harness.writes_within(3.0) > 20
 
 
-def test_heal_leaves_no_trace_of_any_fault() -> None:
-    stage = Stage(clients=2)
-    stage.elected()
+def test_heal_undoes_every_fault() -> None:
+    harness = FaultHarness(clients=2)
+    harness.wait_for_leader()
     for name in FAULTS:
         target = "client-1,all" if name in ("pause", "partition-client") else "0"
         amount = {"clock-skew": 0.02, "clock-jump": 5000.0, "connection-reset": 0.1, "partition-flapping": 0.3}.get(
             name, 0.3
         )
-        # What does not heal comes in other tests.
+        # Other tests cover the faults that `heal` does not undo.
         if name not in ("corruption", "persistent-slow-disk"):
-            stage.begin(name, target, amount)
-    stage.pass_time(1.0)
-    touched = set(stage.world.coverage)
-    assert {"crash", "power-loss", "pause", "delay", "packet-loss", "full-disk", "failing-disk", "slow-disk"} <= touched
-    stage.world.heal()
-    stage.pass_time(0.0)
-    network = stage.simulation.network
-    for quality in network.qualities.values():
+            harness.inject(name, target, amount)
+    harness.advance(1.0)
+    covered = set(harness.world.coverage)
+    assert {"crash", "power-loss", "pause", "delay", "packet-loss", "full-disk", "failing-disk", "slow-disk"} <= covered
+    harness.world.heal()
+    harness.advance(0.0)
+    network = harness.simulation.network
+    for quality in network.links.values():
         assert (quality.cuts, quality.loss, quality.delay_factor) == (0, 0.0, 1.0)
-    assert network.split_share == 0.0
-    assert stage.mailbox.rates is None
-    for disk in stage.cluster.disks.values():
-        assert disk.capacity_bytes is None and disk.ops_until_death is None
-        assert disk.sync_s == SYNC_S and not disk.failing_syncs
-    assert stage.world.up() == [0, 1, 2]
-    for machine in stage.simulation.machines.values():
-        assert machine.paused_until_s <= stage.simulation.now_s
-        assert machine.wall_jump_ms == 0
+    assert network.partial_read_rate == 0.0
+    assert harness.message_faults.rates is None
+    for disk in harness.cluster.disks.values():
+        assert disk.capacity_bytes is None and disk.ops_until_power_loss is None
+        assert disk.sync_s == SYNC_LATENCY_S and not disk.failing_syncs
+    assert harness.world.running_nodes() == [0, 1, 2]
+    for machine in harness.simulation.machines.values():
+        assert machine.paused_until_s <= harness.simulation.now_s
+        assert machine.wall_offset_ms == 0
         local_s = machine.local_s()
-        now_s = stage.simulation.now_s
-        assert machine.true_of(local_s + 1.0) == pytest.approx(now_s + 1.0)
+        now_s = harness.simulation.now_s
+        assert machine.to_true_s(local_s + 1.0) == pytest.approx(now_s + 1.0)
     resets = network.connections_reset
-    stage.pass_time(3)
+    harness.advance(3)
     assert network.connections_reset == resets
-    assert stage.closed() == set()
-    assert client_host(0) in stage.simulation.machines
-    assert not stage.violations
+    assert harness.cut_links() == set()
+    assert client_host(0) in harness.simulation.machines
+    assert not harness.violations
 
 
-def test_nothing_begins_after_heal() -> None:
-    stage = Stage()
-    stage.elected()
-    now_s = stage.simulation.now_s
-    stage.world.schedule([Injection("crash", now_s + 1.0, 1.0, "all")], FAULTS)
-    stage.world.heal()
-    stage.pass_time(1.5)
-    assert stage.world.up() == [0, 1, 2]
+def test_no_fault_starts_after_heal() -> None:
+    harness = FaultHarness()
+    harness.wait_for_leader()
+    now_s = harness.simulation.now_s
+    harness.world.schedule([Injection("crash", now_s + 1.0, 1.0, "all")], FAULTS)
+    harness.world.heal()
+    harness.advance(1.5)
+    assert harness.world.running_nodes() == [0, 1, 2]

@@ -1,6 +1,6 @@
-"""Whole runs: a small campaign, and what a run must and must not depend on.
+"""Tests for complete simulation runs: a small campaign, and determinism.
 
-The long campaigns are `make soak`; that the checks can fail is `make mutants`.
+`make soak` runs the long campaigns, and `make mutants` verifies that the checks can fail.
 """
 
 from __future__ import annotations
@@ -16,85 +16,87 @@ from typing import Any
 import pytest
 
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.simulation.faults import CHANGES_OF_MEMBERS
-from quorate.simulation.runner.campaign import summarize
+from quorate.simulation.faults import MEMBERSHIP_CHANGING_FAULTS
+from quorate.simulation.runner.campaign import run_and_summarize
 from quorate.simulation.runner.report import render_violation
-from quorate.simulation.runner.run import Options, draw_plan, required_coverage, run, run_seed
+from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run, run_seed
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.workloads.registry import SERVICES
 from tests.support.marks import thorough
 
-SHORT = Options(duration_s=10.0)
+SHORT = PlanOptions(duration_s=10.0)
 
 
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("service", "seeds", "required", "unmet"),
+    ("service", "seeds", "required", "max_missing"),
     [
         ("zookeeper", 6, required_coverage(Plan(seed=0), 6), 3),
-        ("etcd", 1, SERVICES["etcd"].required_coverage, 1),  # one run need not see all that nodes may do
+        ("etcd", 1, SERVICES["etcd"].required_coverage, 1),  # a single run need not cover all node behavior
     ],
 )
-def test_a_campaign_finds_nothing(service: str, seeds: int, required: tuple[str, ...], unmet: int) -> None:
-    """Others follow if the first seeds have not come by enough places: that changes with every change of the code."""
+def test_campaign_passes_and_reaches_required_coverage(
+    service: str, seeds: int, required: tuple[str, ...], max_missing: int
+) -> None:
+    """Run more seeds if the first ones cover too little, because any code change alters what a seed covers."""
     missing = set(required)
     for first in range(0, 3 * seeds, seeds):
-        report = campaign("--service", service, "--seed", str(first), "--seeds", str(seeds))
+        report = run_cli_campaign("--service", service, "--seed", str(first), "--seeds", str(seeds))
         missing -= {name for name, count in report["coverage"].items() if count}
-        if len(missing) <= unmet:
+        if len(missing) <= max_missing:
             return
-    raise AssertionError(f"nothing came by {sorted(missing)}")
+    raise AssertionError(f"no run covered {sorted(missing)}")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", [*thorough("zookeeper"), "etcd"])
-def test_every_run_is_the_same_again(service: str) -> None:
-    report = campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
+def test_runs_are_deterministic(service: str) -> None:
+    report = run_cli_campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
     assert report["coverage"]["operations"] > 200
 
 
-def campaign(*options: str) -> Any:
-    """What a campaign reports that finds nothing."""
+def run_cli_campaign(*options: str) -> Any:
+    """Run a campaign that must pass, and return its JSON report."""
     command = [sys.executable, "-m", "quorate", "simulate", *options, "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return json.loads(done.stdout)
+    process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
+    assert process.returncode == 0, process.stdout + process.stderr
+    return json.loads(process.stdout)
 
 
 @pytest.mark.thorough
-def test_five_nodes() -> None:
-    outcome = run_seed(1, replace(SHORT, nodes=5))
-    assert outcome.violation is None
-    assert outcome.coverage["operations"] > 500
+def test_five_node_run_passes() -> None:
+    result = run_seed(1, replace(SHORT, nodes=5))
+    assert result.violation is None
+    assert result.coverage["operations"] > 500
 
 
 @pytest.mark.parametrize(
     "protocol",
     [*thorough("zab", "paxos"), "cluster=raft,zookeeper=paxos"],
 )
-def test_every_protocol(protocol: str) -> None:
-    outcome = run_seed(2, replace(SHORT, protocol=protocol))
-    assert outcome.violation is None
-    assert outcome.coverage["elections"] > 1
+def test_run_passes_with_every_protocol(protocol: str) -> None:
+    result = run_seed(2, replace(SHORT, protocol=protocol))
+    assert result.violation is None
+    assert result.coverage["elections"] > 1
 
 
 @pytest.mark.thorough
-def test_quorums_of_ones_own_sizes_among_members_that_stay() -> None:
-    outcome = run_seed(4, replace(SHORT, protocol="paxos:3+1"))
-    assert outcome.violation is None
-    assert outcome.coverage["elections"] > 1
-    assert outcome.coverage["configuration changes"] == 0
-    assert not CHANGES_OF_MEMBERS & set(outcome.plan.faults)
+def test_flexible_quorums_run_without_membership_changes() -> None:
+    result = run_seed(4, replace(SHORT, protocol="paxos:3+1"))
+    assert result.violation is None
+    assert result.coverage["elections"] > 1
+    assert result.coverage["configuration changes"] == 0
+    assert not MEMBERSHIP_CHANGING_FAULTS & set(result.plan.faults)
 
 
 @pytest.mark.parametrize("nodes", [*thorough(1), 2])
-def test_few_nodes_without_faults(nodes: int) -> None:
+def test_small_cluster_passes_without_faults(nodes: int) -> None:
     assert run_seed(1, replace(SHORT, nodes=nodes, duration_s=5.0, faults=())).violation is None
 
 
-def test_recording_changes_nothing() -> None:
-    plan = draw_plan(3, SHORT)
+def test_recording_does_not_change_the_run() -> None:
+    plan = generate_plan(3, SHORT)
     recorded, plain = run(plan, record=True), run(plan)
     assert recorded.digest == plain.digest
     assert recorded.coverage == plain.coverage
@@ -103,13 +105,13 @@ def test_recording_changes_nothing() -> None:
 
 
 @pytest.mark.thorough
-def test_another_seed_is_another_run() -> None:
+def test_different_seeds_give_different_runs() -> None:
     short = replace(SHORT, duration_s=2.0, faults=())
     assert run_seed(1, short).digest != run_seed(2, short).digest
 
 
 @pytest.mark.thorough
-def test_a_run_does_not_depend_on_what_its_process_did_before() -> None:
+def test_run_is_independent_of_earlier_runs_in_process() -> None:
     options = replace(SHORT, duration_s=6.0)
     first = run_seed(7, options).digest
     run_seed(8, options)
@@ -118,10 +120,10 @@ def test_a_run_does_not_depend_on_what_its_process_did_before() -> None:
 
 
 @pytest.mark.thorough
-def test_a_run_does_not_depend_on_the_hash_seed() -> None:
+def test_run_is_independent_of_hash_seed() -> None:
     script = (
-        "from quorate.simulation.runner.run import Options, run_seed; "
-        "print(run_seed(5, Options(duration_s=8.0)).digest)"
+        "from quorate.simulation.runner.run import PlanOptions, run_seed; "
+        "print(run_seed(5, PlanOptions(duration_s=8.0)).digest)"
     )
     digests = {
         subprocess.run(
@@ -136,7 +138,7 @@ def test_a_run_does_not_depend_on_the_hash_seed() -> None:
     assert len(digests) == 1
 
 
-def test_a_run_leaves_nothing_behind(capfd: pytest.CaptureFixture[str]) -> None:
+def test_run_restores_global_state_and_prints_nothing(capfd: pytest.CaptureFixture[str]) -> None:
     was_enabled, hook = gc.isenabled(), sys.unraisablehook
     run_seed(3, replace(SHORT, duration_s=6.0))
     gc.collect()
@@ -149,18 +151,20 @@ def test_violation_caused_by_an_exception_shows_the_traceback(monkeypatch: pytes
         assert not self.opened.is_set()
 
     monkeypatch.setattr(ReplicatedGroup, "tick", failing_tick)
-    summary = summarize(run, Plan(seed=0, duration_s=2.0))
+    summary = run_and_summarize(run, Plan(seed=0, duration_s=2.0))
     assert summary.check == "node failed"
-    shown = render_violation(summary, "quorate simulate")
-    assert "Traceback" in shown and "in failing_tick" in shown
+    rendered = render_violation(summary, "quorate simulate")
+    assert "Traceback" in rendered and "in failing_tick" in rendered
 
 
-def test_an_unknown_fault_is_refused() -> None:
+def test_unknown_fault_is_rejected() -> None:
     with pytest.raises(KeyError, match="earthquake"):
-        draw_plan(1, replace(SHORT, faults=("earthquake",)))
+        generate_plan(1, replace(SHORT, faults=("earthquake",)))
 
 
 def test_injections_lie_within_the_safety_phase() -> None:
     for seed in range(30):
-        plan = draw_plan(seed, Options())
-        assert all(each.at_s > 0 and each.at_s + each.for_s <= plan.duration_s for each in plan.injections)
+        plan = generate_plan(seed, PlanOptions())
+        assert all(
+            injection.at_s > 0 and injection.at_s + injection.for_s <= plan.duration_s for injection in plan.injections
+        )

@@ -1,7 +1,7 @@
-"""Servers and connections do the same on asyncio's loop, uvloop and the simulated loop.
+"""Tests that servers and connections behave the same on asyncio, uvloop and the simulated loop.
 
-Where the real two differ from each other, or the kernel may do one thing or another, the test says so and asks only for
-what all promise.
+Where the two real loops differ, or the kernel's behavior can vary, a test says so and checks only the common
+guarantees.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from tests.support.event_loops import (
 )
 
 VARIABLE: contextvars.ContextVar[str] = contextvars.ContextVar("variable", default="default")
-RESETS = (ConnectionResetError, BrokenPipeError)
+RESET_ERRORS = (ConnectionResetError, BrokenPipeError)
 
 
-class Buffered(asyncio.BufferedProtocol):
-    """Reads into a buffer of a few bytes."""
+class SmallBufferProtocol(asyncio.BufferedProtocol):
+    """A buffered protocol that reads into a buffer of a few bytes."""
 
     def __init__(self) -> None:
         self.transport: Any = None
@@ -58,12 +58,12 @@ class Buffered(asyncio.BufferedProtocol):
         return self.ended.done()
 
 
-# --- the order of calls ----------------------------------------------------------------------
+# --- callback order ------------------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_a_protocol_is_told_of_its_connection_in_order_and_of_its_end_once_and_last(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_callbacks_are_ordered_and_connection_lost_is_called_once(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         assert pair.client.told == ["made"]
         pair.client.transport.write(b"hello")
@@ -72,7 +72,7 @@ def test_a_protocol_is_told_of_its_connection_in_order_and_of_its_end_once_and_l
         await pair.client.until_received(3)
         pair.client.transport.close()
         assert pair.client.transport.is_closing()
-        assert not pair.client.lost, "it is told in a later turn"
+        assert not pair.client.lost, "connection_lost must run in a later iteration"
         await pair.client.until_lost()
         await pair.accepted.until_lost()
         pair.client.transport.close()
@@ -82,13 +82,13 @@ def test_a_protocol_is_told_of_its_connection_in_order_and_of_its_end_once_and_l
         assert pair.accepted.told == ["made", b"hello", "eof", ("lost", None)]
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_buffered_protocol_gets_all_bytes(build: BuildLoop) -> None:
-    async def work() -> None:
-        pair = await connect(Buffered)
+def test_buffered_protocol_receives_all_bytes(build: BuildLoop) -> None:
+    async def main() -> None:
+        pair = await connect(SmallBufferProtocol)
         data = Random(1).randbytes(1000)
         pair.client.transport.write(data)
         pair.client.transport.close()
@@ -96,12 +96,12 @@ def test_a_buffered_protocol_gets_all_bytes(build: BuildLoop) -> None:
         assert pair.accepted.received == data
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_half_a_connection_may_be_closed_and_the_other_half_goes_on(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_half_closed_connection_works_in_other_direction(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         pair.accepted.stays_half_open = True
         assert pair.client.transport.can_write_eof()
@@ -121,12 +121,12 @@ def test_half_a_connection_may_be_closed_and_the_other_half_goes_on(build: Build
         assert pair.accepted.told == ["made", b"question", "eof", ("lost", None)]
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_protocol_may_be_replaced(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_set_protocol_replaces_protocol(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         first, second = pair.accepted, Recorder()
         assert first.transport.get_protocol() is first
@@ -140,35 +140,39 @@ def test_a_protocol_may_be_replaced(build: BuildLoop) -> None:
         assert second.told == ["replaced", b"hello", "eof", ("lost", None)]
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_an_error_in_a_protocol_ends_its_connection_and_is_told(build: BuildLoop) -> None:
-    class Failing(Recorder):
+def test_protocol_error_closes_connection_and_is_reported(build: BuildLoop) -> None:
+    class FailingRecorder(Recorder):
+        """A recorder that raises an exception when it receives data."""
+
         def data_received(self, data: bytes) -> None:
             super().data_received(data)
             raise LookupError("on purpose")
 
-    async def work() -> None:
-        told = list[dict[str, Any]]()
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-        pair = await connect(Failing)
+    async def main() -> None:
+        contexts = list[dict[str, Any]]()
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: contexts.append(context))
+        pair = await connect(FailingRecorder)
         pair.client.transport.write(b"hello")
         await pair.accepted.until_lost()
         await pair.client.until_lost()
         assert pair.accepted.told == ["made", b"hello", ("lost", LookupError)]
-        assert [type(context["exception"]) for context in told] == [LookupError]
+        assert [type(context["exception"]) for context in contexts] == [LookupError]
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_protocols_run_in_the_context_of_their_server_and_of_who_connected(build: BuildLoop) -> None:
+def test_protocols_run_in_context_of_server_or_connecting_task(build: BuildLoop) -> None:
     seen = list[tuple[str, str]]()
 
-    class Looking(Recorder):
+    class ContextRecorder(Recorder):
+        """A recorder that also records the context variable's value in each callback."""
+
         def __init__(self, name: str) -> None:
             super().__init__()
             self.name = name
@@ -180,27 +184,27 @@ def test_protocols_run_in_the_context_of_their_server_and_of_who_connected(build
 
         def data_received(self, data: bytes) -> None:
             value = VARIABLE.get()
-            # Whether one call sees what an earlier one of the same protocol set is different on the real loops.
+            # The real loops differ in whether a callback sees values set by an earlier callback of its protocol.
             seen.append((f"{self.name} data", VARIABLE.get() if value != "set by a protocol" else self.name))
             super().data_received(data)
 
-    async def work() -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         VARIABLE.set("server")
-        made: asyncio.Future[Looking] = loop.create_future()
+        created: asyncio.Future[ContextRecorder] = loop.create_future()
 
-        def accept() -> Looking:
-            protocol = Looking("server")
-            made.set_result(protocol)
+        def accept() -> ContextRecorder:
+            protocol = ContextRecorder("server")
+            created.set_result(protocol)
             return protocol
 
         server = await loop.create_server(accept, LOCAL, 0)
         VARIABLE.set("client")
-        _, client = await loop.create_connection(lambda: Looking("client"), LOCAL, port_of(server))
-        assert VARIABLE.get() == "client", "what a protocol sets stays with it"
+        _, client = await loop.create_connection(lambda: ContextRecorder("client"), LOCAL, port_of(server))
+        assert VARIABLE.get() == "client", "a protocol's context must not leak to the caller"
         VARIABLE.set("later")
         client.transport.write(b"hello")
-        accepted = await made
+        accepted = await created
         await accepted.until_received(5)
         accepted.transport.write(b"you")
         await client.until_received(3)
@@ -210,15 +214,15 @@ def test_protocols_run_in_the_context_of_their_server_and_of_who_connected(build
             protocol.transport.abort()
         server.close()
 
-    run(build, work())
+    run(build, main())
 
 
-# --- the end of connections ------------------------------------------------------------------
+# --- closing connections -------------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_closing_sends_what_was_written_and_nothing_after_it(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_close_flushes_buffered_data(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         data = Random(2).randbytes(3_000_000)
         pair.client.transport.write(data)
@@ -230,12 +234,12 @@ def test_closing_sends_what_was_written_and_nothing_after_it(build: BuildLoop) -
         assert pair.client.told[-1] == ("lost", None)
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_what_is_written_to_a_transport_that_closes_is_dropped(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_write_after_close_is_dropped(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         pair.client.transport.write(b"before")
         pair.client.transport.close()
@@ -244,12 +248,12 @@ def test_what_is_written_to_a_transport_that_closes_is_dropped(build: BuildLoop)
         assert pair.accepted.received == b"before"
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_closing_transport_hands_nothing_more_to_its_protocol(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_closing_transport_delivers_no_more_data(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         pair.accepted.transport.pause_reading()
         pair.client.stays_half_open = True
@@ -257,37 +261,37 @@ def test_a_closing_transport_hands_nothing_more_to_its_protocol(build: BuildLoop
         await asyncio.sleep(0.01)
         pair.accepted.transport.close()
         await pair.accepted.until_lost()
-        # The kernel answers unread bytes with a reset; on the simulated loop it comes behind the end.
+        # The kernel sends a reset if unread data remains. On the simulated loop, the reset follows the EOF.
         await pair.client.until_lost()
         assert pair.accepted.told == ["made", ("lost", None)]
         assert pair.client.told[-1] == ("lost", ConnectionResetError)
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_aborting_ends_a_connection_at_once(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_abort_resets_connection(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         pair.accepted.transport.pause_reading()
         pair.client.transport.write(b"unread")
         await asyncio.sleep(0.01)
         pair.accepted.transport.abort()
-        assert not pair.accepted.lost, "it is told in a later turn"
+        assert not pair.accepted.lost, "connection_lost must run in a later iteration"
         await pair.accepted.until_lost()
         await pair.client.until_lost()
         assert pair.accepted.told == ["made", ("lost", None)]
-        # With nothing left unread Linux sends an orderly end instead; the simulated one is always as hard as this.
+        # Without unread data, Linux would close gracefully instead. The simulated loop always sends a reset.
         assert pair.client.told == ["made", ("lost", ConnectionResetError)]
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_writing_to_an_end_that_is_closed_brings_a_reset(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_write_to_closed_peer_causes_reset(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         pair.accepted.stays_half_open = True
         pair.client.transport.close()
@@ -297,18 +301,18 @@ def test_writing_to_an_end_that_is_closed_brings_a_reset(build: BuildLoop) -> No
             pair.accepted.transport.write(b"anyone?")
             await asyncio.sleep(0.001)
         (_, error) = pair.accepted.told[-1]
-        assert error in RESETS
+        assert error in RESET_ERRORS
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 # --- flow control ----------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_a_paused_reader_is_handed_nothing_and_then_everything(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_paused_reader_receives_all_data_after_resume(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         transport = pair.accepted.transport
         assert transport.is_reading()
@@ -329,12 +333,12 @@ def test_a_paused_reader_is_handed_nothing_and_then_everything(build: BuildLoop)
         assert pair.accepted.told == ["made", b"held back", "eof", ("lost", None)]
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_reader_that_stands_still_makes_the_writer_pause(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_stalled_reader_pauses_writer(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         writer, reader = pair.client, pair.accepted
         writer.transport.set_write_buffer_limits(high=50_000, low=10_000)
@@ -343,14 +347,14 @@ def test_a_reader_that_stands_still_makes_the_writer_pause(build: BuildLoop) -> 
         data = Random(3).randbytes(100_000)
         sent = bytearray()
         while writer.told[-1] != "pause":
-            # What the kernels hold does not count, however much that is.
+            # Data in the kernel buffers does not count toward the limit, regardless of its size.
             writer.transport.write(data)
             sent += data
             await asyncio.sleep(0)
         assert writer.transport.get_write_buffer_size() > 50_000
         writer.transport.close()
         await asyncio.sleep(0.01)
-        assert writer.told == ["made", "pause"], "closing waits for what was written"
+        assert writer.told == ["made", "pause"], "close must wait for buffered data"
         reader.transport.resume_reading()
         await writer.until_lost()
         await reader.until_lost()
@@ -359,35 +363,35 @@ def test_a_reader_that_stands_still_makes_the_writer_pause(build: BuildLoop) -> 
         assert reader.received == sent
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_pauses_and_resumes_alternate_and_nothing_is_lost_in_a_large_transfer(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_large_transfer_alternates_pause_and_resume_without_loss(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         data = Random(4).randbytes(10_000_000)
-        writer, position = pair.client, 0
-        while position < len(data):
-            size = min(len(data) - position, 60_000)
-            writer.transport.write(memoryview(data)[position : position + size])
-            position += size
+        writer, offset = pair.client, 0
+        while offset < len(data):
+            size = min(len(data) - offset, 60_000)
+            writer.transport.write(memoryview(data)[offset : offset + size])
+            offset += size
             await writer.until(lambda: writer.told[-1] != "pause")
         writer.transport.close()
         await pair.accepted.until_lost()
         await writer.until_lost()
         assert pair.accepted.received == data
-        flow = [what for what in writer.told if what in ("pause", "resume")]
+        flow = [event for event in writer.told if event in ("pause", "resume")]
         assert max(writer.resumed_at_bytes) <= 16_384
         assert flow and flow == ["pause", "resume"] * (len(flow) // 2)
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_without_a_write_buffer_every_byte_beyond_the_kernels_pauses_the_writer(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_zero_write_limit_pauses_writer_when_kernel_buffer_is_full(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         pair.client.transport.set_write_buffer_limits(high=0)
         pair.accepted.transport.pause_reading()
@@ -400,12 +404,12 @@ def test_without_a_write_buffer_every_byte_beyond_the_kernels_pauses_the_writer(
             pair.client.transport.set_write_buffer_limits(high=1, low=2)
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_what_is_written_may_change_afterwards(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_buffer_can_be_modified_after_write(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         data = bytearray(b"hello")
         pair.client.transport.write(data)
@@ -419,15 +423,15 @@ def test_what_is_written_may_change_afterwards(build: BuildLoop) -> None:
             pair.client.transport.write("text")
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 # --- servers ---------------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_addresses_are_those_of_the_two_ends(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_sockname_and_peername_match_between_ends(build: BuildLoop) -> None:
+    async def main() -> None:
         pair = await connect()
         client, accepted = pair.client.transport, pair.accepted.transport
         assert client.get_extra_info("peername") == accepted.get_extra_info("sockname")
@@ -438,12 +442,12 @@ def test_addresses_are_those_of_the_two_ends(build: BuildLoop) -> None:
         assert client.get_extra_info("nothing", "default") == "default"
         pair.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_port_zero_is_a_port_of_its_own(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_port_zero_allocates_unique_port(build: BuildLoop) -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         servers = [await loop.create_server(Recorder, LOCAL, 0) for _ in range(3)]
         ports = {port_of(server) for server in servers}
@@ -458,12 +462,12 @@ def test_port_zero_is_a_port_of_its_own(build: BuildLoop) -> None:
         for server in servers:
             server.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_nobody_listens(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_connection_is_refused_without_listener(build: BuildLoop) -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         server = await loop.create_server(Recorder, LOCAL, 0)
         port = port_of(server)
@@ -475,18 +479,18 @@ def test_nobody_listens(build: BuildLoop) -> None:
         with pytest.raises(OSError):
             await asyncio.open_connection(LOCAL, port)
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_server_serves_once_it_is_told_to_and_until_it_is_closed(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_server_accepts_only_between_start_serving_and_close(build: BuildLoop) -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
-        made = list[Recorder]()
+        created = list[Recorder]()
 
         def accept() -> Recorder:
-            made.append(Recorder())
-            return made[-1]
+            created.append(Recorder())
+            return created[-1]
 
         server = await loop.create_server(accept, LOCAL, 0, start_serving=False)
         port = port_of(server)
@@ -498,7 +502,7 @@ def test_a_server_serves_once_it_is_told_to_and_until_it_is_closed(build: BuildL
         assert server.is_serving()
         _, client = await loop.create_connection(Recorder, LOCAL, port)
         client.transport.write(b"hello")
-        while not made or made[0].transport is None:  # noqa: ASYNC110 (a turn or two)
+        while not created or created[0].transport is None:  # noqa: ASYNC110 (a turn or two)
             await asyncio.sleep(0)
         server.close()
         server.close()
@@ -506,18 +510,18 @@ def test_a_server_serves_once_it_is_told_to_and_until_it_is_closed(build: BuildL
         assert list(server.sockets) == []
         with pytest.raises(ConnectionRefusedError):
             await loop.create_connection(Recorder, LOCAL, port)
-        await made[0].until_received(5)
-        made[0].transport.write(b"goes on")
+        await created[0].until_received(5)
+        created[0].transport.write(b"goes on")
         await client.until_received(7)
         client.transport.abort()
-        made[0].transport.abort()
+        created[0].transport.abort()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_serving_forever_ends_with_its_task(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_cancelling_serve_forever_stops_server(build: BuildLoop) -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         server = await loop.create_server(Recorder, LOCAL, 0, start_serving=False)
         serving = asyncio.create_task(server.serve_forever())
@@ -533,38 +537,38 @@ def test_serving_forever_ends_with_its_task(build: BuildLoop) -> None:
         with pytest.raises(ConnectionRefusedError):
             await loop.create_connection(Recorder, LOCAL, port)
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_who_gives_up_connecting_leaves_nothing_behind(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_cancelled_connect_does_not_leak_connection(build: BuildLoop) -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         server = await loop.create_server(Recorder, LOCAL, 0)
-        made = list[Recorder]()
+        created = list[Recorder]()
 
         def build_protocol() -> Recorder:
-            made.append(Recorder())
-            return made[-1]
+            created.append(Recorder())
+            return created[-1]
 
-        given_up = 0
-        for turns in range(60):
-            made.clear()
+        cancelled_count = 0
+        for iterations in range(60):
+            created.clear()
             connecting = asyncio.create_task(loop.create_connection(build_protocol, LOCAL, port_of(server)))
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             connecting.cancel()
             try:
                 transport, _ = await connecting
             except asyncio.CancelledError:
-                given_up += 1
+                cancelled_count += 1
             else:
                 transport.abort()
             await asyncio.sleep(0.002)
-            # uvloop forgets a connection that is given up in the very turn in which it is made.
+            # uvloop leaks a connection that is cancelled in the same iteration in which it is established.
             if not is_uvloop():
-                assert all(protocol.told in ([], ["made", ("lost", None)]) for protocol in made)
-        assert 0 < given_up < 60
+                assert all(protocol.told in ([], ["made", ("lost", None)]) for protocol in created)
+        assert 0 < cancelled_count < 60
         server.close()
 
-    run(build, work())
+    run(build, main())

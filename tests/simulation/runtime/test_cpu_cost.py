@@ -1,42 +1,42 @@
-"""A simulated node whose store changes too much at once is found out."""
+"""Tests that the simulator detects a store that makes too many changes without yielding."""
 
 from __future__ import annotations
 
 import asyncio
 
-from quorate.simulation.runtime.cpu_cost import CHANGE_S, MOST_AT_ONCE, Labour
+from quorate.simulation.runtime.cpu_cost import CHANGE_COST_S, MAX_CHANGES_PER_ITERATION, CpuCostModel
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
 
 
-def violations_of(*turns: tuple[int, ...]) -> tuple[list[Violation], float]:
-    """What comes of a command that changes so much with each call, in one turn of the loop after another; how long."""
+def violations_of(*iterations: tuple[int, ...]) -> tuple[list[Violation], float]:
+    """Record one tuple of change counts per event loop iteration, and return the violations and the elapsed time."""
     simulation = Simulation(seed=1)
-    found: list[Violation] = []
-    labour = Labour(simulation.turning, found.append)
+    violations: list[Violation] = []
+    cost_model = CpuCostModel(simulation.running_machine, violations.append)
 
-    async def work() -> None:
-        for calls in turns:
+    async def main() -> None:
+        for calls in iterations:
             for count in calls:
-                labour.changed(count, True)
+                cost_model.record_changes(count, True)
             await asyncio.sleep(0)
 
-    simulation.run(simulation.boot("10.0.0.1"), work())
-    return found, simulation.now_s
+    simulation.run(simulation.boot("10.0.0.1"), main())
+    return violations, simulation.now_s
 
 
-def test_much_may_be_changed_in_many_turns_and_takes_time() -> None:
-    found, took_s = violations_of(*[(MOST_AT_ONCE,)] * 5)
-    assert not found
-    assert took_s >= 4 * MOST_AT_ONCE * CHANGE_S
+def test_changes_spread_over_iterations_are_allowed_and_take_time() -> None:
+    violations, elapsed_s = violations_of(*[(MAX_CHANGES_PER_ITERATION,)] * 5)
+    assert not violations
+    assert elapsed_s >= 4 * MAX_CHANGES_PER_ITERATION * CHANGE_COST_S
 
 
-def test_much_may_not_be_changed_in_one_turn_however_many_calls_it_takes() -> None:
-    found, _ = violations_of((MOST_AT_ONCE, 1))
-    assert [violation.check for violation in found] == ["standstill"]
+def test_too_many_changes_in_one_iteration_is_a_violation() -> None:
+    violations, _ = violations_of((MAX_CHANGES_PER_ITERATION, 1))
+    assert [violation.check for violation in violations] == ["standstill"]
 
 
-def test_one_call_may_not_change_much() -> None:
-    found: list[Violation] = []
-    Labour(lambda: None, found.append).changed(MOST_AT_ONCE + 1, False)
-    assert [violation.check for violation in found] == ["standstill"]
+def test_too_many_changes_in_one_call_is_a_violation() -> None:
+    violations: list[Violation] = []
+    CpuCostModel(lambda: None, violations.append).record_changes(MAX_CHANGES_PER_ITERATION + 1, False)
+    assert [violation.check for violation in violations] == ["standstill"]

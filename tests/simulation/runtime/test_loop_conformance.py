@@ -1,8 +1,8 @@
-"""asyncio's loop, uvloop and the simulated loop do the same, so that no code comes to depend on a difference.
+"""Tests that asyncio, uvloop and the simulated loop behave the same, so that no code depends on a difference.
 
-Where the real two differ from each other, the test says so and asks only for what both promise.  Connections are in
-test_connection_conformance.py, streams in test_stream_conformance.py; what the simulated loop does not do at all is in
-test_scheduler.py.
+Where the two real loops differ, a test says so and checks only what both guarantee. See test_connection_conformance.py
+for connections, test_stream_conformance.py for streams, and test_scheduler.py for features that the simulated loop does
+not support.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.support.event_loops import BuildLoop, is_simulated, is_uvloop, on_eve
 VARIABLE: contextvars.ContextVar[str] = contextvars.ContextVar("variable", default="default")
 
 
-async def turns(count: int) -> None:
+async def run_iterations(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -30,29 +30,29 @@ async def turns(count: int) -> None:
 
 
 @on_every_loop
-def test_callbacks_run_in_order_and_what_they_call_soon_runs_in_the_next_turn(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_callbacks_run_in_order_and_nested_ones_in_next_iteration(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
 
         def first() -> None:
             order.append("first")
-            loop.call_soon(order.append, "of the next turn")
+            loop.call_soon(order.append, "next iteration")
 
         loop.call_soon(first)
         loop.call_soon(order.append, "second")
         loop.call_soon_threadsafe(order.append, "third")
         assert order == []
-        await turns(1)
+        await run_iterations(1)
         assert order == ["first", "second", "third"]
-        await turns(1)
-        assert order == ["first", "second", "third", "of the next turn"]
+        await run_iterations(1)
+        assert order == ["first", "second", "third", "next iteration"]
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_tasks_take_turns(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_tasks_are_scheduled_round_robin(build: BuildLoop) -> None:
+    async def main() -> None:
         order = list[str]()
 
         async def count(name: str) -> None:
@@ -63,12 +63,12 @@ def test_tasks_take_turns(build: BuildLoop) -> None:
         await asyncio.gather(count("a"), count("b"))
         assert order == ["a0", "b0", "a1", "b1", "a2", "b2"]
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_timers_run_in_order_of_their_times_and_cancelled_ones_do_not(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_timers_run_in_deadline_order_unless_cancelled(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
         now = loop.time()
         loop.call_later(0.012, order.append, "late")
@@ -82,59 +82,59 @@ def test_timers_run_in_order_of_their_times_and_cancelled_ones_do_not(build: Bui
         await asyncio.sleep(0.02)
         assert order == ["first", "second", "late"]
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_timer_may_cancel_another_that_is_due_too(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_timer_can_cancel_another_due_timer(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
         other = loop.call_later(0.004, order.append, "cancelled")
         loop.call_later(0.002, other.cancel)
         await asyncio.sleep(0.008)
         assert order == []
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_timers_of_the_same_time_all_run(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_timers_with_same_deadline_all_run(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[int]()
         when = loop.time() + 0.002
         for number in range(7):
             loop.call_at(when, order.append, number)
         await asyncio.sleep(0.006)
-        # asyncio keeps them in a heap by time alone, which is not stable; uvloop rounds each to its milliseconds.
+        # asyncio orders timers in a heap by deadline only, which is not stable. uvloop rounds to milliseconds.
         assert sorted(order) == list(range(7))
         if is_simulated():
             assert order == sorted(order)
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_timer_of_no_delay_runs_soon_but_not_at_once(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_zero_delay_timer_does_not_run_synchronously(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
         loop.call_later(0, order.append, "timer")
         loop.call_soon(order.append, "soon")
         loop.call_later(-1, order.append, "overdue")
         assert order == []
         await asyncio.sleep(0.005)
-        # uvloop takes the first for a call_soon, asyncio and the simulated loop for a timer that is due.
+        # uvloop treats a zero delay as `call_soon`, whereas asyncio and the simulated loop treat it as a due timer.
         assert sorted(order) == ["overdue", "soon", "timer"]
         if not is_uvloop():
             assert order[0] == "soon"
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_time_never_goes_back_and_no_timer_is_early(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_time_is_monotonic_and_timers_are_never_early(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, early = asyncio.get_running_loop(), list[float]()
-        # uvloop counts whole milliseconds and rounds.
+        # uvloop rounds times to whole milliseconds.
         tolerance = 0.002 if is_uvloop() else 1e-8
 
         def check(when: float) -> None:
@@ -151,45 +151,45 @@ def test_time_never_goes_back_and_no_timer_is_early(build: BuildLoop) -> None:
             last = loop.time()
         assert early == []
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_spinning_task_starves_no_timer(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_spinning_task_does_not_starve_timers(build: BuildLoop) -> None:
+    async def main() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.005):
                 while True:  # noqa: ASYNC110 (that is the case)
                     await asyncio.sleep(0)
 
-    run(build, work())
+    run(build, main())
 
 
 # --- context ---------------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_callbacks_timers_and_tasks_keep_the_context_in_which_they_were_made(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_callbacks_timers_and_tasks_keep_their_creation_context(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, seen = asyncio.get_running_loop(), list[tuple[str, str]]()
 
-        def look(name: str) -> None:
+        def record(name: str) -> None:
             seen.append((name, VARIABLE.get()))
             VARIABLE.set("changed by a callback")
 
-        async def look_later(name: str) -> None:
+        async def record_later(name: str) -> None:
             await asyncio.sleep(0.002)
-            look(name)
+            record(name)
 
         VARIABLE.set("before")
         other = contextvars.copy_context()
         other.run(VARIABLE.set, "other")
-        loop.call_soon(look, "soon")
-        loop.call_later(0.001, look, "timer")
+        loop.call_soon(record, "soon")
+        loop.call_later(0.001, record, "timer")
         future: asyncio.Future[None] = loop.create_future()
-        future.add_done_callback(lambda _: look("future"))
-        tasks = [loop.create_task(look_later("task")), loop.create_task(look_later("other task"), context=other)]
-        loop.call_soon(look, "other soon", context=other.copy())
+        future.add_done_callback(lambda _: record("future"))
+        tasks = [loop.create_task(record_later("task")), loop.create_task(record_later("other task"), context=other)]
+        loop.call_soon(record, "other soon", context=other.copy())
         VARIABLE.set("after")
         future.set_result(None)
         await asyncio.wait(tasks)
@@ -203,44 +203,44 @@ def test_callbacks_timers_and_tasks_keep_the_context_in_which_they_were_made(bui
         }
         assert VARIABLE.get() == "after"
 
-    run(build, work())
+    run(build, main())
 
 
-# --- tasks and what waits --------------------------------------------------------------------
+# --- tasks and synchronization -------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_cancellation_reaches_a_task_where_it_waits_and_can_be_refused_once(build: BuildLoop) -> None:
-    async def work() -> None:
-        heard = list[str]()
+def test_cancellation_is_raised_at_await_and_can_be_suppressed(build: BuildLoop) -> None:
+    async def main() -> None:
+        events = list[str]()
 
-        async def stubborn() -> str:
+        async def suppress_cancellation() -> str:
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
-                heard.append("cancelled")
+                events.append("cancelled")
             await asyncio.sleep(0.001)
-            return "went on"
+            return "still running"
 
-        task = asyncio.create_task(stubborn(), name="stubborn")
+        task = asyncio.create_task(suppress_cancellation(), name="stubborn")
         assert task.get_name() == "stubborn" and task in asyncio.all_tasks()
-        await turns(1)
+        await run_iterations(1)
         task.cancel()
-        assert await task == "went on"
-        assert heard == ["cancelled"]
+        assert await task == "still running"
+        assert events == ["cancelled"]
 
-        never_began = asyncio.create_task(stubborn())
-        never_began.cancel("no more")
+        never_started = asyncio.create_task(suppress_cancellation())
+        never_started.cancel("no more")
         with pytest.raises(asyncio.CancelledError):
-            await never_began
-        assert heard == ["cancelled"]
+            await never_started
+        assert events == ["cancelled"]
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_limits_of_time(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_wait_for_and_timeout_cancel_slow_operations(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, ended = asyncio.get_running_loop(), list[str]()
 
         async def slow() -> str:
@@ -262,26 +262,26 @@ def test_limits_of_time(build: BuildLoop) -> None:
             assert await asyncio.wait_for(asyncio.sleep(0.001, "in time"), 5) == "in time"
         assert not limit.expired()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_shielded_task_outlives_who_waits_for_it(build: BuildLoop) -> None:
-    async def work() -> None:
-        go_on = asyncio.Event()
-        inner = asyncio.create_task(go_on.wait())
+def test_shielded_task_outlives_its_waiter(build: BuildLoop) -> None:
+    async def main() -> None:
+        release = asyncio.Event()
+        inner = asyncio.create_task(release.wait())
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(asyncio.shield(inner), 0.001)
         assert not inner.done()
-        go_on.set()
+        release.set()
         assert await inner
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_gather_and_groups_end_together(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_task_group_gather_and_wait(build: BuildLoop) -> None:
+    async def main() -> None:
         ended = list[str]()
 
         async def wait(name: str) -> None:
@@ -300,7 +300,7 @@ def test_gather_and_groups_end_together(build: BuildLoop) -> None:
                 group.create_task(wait("b"))
                 group.create_task(fail())
         assert [type(error) for error in caught.value.exceptions] == [LookupError]
-        # In no order: a group keeps its tasks in a set.
+        # The order is unspecified because a task group stores its tasks in a set.
         assert sorted(ended) == ["a", "b"]
         results = await asyncio.gather(fail(), asyncio.sleep(0.002, "fine"), return_exceptions=True)
         assert (type(results[0]), results[1]) == (LookupError, "fine")
@@ -311,12 +311,12 @@ def test_gather_and_groups_end_together(build: BuildLoop) -> None:
         assert [task.result() for task in done] == [0.001] and len(pending) == 1
         pending.pop().cancel()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_queues_locks_and_conditions_wake_in_the_order_of_waiting(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_queues_semaphores_and_conditions_wake_waiters_in_fifo_order(build: BuildLoop) -> None:
+    async def main() -> None:
         order = list[object]()
         queue: asyncio.Queue[int] = asyncio.Queue(1)
         semaphore, condition, event = asyncio.Semaphore(1), asyncio.Condition(), asyncio.Event()
@@ -340,7 +340,7 @@ def test_queues_locks_and_conditions_wake_in_the_order_of_waiting(build: BuildLo
         await asyncio.gather(*takers)
         await asyncio.gather(*map(hold, "cd"))
         waiting = [asyncio.create_task(notified(name)) for name in "efg"]
-        await turns(2)
+        await run_iterations(2)
         async with condition:
             condition.notify(2)
         await asyncio.wait(waiting[:2])
@@ -349,21 +349,21 @@ def test_queues_locks_and_conditions_wake_in_the_order_of_waiting(build: BuildLo
         asyncio.get_running_loop().call_later(0.001, event.set)
         assert await event.wait()
 
-    run(build, work())
+    run(build, main())
 
 
 # --- errors ----------------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_what_nobody_handles_goes_to_the_exception_handler(build: BuildLoop) -> None:
-    async def work() -> None:
-        loop, told = asyncio.get_running_loop(), list[dict[str, Any]]()
-        loop.set_exception_handler(lambda _, context: told.append(context))
+def test_unhandled_exceptions_go_to_exception_handler(build: BuildLoop) -> None:
+    async def main() -> None:
+        loop, contexts = asyncio.get_running_loop(), list[dict[str, Any]]()
+        loop.set_exception_handler(lambda _, context: contexts.append(context))
         assert loop.get_exception_handler() is not None
         after = list[str]()
         loop.call_soon(lambda: 1 // 0)
-        loop.call_soon(after.append, "goes on")
+        loop.call_soon(after.append, "still running")
         empty = dict[str, int]()
         loop.call_later(0.001, lambda: empty["missing"])
 
@@ -372,25 +372,25 @@ def test_what_nobody_handles_goes_to_the_exception_handler(build: BuildLoop) -> 
 
         task = asyncio.create_task(fail())
         await asyncio.sleep(0.003)
-        assert task.done() and after == ["goes on"]
+        assert task.done() and after == ["still running"]
         # uvloop runs a timer that is already due before the ready callbacks, so the order varies on a busy machine.
-        assert sorted(type(context["exception"]).__name__ for context in told) == ["KeyError", "ZeroDivisionError"]
+        assert sorted(type(context["exception"]).__name__ for context in contexts) == ["KeyError", "ZeroDivisionError"]
         del task
         gc.collect()
-        assert type(told[2]["exception"]) is LookupError
-        assert "never retrieved" in told[2]["message"]
+        assert type(contexts[2]["exception"]) is LookupError
+        assert "never retrieved" in contexts[2]["message"]
         loop.call_exception_handler({"message": "of our own"})
-        assert told[3]["message"] == "of our own"
+        assert contexts[3]["message"] == "of our own"
 
-    run(build, work())
+    run(build, main())
 
 
 # --- the executor ----------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_the_executor_gives_results_and_errors_back(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_executor_returns_results_and_errors(build: BuildLoop) -> None:
+    async def main() -> None:
         loop = asyncio.get_running_loop()
         assert await loop.run_in_executor(None, divmod, 7, 2) == (3, 1)
         with pytest.raises(ZeroDivisionError):
@@ -399,51 +399,51 @@ def test_the_executor_gives_results_and_errors_back(build: BuildLoop) -> None:
         assert await asyncio.to_thread(VARIABLE.get) == "carried along"
         assert await asyncio.gather(*(asyncio.to_thread(chr, 97 + number) for number in range(5))) == [*"abcde"]
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_function_in_the_executor_does_not_run_on_the_loop(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_executor_function_runs_outside_the_loop(build: BuildLoop) -> None:
+    async def main() -> None:
         ran = list[str]()
         future = asyncio.get_running_loop().run_in_executor(None, ran.append, "aside")
         if is_simulated():
-            assert ran == [], "it takes its time, as a thread does"
+            assert ran == [], "the function must run later, as in a thread"
         await future
         assert ran == ["aside"]
         with pytest.raises(RuntimeError, match="no running event loop"):
             await asyncio.to_thread(asyncio.get_running_loop)
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_result_from_the_executor_that_nobody_waits_for_any_more_is_dropped(build: BuildLoop) -> None:
-    async def work() -> None:
-        go = threading.Event()
+def test_result_of_cancelled_executor_call_is_dropped(build: BuildLoop) -> None:
+    async def main() -> None:
+        release = threading.Event()
         if is_simulated():
-            go.set()  # no threads here, so nothing may block
-        future = asyncio.get_running_loop().run_in_executor(None, go.wait, 5)
+            release.set()  # the simulated loop has no threads, so the function must not block
+        future = asyncio.get_running_loop().run_in_executor(None, release.wait, 5)
         future.cancel()
-        go.set()
+        release.set()
         with pytest.raises(asyncio.CancelledError):
             await future
         await asyncio.to_thread(int)
 
-    run(build, work())
+    run(build, main())
 
 
-# --- life of a loop --------------------------------------------------------------------------
+# --- loop lifecycle ------------------------------------------------------------------------------------
 
 
 @on_every_loop
-def test_a_loop_runs_again_and_again_and_what_is_under_way_waits_meanwhile(build: BuildLoop) -> None:
+def test_pending_tasks_continue_when_loop_runs_again(build: BuildLoop) -> None:
     with asyncio.Runner(loop_factory=build) as runner:
         loop = runner.get_loop()
         assert not loop.is_running() and not loop.is_closed()
         task = loop.create_task(asyncio.sleep(0.004, "whole"))
         with pytest.raises(LookupError):
-            runner.run(raising(LookupError("passed on")))
+            runner.run(raise_later(LookupError("passed on")))
         assert not task.done()
 
         async def wait() -> str:
@@ -454,29 +454,29 @@ def test_a_loop_runs_again_and_again_and_what_is_under_way_waits_meanwhile(build
     assert loop.is_closed()
 
 
-async def raising(error: Exception) -> None:
+async def raise_later(error: Exception) -> None:
     await asyncio.sleep(0)
     raise error
 
 
 @on_every_loop
-def test_stopping_a_loop_finishes_the_turn(build: BuildLoop) -> None:
+def test_stop_finishes_current_iteration(build: BuildLoop) -> None:
     with asyncio.Runner(loop_factory=build) as runner:
         loop, order = runner.get_loop(), list[str]()
 
         def stop() -> None:
             loop.stop()
-            loop.call_soon(order.append, "next turn")
+            loop.call_soon(order.append, "next iteration")
 
         loop.call_soon(stop)
-        loop.call_soon(order.append, "same turn")
+        loop.call_soon(order.append, "same iteration")
         loop.run_forever()
-        # uvloop goes through one more turn.
-        assert order[0] == "same turn" and (order == ["same turn"] or isinstance(loop, uvloop.Loop))
+        # uvloop runs one more iteration.
+        assert order[0] == "same iteration" and (order == ["same iteration"] or isinstance(loop, uvloop.Loop))
         with pytest.raises(RuntimeError, match="stopped before Future completed"):
             loop.call_soon(loop.stop)
             loop.run_until_complete(loop.create_future())
-        assert order == ["same turn", "next turn"]
+        assert order == ["same iteration", "next iteration"]
         loop.call_soon(order.append, "before it began")
         loop.stop()
         loop.run_forever()
@@ -484,7 +484,7 @@ def test_stopping_a_loop_finishes_the_turn(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_leaving_a_runner_cancels_what_is_left(build: BuildLoop) -> None:
+def test_closing_runner_cancels_remaining_tasks(build: BuildLoop) -> None:
     ended = list[str]()
 
     async def wait() -> None:
@@ -494,20 +494,20 @@ def test_leaving_a_runner_cancels_what_is_left(build: BuildLoop) -> None:
             await asyncio.sleep(0.001)
             ended.append("tidied up")
 
-    async def work() -> asyncio.Task[None]:
+    async def main() -> asyncio.Task[None]:
         task = asyncio.create_task(wait())
-        await turns(1)
+        await run_iterations(1)
         return task
 
     with asyncio.Runner(loop_factory=build) as runner:
-        task = runner.run(work())
+        task = runner.run(main())
         assert not task.done()
     assert task.cancelled() and ended == ["tidied up"]
 
 
 @on_every_loop
-def test_a_loop_neither_runs_within_another_nor_closes_while_it_runs(build: BuildLoop) -> None:
-    async def work() -> None:
+def test_running_loop_cannot_be_reentered_or_closed(build: BuildLoop) -> None:
+    async def main() -> None:
         loop, waiting = asyncio.get_running_loop(), asyncio.sleep(0)
         with pytest.raises(RuntimeError, match="running"):
             loop.run_forever()
@@ -515,18 +515,18 @@ def test_a_loop_neither_runs_within_another_nor_closes_while_it_runs(build: Buil
             loop.close()
         await waiting
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_a_closed_loop_takes_nothing_more(build: BuildLoop) -> None:
+def test_closed_loop_rejects_new_work(build: BuildLoop) -> None:
     loop = build()
     ran = list[str]()
     loop.call_soon(ran.append, "never")
     loop.close()
     loop.close()
     future: asyncio.Future[None] = asyncio.Future(loop=loop)
-    for use in (
+    for operation in (
         lambda: loop.call_soon(print),
         lambda: loop.call_soon_threadsafe(print),
         lambda: loop.call_later(1, print),
@@ -536,5 +536,5 @@ def test_a_closed_loop_takes_nothing_more(build: BuildLoop) -> None:
         loop.run_forever,
     ):
         with pytest.raises(RuntimeError, match="Event loop is closed"):
-            use()
+            operation()
     assert loop.is_closed() and ran == []

@@ -1,4 +1,4 @@
-"""What only a simulation has: seeds, machines with clocks of their own, and their deaths."""
+"""Tests for features specific to the simulation: seeds, per-machine clocks and crashes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.machine import EPOCH_MS, MachineLost
-from quorate.simulation.runtime.scheduler import Deadlock, Simulation, UnhandledError
+from quorate.simulation.runtime.scheduler import DeadlockError, Simulation, UnhandledError
 from tests.support.event_loops import Recorder
 
 SERVER, CLIENT = "10.0.0.1", "10.0.1.1"
@@ -26,31 +26,31 @@ PORT = 2181
 # --- time ------------------------------------------------------------------------------------
 
 
-def test_time_jumps_to_what_comes_next_and_nothing_sleeps() -> None:
+def test_simulated_time_advances_without_sleeping() -> None:
     simulation = Simulation()
     machine = simulation.boot(SERVER)
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     simulation.run(machine, asyncio.sleep(3600))
     assert 3600 <= simulation.now_s < 3600.01
-    assert time.monotonic() - began_s < 60
+    assert time.monotonic() - started_s < 60
 
 
-def test_what_is_put_on_the_agenda_happens_in_order_of_time_then_of_putting() -> None:
+def test_events_run_in_time_order_then_insertion_order() -> None:
     simulation, order = Simulation(), list[tuple[str, float]]()
 
-    def note(what: str) -> None:
-        order.append((what, simulation.now_s))
+    def record(name: str) -> None:
+        order.append((name, simulation.now_s))
 
-    simulation.at(2.0, note, "late")
-    simulation.after(1.0, note, "first")
-    simulation.at(1.0, note, "second")
-    simulation.at(3.0, note, "not yet")
-    simulation.pass_until(2.5)
+    simulation.at(2.0, record, "late")
+    simulation.after(1.0, record, "first")
+    simulation.at(1.0, record, "second")
+    simulation.at(3.0, record, "not yet")
+    simulation.run_until(2.5)
     assert order == [("first", 1.0), ("second", 1.0), ("late", 2.0)]
     assert simulation.now_s == 2.5
 
 
-def test_a_machine_stops_where_the_world_is_to_stop() -> None:
+def test_run_until_stops_busy_machine_at_deadline() -> None:
     simulation = Simulation()
     machine = simulation.boot(SERVER)
     ticks = list[float]()
@@ -61,15 +61,15 @@ def test_a_machine_stops_where_the_world_is_to_stop() -> None:
             await asyncio.sleep(0)
 
     task = simulation.start(machine, spin())
-    simulation.pass_until(0.01)
+    simulation.run_until(0.01)
     assert 100 < len(ticks) < 1000 and ticks[-1] <= 0.01
-    simulation.pass_until(0.02)
+    simulation.run_until(0.02)
     assert ticks[-1] > 0.019 and not task.done()
 
 
-def test_work_takes_time_and_machines_work_at_the_same_time() -> None:
+def test_machines_spend_cpu_time_in_parallel() -> None:
     simulation = Simulation()
-    one, other = simulation.boot(SERVER), simulation.boot(CLIENT)
+    first, second = simulation.boot(SERVER), simulation.boot(CLIENT)
     done = dict[str, float]()
 
     async def work(name: str, duration_s: float) -> None:
@@ -77,59 +77,59 @@ def test_work_takes_time_and_machines_work_at_the_same_time() -> None:
         machine.spend(duration_s)
         before = machine.local_s()
         await asyncio.sleep(0)
-        assert machine.local_s() >= before, "what the turn spent is over"
+        assert machine.local_s() >= before, "the time spent must have elapsed"
         done[name] = simulation.now_s
 
-    simulation.start(one, work(SERVER, 5.0))
-    simulation.start(other, work(CLIENT, 3.0))
-    simulation.pass_until(4)
+    simulation.start(first, work(SERVER, 5.0))
+    simulation.start(second, work(CLIENT, 3.0))
+    simulation.run_until(4)
     assert list(done) == [CLIENT] and 3.0 <= done[CLIENT] < 3.001
-    simulation.pass_until(6)
+    simulation.run_until(6)
     assert 5.0 <= done[SERVER] < 5.001
 
 
-def test_clocks_of_machines_differ_in_what_they_show_and_in_their_rates() -> None:
+def test_machine_clocks_have_independent_offsets_and_rates() -> None:
     simulation = Simulation()
-    one, other = simulation.boot(SERVER), simulation.boot(CLIENT)
-    assert one.local_s() != other.local_s()
-    other.set_clock_rate(1.5)
-    before = one.local_s(), other.local_s(), other.wall_ms()
+    first, second = simulation.boot(SERVER), simulation.boot(CLIENT)
+    assert first.local_s() != second.local_s()
+    second.set_clock_rate(1.5)
+    before = first.local_s(), second.local_s(), second.wall_ms()
     woken = list[float]()
-    other.loop.call_later(3.0, lambda: woken.append(simulation.now_s))
-    simulation.pass_until(10)
-    assert one.local_s() - before[0] == pytest.approx(10)
-    assert other.local_s() - before[1] == pytest.approx(15)
-    assert other.wall_ms() - before[2] == pytest.approx(15_000, abs=1)
-    assert woken == [pytest.approx(2.0, abs=0.001)], "three seconds on a fast clock are two"
-    other.set_clock_rate(0.5)
-    before = one.local_s(), other.local_s(), other.wall_ms()
-    other.wall_jump_ms = -60_000
-    simulation.pass_until(20)
-    assert other.local_s() - before[1] == pytest.approx(5), "it never jumps"
-    assert other.wall_ms() - before[2] == pytest.approx(5_000 - 60_000, abs=1)
-    assert abs(one.wall_ms() - EPOCH_MS) < 2_000_000
+    second.loop.call_later(3.0, lambda: woken.append(simulation.now_s))
+    simulation.run_until(10)
+    assert first.local_s() - before[0] == pytest.approx(10)
+    assert second.local_s() - before[1] == pytest.approx(15)
+    assert second.wall_ms() - before[2] == pytest.approx(15_000, abs=1)
+    assert woken == [pytest.approx(2.0, abs=0.001)], "3 s on the fast clock are 2 s of true time"
+    second.set_clock_rate(0.5)
+    before = first.local_s(), second.local_s(), second.wall_ms()
+    second.wall_offset_ms = -60_000
+    simulation.run_until(20)
+    assert second.local_s() - before[1] == pytest.approx(5), "the monotonic clock must not jump"
+    assert second.wall_ms() - before[2] == pytest.approx(5_000 - 60_000, abs=1)
+    assert abs(first.wall_ms() - EPOCH_MS) < 2_000_000
 
 
-def test_a_changed_rate_moves_timers_that_wait() -> None:
+def test_clock_rate_change_reschedules_pending_timers() -> None:
     simulation = Simulation()
     machine = simulation.boot(SERVER)
     woken = list[float]()
     machine.loop.call_later(10.0, lambda: woken.append(simulation.now_s))
-    simulation.pass_until(2)
+    simulation.run_until(2)
     machine.set_clock_rate(4.0)
-    simulation.pass_until(20)
+    simulation.run_until(20)
     assert woken == [pytest.approx(4.0, abs=0.001)]
 
 
-def test_the_precise_clock_moves_within_a_turn() -> None:
+def test_precise_clock_advances_within_one_iteration() -> None:
     simulation = Simulation()
     machine = simulation.boot(SERVER)
 
     async def wait() -> int:
-        looks, began_s = 0, machine.clock()
-        while machine.clock() < began_s + 0.001:
-            looks += 1
-        return looks
+        reads, started_s = 0, machine.clock()
+        while machine.clock() < started_s + 0.001:
+            reads += 1
+        return reads
 
     assert 100 < simulation.run(machine, wait()) < 1000
 
@@ -137,14 +137,14 @@ def test_the_precise_clock_moves_within_a_turn() -> None:
 # --- errors ----------------------------------------------------------------------------------
 
 
-def test_waiting_for_what_can_never_come_is_a_deadlock() -> None:
+def test_waiting_with_no_events_left_raises_deadlock() -> None:
     simulation = Simulation()
-    with pytest.raises(Deadlock, match="has anything left to do"):
+    with pytest.raises(DeadlockError, match="no events are left to run"):
         simulation.run(simulation.boot(SERVER), asyncio.Event().wait())
-    simulation.pass_until(simulation.now_s + 1)
+    simulation.run_until(simulation.now_s + 1)
 
 
-def test_an_error_that_nobody_handles_ends_the_run() -> None:
+def test_unhandled_error_ends_run() -> None:
     simulation = Simulation()
     machine = simulation.boot(SERVER, "node-0")
     machine.loop.call_later(1, lambda: 1 // 0)
@@ -154,52 +154,52 @@ def test_an_error_that_nobody_handles_ends_the_run() -> None:
     assert 1 <= simulation.now_s < 1.001
 
 
-def test_errors_are_told_to_whom_the_machine_or_the_world_chose() -> None:
+def test_errors_go_to_loop_handler_or_simulation_handler() -> None:
     simulation = Simulation()
-    one, other = simulation.boot(SERVER), simulation.boot(CLIENT)
+    first, second = simulation.boot(SERVER), simulation.boot(CLIENT)
     seen = list[tuple[str, type[BaseException]]]()
-    one.loop.set_exception_handler(lambda _, context: seen.append(("own", type(context["exception"]))))
+    first.loop.set_exception_handler(lambda _, context: seen.append(("own", type(context["exception"]))))
     simulation.on_unhandled = lambda machine, context: seen.append((machine.host, type(context["exception"])))
-    for machine in (one, other):
+    for machine in (first, second):
         machine.loop.call_later(1, lambda: 1 // 0)
-    simulation.pass_until(2)
+    simulation.run_until(2)
     assert sorted(seen) == [(CLIENT, ZeroDivisionError), ("own", ZeroDivisionError)]
 
 
-def test_whoever_watches_may_stop_the_run_and_the_first_error_counts() -> None:
+def test_stop_ends_run_with_first_error() -> None:
     simulation = Simulation()
 
-    def watch() -> None:
+    def stop_twice() -> None:
         simulation.stop(LookupError("first"))
         simulation.stop(ValueError("second"))
 
-    simulation.at(1.0, watch)
+    simulation.at(1.0, stop_twice)
     with pytest.raises(LookupError, match="first"):
-        simulation.pass_until(2.0)
+        simulation.run_until(2.0)
     assert simulation.now_s == 1.0
-    simulation.pass_until(3.0)
+    simulation.run_until(3.0)
 
 
-def test_what_is_not_simulated_says_so() -> None:
+def test_unsupported_loop_features_raise_not_implemented() -> None:
     loop: Any = Simulation().boot(SERVER).loop
-    uses: list[Callable[[], object]] = [
+    operations: list[Callable[[], object]] = [
         lambda: loop.add_signal_handler(15, print),
         lambda: loop.add_reader(0, print),
         lambda: loop.set_task_factory(print),
     ]
-    for use in uses:
+    for operation in operations:
         with pytest.raises(NotImplementedError):
-            use()
-    works: list[Callable[[], Any]] = [
+            operation()
+    coroutine_factories: list[Callable[[], Any]] = [
         lambda: loop.create_connection(Recorder, SERVER, PORT, ssl=True),
         lambda: loop.create_server(Recorder, [SERVER, CLIENT], PORT),
         lambda: loop.create_datagram_endpoint(Recorder),
         lambda: loop.subprocess_exec(Recorder, "true"),
         lambda: loop.getaddrinfo("example.org", 80),
     ]
-    for begin in works:
+    for create in coroutine_factories:
         with pytest.raises(NotImplementedError):
-            begin().send(None)
+            create().send(None)
 
 
 def test_the_executor_takes_simulated_time() -> None:
@@ -213,14 +213,14 @@ def test_the_executor_takes_simulated_time() -> None:
     assert 1e-4 <= simulation.run(simulation.boot(SERVER), work()) < 1.2e-3
 
 
-# --- death -----------------------------------------------------------------------------------
+# --- crashes -------------------------------------------------------------------------------------------
 
 
-def test_a_killed_machine_runs_nothing_more_not_even_a_finally() -> None:
+def test_killed_machine_runs_no_code_including_finally_blocks() -> None:
     simulation, ran = Simulation(), list[str]()
     machine = simulation.boot(SERVER)
 
-    async def stubborn() -> None:
+    async def tick_forever() -> None:
         try:
             while True:
                 await asyncio.sleep(0.1)
@@ -232,55 +232,55 @@ def test_a_killed_machine_runs_nothing_more_not_even_a_finally() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            ran.append("finally of one that waits")
+            ran.append("finally of a waiting task")
 
-    simulation.start(machine, stubborn())
+    simulation.start(machine, tick_forever())
     simulation.start(machine, wait())
     machine.loop.call_later(5, ran.append, "timer")
-    simulation.pass_until(0.35)
+    simulation.run_until(0.35)
     loop = machine.loop
     simulation.kill(SERVER)
     del machine
     gc.collect()
-    loop.call_soon(ran.append, "of a ghost")
-    loop.call_later(0.1, ran.append, "of a ghost")
-    again = simulation.boot(SERVER)
-    assert again.loop is not loop
-    simulation.pass_until(20)
+    loop.call_soon(ran.append, "scheduled after the kill")
+    loop.call_later(0.1, ran.append, "scheduled after the kill")
+    rebooted = simulation.boot(SERVER)
+    assert rebooted.loop is not loop
+    simulation.run_until(20)
     gc.collect()
     assert ran == ["beat"] * 3
 
 
-def test_a_machine_that_kills_itself_does_not_finish_its_turn() -> None:
+def test_machine_that_kills_itself_stops_mid_iteration() -> None:
     simulation, ran = Simulation(), list[str]()
     machine = simulation.boot(SERVER)
     machine.loop.call_soon(simulation.kill, SERVER)
-    machine.loop.call_soon(ran.append, "same turn")
-    simulation.pass_until(1)
+    machine.loop.call_soon(ran.append, "same iteration")
+    simulation.run_until(1)
     assert ran == [] and SERVER not in simulation.machines
 
 
-def test_a_paused_machine_runs_nothing_and_makes_up_for_it_later() -> None:
+def test_paused_machine_runs_overdue_callbacks_on_resume() -> None:
     simulation, ran = Simulation(), list[tuple[str, float]]()
     machine = simulation.boot(SERVER)
 
-    def note(name: str) -> None:
+    def record(name: str) -> None:
         ran.append((name, simulation.now_s))
 
     for number in range(1, 4):
-        machine.loop.call_later(number, note, str(number))
-    simulation.pass_until(1.5)
+        machine.loop.call_later(number, record, str(number))
+    simulation.run_until(1.5)
     machine.pause()
-    machine.loop.call_soon(note, "soon")
-    simulation.pass_until(10)
+    machine.loop.call_soon(record, "soon")
+    simulation.run_until(10)
     assert [name for name, _ in ran] == ["1"]
     machine.resume()
-    simulation.pass_until(11)
+    simulation.run_until(11)
     assert [name for name, _ in ran] == ["1", "soon", "2", "3"]
     assert all(when_s == pytest.approx(10, abs=0.001) for _, when_s in ran[1:])
 
 
-def test_a_paused_machine_may_be_killed_and_come_back() -> None:
+def test_paused_machine_can_be_killed_and_rebooted() -> None:
     simulation = Simulation()
     simulation.boot(SERVER).pause()
     simulation.kill(SERVER)
@@ -289,19 +289,21 @@ def test_a_paused_machine_may_be_killed_and_come_back() -> None:
 
 
 @pytest.mark.parametrize("operations", range(12))
-def test_after_a_death_in_the_middle_nothing_reaches_disk_or_network(operations: int) -> None:
-    """Whatever the code on its way up does."""
+def test_nothing_reaches_disk_or_network_after_power_loss_during_io(operations: int) -> None:
+    """This holds regardless of what `except` and `finally` blocks do while the stack unwinds."""
     simulation, disk = Simulation(), SimulatedDisk()
     machine = simulation.boot(SERVER)
-    heard, went_on, deaths = list[bytes](), list[str](), list[str]()
+    received, ran_after, deaths = list[bytes](), list[str](), list[str]()
     client = simulation.boot(CLIENT)
 
     async def serve() -> None:
-        class Hearing(Recorder):
-            def data_received(self, data: bytes) -> None:
-                heard.append(data)
+        class DataRecorder(Recorder):
+            """Collects the received data."""
 
-        await asyncio.get_running_loop().create_server(Hearing, CLIENT, PORT)
+            def data_received(self, data: bytes) -> None:
+                received.append(data)
+
+        await asyncio.get_running_loop().create_server(DataRecorder, CLIENT, PORT)
 
     async def work() -> None:
         transport, _ = await asyncio.get_running_loop().create_connection(Recorder, CLIENT, PORT)
@@ -312,15 +314,15 @@ def test_after_a_death_in_the_middle_nothing_reaches_disk_or_network(operations:
                 transport.write(b"%d" % number)
                 file.sync()
             disk.rename("first", "second")
-            disk.sync_folder("")
+            disk.sync_directory("")
         except BaseException:
-            went_on.append("except")
+            ran_after.append("except")
             transport.write(b"wrong")
             for attempt in (
                 lambda: file.write_at(0, b"wrong"),
                 lambda: disk.remove("first"),
                 lambda: disk.open("wrong", create=True),
-                lambda: disk.make_folder("wrong"),
+                lambda: disk.make_directory("wrong"),
                 file.sync,
             ):
                 with pytest.raises(MachineLost):
@@ -329,23 +331,23 @@ def test_after_a_death_in_the_middle_nothing_reaches_disk_or_network(operations:
         finally:
             transport.write(b"wrong")
             transport.abort()
-            asyncio.get_running_loop().call_soon(went_on.append, "wrong")
+            asyncio.get_running_loop().call_soon(ran_after.append, "wrong")
 
     simulation.run(client, serve())
     disk.attach(machine)
-    disk.ops_until_death = operations
+    disk.ops_until_power_loss = operations
     machine.on_death = lambda: deaths.append("died")
     task = simulation.start(machine, work())
-    simulation.pass_until(5)
+    simulation.run_until(5)
     if operations > 10:
-        assert went_on == ["wrong"], "it lived"
-        disk.ops_until_death = None
+        assert ran_after == ["wrong"], "the machine must have survived"
+        disk.ops_until_power_loss = None
         assert disk.read("second") == b"3"
         return
-    assert went_on == (["except"] if operations > 0 else []), "opening the file was outside the try"
+    assert ran_after == (["except"] if operations > 0 else []), "opening the file was outside the try"
     assert deaths == ["died"] and SERVER not in simulation.machines
     writes = max(0, operations // 2)
-    assert b"".join(heard) == b"0123"[: min(4, writes)]
+    assert b"".join(received) == b"0123"[: min(4, writes)]
     disk.lose_power(Random(1))
     assert "wrong" not in disk.list("")
     assert b"wrong" not in b"".join(disk.read(name) for name in disk.list(""))
@@ -355,19 +357,22 @@ def test_after_a_death_in_the_middle_nothing_reaches_disk_or_network(operations:
 # --- determinism -----------------------------------------------------------------------------
 
 
-def chatter(seed: int) -> tuple[str, list[tuple[float, bytes]]]:
-    """Three clients and a server that writes what they say to its disk, with trouble; the digest and what was heard."""
+def run_echo_scenario(seed: int) -> tuple[str, list[tuple[float, bytes]]]:
+    """Run three clients against a server that writes their lines to disk, under network faults.
+
+    Return the digest and the lines that the server received.
+    """
     simulation, disk = Simulation(seed), SimulatedDisk(seed)
-    heard = list[tuple[float, bytes]]()
-    simulation.network.split_share = 0.2
-    simulation.network.quality("10.0.1.1", SERVER).loss = 0.1
+    received = list[tuple[float, bytes]]()
+    simulation.network.partial_read_rate = 0.2
+    simulation.network.link("10.0.1.1", SERVER).loss = 0.1
 
     async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         file = disk.open("file", create=True)
         while line := await reader.readline():
-            heard.append((simulation.now_s, line))
+            received.append((simulation.now_s, line))
             file.write_at(0, line)
-            await file.sync_aside()
+            await file.sync_async()
             writer.write(await asyncio.to_thread(line.upper))
         writer.close()
 
@@ -389,17 +394,17 @@ def chatter(seed: int) -> tuple[str, list[tuple[float, bytes]]]:
     for name in range(1, 4):
         simulation.start(simulation.boot(f"10.0.1.{name}"), talk(name))
     simulation.at(0.02, simulation.network.cut, "10.0.1.2", SERVER)
-    simulation.at(0.5, simulation.network.mend, "10.0.1.2", SERVER)
-    simulation.pass_until(20)
-    return simulation.digest(), heard
+    simulation.at(0.5, simulation.network.heal, "10.0.1.2", SERVER)
+    simulation.run_until(20)
+    return simulation.digest(), received
 
 
 def cluster_digest(seed: int) -> str:
-    """Whole nodes, a client, a power loss, a node that stops in order."""
+    """Return the digest of a run with full nodes, a client, a power loss and a graceful shutdown."""
     from quorate.client.zookeeper.client import ZooKeeperClient
-    from tests.support.node.simulated_cluster import WholeNodes, endpoint_of  # only here: the rest needs no nodes
+    from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of  # only this test needs nodes
 
-    cluster = WholeNodes(3, seed)
+    cluster = ZooKeeperCluster(3, seed)
     leader = cluster.start_all()
 
     async def work() -> None:
@@ -410,28 +415,28 @@ def cluster_digest(seed: int) -> str:
     cluster.run(work())
     cluster.lose_power(leader)
     leader = cluster.wait_for_leader()
-    cluster.run(work_again(endpoint_of(leader), seed))
+    cluster.run(delete_znode(endpoint_of(leader), seed))
     cluster.close()
     return cluster.simulation.digest()
 
 
-async def work_again(endpoint: str, seed: int) -> None:
+async def delete_znode(endpoint: str, seed: int) -> None:
     from quorate.client.zookeeper.client import ZooKeeperClient
 
     async with ZooKeeperClient([endpoint], Random(seed), 8_000) as client:
         await client.delete("/n-1")
 
 
-def test_a_seed_decides_everything() -> None:
-    assert chatter(1) == chatter(1)
-    assert chatter(1)[0] != chatter(2)[0]
-    heard = chatter(3)[1]
+def test_seed_determines_the_run() -> None:
+    assert run_echo_scenario(1) == run_echo_scenario(1)
+    assert run_echo_scenario(1)[0] != run_echo_scenario(2)[0]
+    received = run_echo_scenario(3)[1]
     for name in range(1, 4):
-        own = [line for _, line in heard if line.startswith(b"%d " % name)]
-        assert own == [b"%d %d\n" % (name, number) for number in range(20)]
+        client_lines = [line for _, line in received if line.startswith(b"%d " % name)]
+        assert client_lines == [b"%d %d\n" % (name, number) for number in range(20)]
 
 
-def test_the_digest_hears_of_every_byte_and_moment() -> None:
+def test_digest_depends_on_content_and_timing() -> None:
     def digest(data: bytes, wait_s: float) -> str:
         simulation = Simulation(1)
 
@@ -445,17 +450,18 @@ def test_the_digest_hears_of_every_byte_and_moment() -> None:
 
         simulation.run(simulation.boot(SERVER), listen())
         simulation.start(simulation.boot(CLIENT), talk())
-        simulation.pass_until(2)
+        simulation.run_until(2)
         return simulation.digest()
 
     assert digest(b"same", 0.1) == digest(b"same", 0.1)
     assert len({digest(b"same", 0.1), digest(b"sane", 0.1), digest(b"same", 0.2)}) == 3
 
 
-@pytest.mark.parametrize("what", [chatter, cluster_digest])
-def test_the_digest_is_the_same_in_other_processes_whatever_their_hashes(what: Callable[[int], object]) -> None:
+@pytest.mark.parametrize("scenario", [run_echo_scenario, cluster_digest])
+def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int], object]) -> None:
     script = (
-        f"from tests.simulation.runtime.test_scheduler import *; print({what.__name__}(1)); print({what.__name__}(2))"
+        f"from tests.simulation.runtime.test_scheduler import *; print({scenario.__name__}(1)); "
+        f"print({scenario.__name__}(2))"
     )
     outputs = [
         subprocess.run(

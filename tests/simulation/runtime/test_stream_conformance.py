@@ -1,4 +1,4 @@
-"""asyncio's streams do the same on asyncio's loop, uvloop and the simulated loop."""
+"""Tests that asyncio streams behave the same on asyncio's loop, uvloop and the simulated loop."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from tests.support.event_loops import LOCAL, BuildLoop, is_simulated, on_every_loop, port_of, run
 
 
-async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Lines in capitals, until the end."""
+async def echo_upper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Echo each line in upper case until EOF."""
     while line := await reader.readline():
         writer.write(line.upper())
         await writer.drain()
@@ -19,9 +19,9 @@ async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 
 
 @on_every_loop
-def test_streams_echo_and_end(build: BuildLoop) -> None:
-    async def work() -> None:
-        server = await asyncio.start_server(answer, "localhost" if is_simulated() else LOCAL, 0)
+def test_streams_echo_until_eof(build: BuildLoop) -> None:
+    async def main() -> None:
+        server = await asyncio.start_server(echo_upper, "localhost" if is_simulated() else LOCAL, 0)
         reader, writer = await asyncio.open_connection(LOCAL, port_of(server))
         assert writer.get_extra_info("peername") == server.sockets[0].getsockname()
         writer.writelines([b"hello\n", b"you\n"])
@@ -37,13 +37,13 @@ def test_streams_echo_and_end(build: BuildLoop) -> None:
         server.close()
         await server.wait_closed()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_streams_say_what_is_missing(build: BuildLoop) -> None:
-    async def work() -> None:
-        server = await asyncio.start_server(answer, LOCAL, 0, limit=100)
+def test_streams_report_incomplete_read_and_limit_overrun(build: BuildLoop) -> None:
+    async def main() -> None:
+        server = await asyncio.start_server(echo_upper, LOCAL, 0, limit=100)
         reader, writer = await asyncio.open_connection(LOCAL, port_of(server), limit=100)
         writer.write(b"some")
         writer.write_eof()
@@ -62,35 +62,35 @@ def test_streams_say_what_is_missing(build: BuildLoop) -> None:
         await writer.wait_closed()
         server.close()
 
-    run(build, work())
+    run(build, main())
 
 
 @on_every_loop
-def test_draining_waits_for_a_slow_reader_and_fails_with_the_connection(build: BuildLoop) -> None:
-    async def work() -> None:
-        taken: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
+def test_drain_waits_for_slow_reader_and_fails_on_reset(build: BuildLoop) -> None:
+    async def main() -> None:
+        accepted: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
 
-        async def take(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.transport.pause_reading()  # type: ignore[attr-defined]
-            taken.set_result(writer)
+            accepted.set_result(writer)
 
-        server = await asyncio.start_server(take, LOCAL, 0)
+        server = await asyncio.start_server(accept, LOCAL, 0)
         _, writer = await asyncio.open_connection(LOCAL, port_of(server))
 
-        async def write_for_ever() -> None:
+        async def write_forever() -> None:
             while True:
                 writer.write(bytes(100_000))
                 await writer.drain()
 
-        other = await taken
-        writing = asyncio.create_task(write_for_ever())
+        server_writer = await accepted
+        writing = asyncio.create_task(write_forever())
         await asyncio.wait([writing], timeout=0.02)
         assert not writing.done()
-        held = writer.transport.get_write_buffer_size()
-        assert 0 < held < 200_000
-        other.transport.abort()
+        buffered_bytes = writer.transport.get_write_buffer_size()
+        assert 0 < buffered_bytes < 200_000
+        server_writer.transport.abort()
         with pytest.raises((ConnectionResetError, BrokenPipeError)):
             await writing
         server.close()
 
-    run(build, work())
+    run(build, main())

@@ -1,4 +1,4 @@
-"""What diagrams say of messages: the words of each protocol."""
+"""Tests that message labels in diagrams use each protocol's own terminology."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.zab import messages as zab
-from quorate.simulation.tracing.labels import generation_label, message_label
+from quorate.simulation.tracing.labels import message_label, term_label
 
 ENTRIES = (Entry(7, 3, b"a"), Entry(8, 3, b"b"))
 BALLOT = 4_000_000_002
@@ -18,9 +18,9 @@ BALLOT = 4_000_000_002
 @pytest.mark.parametrize(
     ("message", "label"),
     [
-        (raft.Append(3, 6, 3, 5, 1, ENTRIES), "Append 7..8 term 3 commit 5"),
-        (raft.Append(3, 6, 3, 5, 1), "heartbeat term 3 round 1"),
-        (raft.Vote(3, True, False), "Vote yes term 3"),
+        (raft.AppendEntries(3, 6, 3, 5, 1, ENTRIES), "Append 7..8 term 3 commit 5"),
+        (raft.AppendEntries(3, 6, 3, 5, 1), "heartbeat term 3 round 1"),
+        (raft.RequestVoteResponse(3, True, False), "Vote yes term 3"),
         (paxos.Prepare(BALLOT, 7), "Prepare ballot 4.2 from 7"),
         (
             paxos.Promise(BALLOT, 6, 7, 8, True, tuple(paxos.AcceptedValue(entry, 3) for entry in ENTRIES)),
@@ -31,7 +31,7 @@ BALLOT = 4_000_000_002
         (paxos.Rejected(BALLOT, 1_000_000_001), "Rejected 1.1, promised 4.2"),
         (zab.NewEpoch(4, False), "NEWEPOCH 4"),
         (zab.AckEpoch(4, 3, 3, 8), "ACK-E 4 with 3, 3/8"),
-        (zab.Truncate(4, 1, 6, 2), "TRUNC behind 2/6 epoch 4"),
+        (zab.Truncate(4, 1, 6, 2), "TRUNC after 2/6 epoch 4"),
         (zab.Diff(4, 1, 6, 3, ENTRIES), "DIFF 7..8 epoch 4"),
         (zab.NewLeader(4, 1, 8, 3, (Entry(9, 4, b""),)), "NEWLEADER 9 epoch 4"),
         (zab.AckLeader(4, 1, 9), "ACK-LD 9 epoch 4"),
@@ -40,10 +40,10 @@ BALLOT = 4_000_000_002
         (zab.Ping(3, 1, 8, 3, 8), "ping epoch 3 round 1"),
     ],
 )
-def test_a_message_in_the_words_of_its_protocol(message: Message, label: str) -> None:
+def test_message_label_uses_protocol_terminology(message: Message, label: str) -> None:
     assert message_label(message) == label
 
 
-def test_generations_have_their_protocols_name() -> None:
-    assert [generation_label(name, 7) for name in ("raft", "zab")] == ["term 7", "epoch 7"]
-    assert [generation_label("paxos", ballot) for ballot in (BALLOT, 0)] == ["ballot 4.2", "void"]
+def test_term_label_uses_protocol_terminology() -> None:
+    assert [term_label(name, 7) for name in ("raft", "zab")] == ["term 7", "epoch 7"]
+    assert [term_label("paxos", ballot) for ballot in (BALLOT, 0)] == ["ballot 4.2", "void"]

@@ -1,4 +1,4 @@
-"""The trace: stamps, questions, windows, files; and the session that docs/clocks.md shows."""
+"""Tests for traces: timestamps, causality queries, windows, files, and the example in docs/clocks.md."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.simulation.tracing.trace import Trace, TraceError, TraceEvent, is_noise, relevant
-from quorate.textbook.logical_clocks import Order
+from quorate.textbook.logical_clocks import CausalOrder
 from tests.support.paths import DOCS
 from tests.support.simulation.random_traces import play, runs, steps
 
-PAGE = DOCS / "clocks.md"
+CLOCKS_PAGE = DOCS / "clocks.md"
 
 
 def happens_before(events: list[TraceEvent]) -> set[tuple[int, int]]:
-    """Pairs of numbers, by the definition: same place, or sent and received, or through a third."""
+    """Return the happens-before pairs of event numbers: the transitive closure of local order and send/receive."""
     pairs = set()
     for b in events:
         for a in events:
@@ -35,16 +35,16 @@ def happens_before(events: list[TraceEvent]) -> set[tuple[int, int]]:
 
 
 @given(runs())
-def test_the_answers_are_happens_before(trace: Trace) -> None:
+def test_queries_match_happens_before_relation(trace: Trace) -> None:
     events = trace.events
     pairs = happens_before(events)
     for event in events:
         assert [other.number for other in trace.before(event)] == sorted(a for a, b in pairs if b == event.number)
         assert [other.number for other in trace.after(event)] == sorted(b for a, b in pairs if a == event.number)
         related = {a for a, b in pairs if b == event.number} | {b for a, b in pairs if a == event.number}
-        apart = [other.number for other in events if other is not event and other.number not in related]
-        assert [other.number for other in trace.concurrent(event)] == apart
-        assert trace.order(event, event) is Order.EQUAL
+        concurrent = [other.number for other in events if other is not event and other.number not in related]
+        assert [other.number for other in trace.concurrent(event)] == concurrent
+        assert trace.order(event, event) is CausalOrder.EQUAL
         assert trace.before(event, last=2) == trace.before(event)[-2:]
         assert trace.before(event, last=0) == []
     for a, b in pairs:
@@ -52,38 +52,38 @@ def test_the_answers_are_happens_before(trace: Trace) -> None:
 
 
 @given(steps, st.integers(1, 12))
-def test_a_bounded_trace_keeps_the_last_events_with_the_same_stamps(
+def test_bounded_trace_keeps_last_events_with_same_timestamps(
     script: list[tuple[str, str, str, int]], keep: int
 ) -> None:
-    bounded, whole = play(Trace(keep), script), play(Trace(), script)
-    kept = whole.events[-keep:]
-    assert [stamps(event) for event in bounded.events] == [stamps(event) for event in kept]
+    bounded, unbounded = play(Trace(keep), script), play(Trace(), script)
+    expected = unbounded.events[-keep:]
+    assert [stamps(event) for event in bounded.events] == [stamps(event) for event in expected]
 
 
 def stamps(event: TraceEvent) -> tuple[int, str, str, int, int | None, str]:
     return event.number, event.place, event.kind, event.lamport, event.message, str(event.vector)
 
 
-def test_a_bounded_trace_lets_go_of_messages_that_have_arrived() -> None:
+def test_bounded_trace_discards_delivered_messages() -> None:
     trace = Trace(keep=4)
     lost = trace.send("node-0", 0.0, "node-1", "lost")
-    for moment in range(100):
-        trace.receive("node-1", moment, trace.send("node-0", moment, "node-1", "soon there"))
+    for step in range(100):
+        trace.receive("node-1", step, trace.send("node-0", step, "node-1", "soon there"))
     late = trace.send("node-0", 100, "node-1", "late")
-    for moment in range(100, 110):
-        trace.note("node-1", moment, "note", "meanwhile")
+    for step in range(100, 110):
+        trace.note("node-1", step, "note", "meanwhile")
     assert sorted(trace._sent) == [lost, late]
     trace.receive("node-1", 110, late)
     event = trace.events[-1]
     assert (event.text, event.peer, event.vector["node-0"]) == ("late", "node-0", 102)
     assert sorted(trace._sent) == [lost]
     trace.receive("node-1", 111, late)
-    assert trace.events[-1].text == "once more"
+    assert trace.events[-1].text == "duplicate"
     with pytest.raises(KeyError, match="no event 3: the trace holds"):
         trace.event(3)
 
 
-def test_a_message_carries_its_stamp() -> None:
+def test_message_carries_sender_timestamp() -> None:
     trace = Trace()
     trace.note("node-0", 0.1, "role", "leader of term 1")
     message = trace.send("node-0", 0.2, "node-1", "append 7")
@@ -95,13 +95,13 @@ def test_a_message_carries_its_stamp() -> None:
     assert str(received.vector) == "node-0:2 node-1:1"
 
 
-def test_an_unknown_message_and_a_message_as_a_note_are_bugs() -> None:
+def test_invalid_trace_calls_fail_assertions() -> None:
     trace = Trace()
     with pytest.raises(AssertionError, match="message 1 was never sent"):
         trace.receive("node-0", 0.0, 1)
-    with pytest.raises(AssertionError, match="recorded by the method of that name"):
+    with pytest.raises(AssertionError, match="use the send method to record a send event"):
         trace.note("node-0", 0.0, "send", "x")
-    with pytest.raises(AssertionError, match="faults neither send"):
+    with pytest.raises(AssertionError, match="the faults place cannot send"):
         trace.send("faults", 0.0, "node-0", "x")
 
 
@@ -109,14 +109,14 @@ def test_an_unknown_message_and_a_message_as_a_note_are_bugs() -> None:
 
 
 @given(runs(st.none() | st.integers(1, 10)))
-def test_a_trace_survives_a_file(trace: Trace) -> None:
+def test_trace_round_trips_through_file(trace: Trace) -> None:
     written = b"".join(trace.lines())
-    again = Trace.read(io.BytesIO(written))
-    assert again.events == trace.events
-    assert b"".join(again.lines()) == written
+    loaded = Trace.read(io.BytesIO(written))
+    assert loaded.events == trace.events
+    assert b"".join(loaded.lines()) == written
 
 
-def test_a_line_is_as_documented() -> None:
+def test_line_format_matches_documentation() -> None:
     trace = Trace()
     trace.receive("node-1", 0.25, trace.send("node-0", 0.1, "node-1", 'a "vote"\n'))
     assert list(trace.lines()) == [
@@ -137,7 +137,7 @@ def sample() -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("line", "old", "new", "said"),
+    ("line", "old", "new", "expected_error"),
     [
         (2, b'"number":2', b'"number":3', "line 2: event 3 follows event 1"),
         (2, b'"number":2', b'"number":"2"', r"line 2: Expected `int`, got `str` - at `\$.number`"),
@@ -148,27 +148,27 @@ def sample() -> list[bytes]:
         (1, b'"start"', b'"\xff"', "line 1: .*(utf-8|UTF-8|invalid)"),
         (4, b'"time_s":0.3', b'"time_s":null', r"line 4: Expected `float`, got `null` - at `\$.time_s`"),
         (3, b'"node-1":1}', b'"node-1":-1}', "line 3: Expected `int` >= 1"),
-        (3, b'"message":1', b'"message":null', 'line 3: kind "receive" and message None do not go together'),
-        (4, b'"message":null', b'"message":7', 'line 4: kind "sync" and message 7 do not go together'),
-        (3, b'"vector":{"node-0":2,', b'"vector":{"node-0":1,', "line 3: the clocks do not count the sending"),
-        (3, b'"lamport":3', b'"lamport":2', "line 3: the clocks do not count the sending of message 1"),
+        (3, b'"message":1', b'"message":null', 'line 3: kind "receive" is inconsistent with message None'),
+        (4, b'"message":null', b'"message":7', 'line 4: kind "sync" is inconsistent with message 7'),
+        (3, b'"vector":{"node-0":2,', b'"vector":{"node-0":1,', "line 3: the clocks do not include the send"),
+        (3, b'"lamport":3', b'"lamport":2', "line 3: the clocks do not include the send of message 1"),
         (4, b'"node-1":2', b'"node-1":3', r"line 4: vector \[node-0:2 node-1:3\] cannot follow"),
         (4, b'"node-0":2,', b"", r"line 4: vector \[node-1:2\] cannot follow \[node-0:2 node-1:1\] at node-1"),
         (4, b'"lamport":4', b'"lamport":3', "line 4: lamport 3 cannot follow 3 at node-1"),
-        (1, b'{"node-0":1}', b"{}", "line 1: vector .* does not count the event itself, at node-0"),
-        (5, b'"peer":"node-0"', b'"peer":"faults"', "line 5: faults neither send nor receive"),
+        (1, b'{"node-0":1}', b"{}", "line 1: vector .* does not include the event itself at node-0"),
+        (5, b'"peer":"node-0"', b'"peer":"faults"', "line 5: the place faults cannot send or receive messages"),
         (5, b'"message":2', b'"message":1', "line 5: message 1 is sent after message 1"),
     ],
 )
-def test_a_malformed_file_is_refused_by_line(line: int, old: bytes, new: bytes, said: str) -> None:
+def test_malformed_file_is_rejected_with_line_number(line: int, old: bytes, new: bytes, expected_error: str) -> None:
     lines = sample()
     assert old in lines[line - 1]
     lines[line - 1] = lines[line - 1].replace(old, new)
-    with pytest.raises(TraceError, match=said):
+    with pytest.raises(TraceError, match=expected_error):
         Trace.read(lines)
 
 
-def test_lines_that_are_no_trace_are_refused() -> None:
+def test_non_trace_input_is_rejected() -> None:
     for lines in ([b"\n"], [b"[]\n"], [b"hello\n"], [b"\x00\xff"], [b"[" * 100_000]):
         with pytest.raises(TraceError, match=r"^line 1: "):
             Trace.read(lines)
@@ -179,7 +179,9 @@ def test_lines_that_are_no_trace_are_refused() -> None:
 
 
 @given(runs(), st.integers(1, 70), st.data())
-def test_a_window_is_the_last_of_the_past_with_whole_messages(trace: Trace, limit: int, data: st.DataObject) -> None:
+def test_window_contains_recent_causal_past_with_complete_messages(
+    trace: Trace, limit: int, data: st.DataObject
+) -> None:
     if not trace.events:
         return
     around = data.draw(st.sampled_from(trace.events))
@@ -200,20 +202,20 @@ def test_a_window_is_the_last_of_the_past_with_whole_messages(trace: Trace, limi
 
 
 def busy_run() -> tuple[Trace, TraceEvent]:
-    """A violation at node-1 that rests on node-0; meanwhile client-0 talks to itself, and faults are injected."""
+    """Return a trace and its violation at node-1, which node-0 causes amid unrelated client events and faults."""
     trace = Trace()
     trace.note("node-0", 0.0, "role", "leader of term 1")
-    for moment in range(20):
-        trace.receive("node-1", moment, trace.send("node-0", moment, "node-1", f"append {moment}"))
-        trace.receive("node-1", moment, trace.send("node-0", moment, "node-1", f"Heartbeat {moment}"))
-        trace.note("client-0", moment, "invoke", f"read {moment}")
-        trace.note("faults", moment, "fault", f"delay {moment}")
-    trace.send("node-0", 20, "node-2", "to nobody")
+    for step in range(20):
+        trace.receive("node-1", step, trace.send("node-0", step, "node-1", f"append {step}"))
+        trace.receive("node-1", step, trace.send("node-0", step, "node-1", f"Heartbeat {step}"))
+        trace.note("client-0", step, "invoke", f"read {step}")
+        trace.note("faults", step, "fault", f"delay {step}")
+    trace.send("node-0", 20, "node-2", "undelivered message")
     trace.note("node-2", 20, "crash", "power loss")
     return trace, trace.note("node-1", 21, "violation", "two leaders")
 
 
-def test_a_window_holds_causes_and_landmarks_without_noise() -> None:
+def test_window_keeps_causes_faults_and_crashes_but_not_noise() -> None:
     trace, violation = busy_run()
     window = relevant(trace, violation, 12)
     assert [f"{event.place} {event.text}" for event in window] == [
@@ -226,11 +228,11 @@ def test_a_window_holds_causes_and_landmarks_without_noise() -> None:
     assert relevant(trace, violation, 1) == [violation]
 
 
-def test_a_series_of_equal_messages_shows_its_first_and_last() -> None:
+def test_window_keeps_first_and_last_of_repeated_messages() -> None:
     trace = Trace()
-    for moment, text in enumerate(["yes 1", "yes 2", "yes 2", "heartbeat", "yes 2", "yes 2", "yes 3", "yes 3"]):
-        trace.receive("node-1", moment, trace.send("node-0", moment, "node-1", text))
-        trace.send("node-0", moment, "node-2", "yes 2")  # another way: a series of its own
+    for step, text in enumerate(["yes 1", "yes 2", "yes 2", "heartbeat", "yes 2", "yes 2", "yes 3", "yes 3"]):
+        trace.receive("node-1", step, trace.send("node-0", step, "node-1", text))
+        trace.send("node-0", step, "node-2", "yes 2")  # a different link is a separate series
     violation = trace.note("node-1", 9, "violation", "")
     window = relevant(trace, violation, 100)
     to_node_1 = [event.number for event in trace.events if event.peer == "node-1"]
@@ -239,20 +241,24 @@ def test_a_series_of_equal_messages_shows_its_first_and_last() -> None:
     assert [event.time_s for event in window if event.peer == "node-2"] == [0, 6]
 
 
-def test_what_is_asked_about_is_no_repetition() -> None:
+def test_target_event_is_not_dropped_as_repetition() -> None:
     trace = Trace()
     first, second, third = (trace.send("node-0", 0, "node-1", "yes") for _ in range(3))
-    for message in (first, third, second):  # the second is overtaken
+    for message in (first, third, second):  # the third message overtakes the second
         trace.receive("node-1", 1, message)
     assert [event.message for event in relevant(trace, trace.event(6), 100)] == [1, 2, 3, 1, 3, 2]
 
 
-def test_a_violation_among_the_faults_shows_what_came_last() -> None:
-    """All faults are noted at one place; that one comes after another there does not make it a cause."""
+def test_violation_recorded_among_faults_shows_latest_events() -> None:
+    """All faults are recorded at one place, so their order there does not imply causality."""
     trace, _ = busy_run()
     verdict = trace.note("faults", 60, "violation", "stores differ")
     assert trace.before(verdict)
-    assert [event.text for event in relevant(trace, verdict, 8)][-4:-1] == ["to nobody", "power loss", "two leaders"]
+    assert [event.text for event in relevant(trace, verdict, 8)][-4:-1] == [
+        "undelivered message",
+        "power loss",
+        "two leaders",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -261,42 +267,42 @@ def test_a_violation_among_the_faults_shows_what_came_last() -> None:
         *[
             ("heartbeat term 2 round 7", True),
             ("Ping", True),
-            ("heartbeat of the link, heartbeat term 2 round 7", True),
+            ("heartbeat (connection), heartbeat term 2 round 7", True),
         ],
         *[("heartbeat term 2 round 7, Append 3 term 2", False), ("Append 3, ping", False), ("", False)],
     ],
 )
-def test_noise_is_what_holds_nothing_else(text: str, expected: bool) -> None:
+def test_event_is_noise_only_if_all_messages_are_heartbeats(text: str, expected: bool) -> None:
     assert is_noise(Trace().note("node-0", 0.0, "note", text)) is expected
 
 
-def test_room_that_landmarks_do_not_need_goes_to_the_past() -> None:
+def test_unused_window_budget_goes_to_causal_past() -> None:
     trace = Trace()
-    for moment in range(20):
-        trace.note("node-0", moment, "note", f"{moment}")
+    for step in range(20):
+        trace.note("node-0", step, "note", f"{step}")
     violation = trace.note("node-0", 20, "violation", "")
     assert relevant(trace, violation, 12) == trace.events[-12:]
     assert relevant(trace, violation, 100) == trace.events
 
 
-def test_the_verdict_of_a_check_at_the_end_shows_what_came_last() -> None:
+def test_violation_from_final_check_shows_latest_events() -> None:
     trace, _ = busy_run()
     trace.note("client-0", 22, "note", "ping")
     verdict = trace.note("history", 60, "violation", "key k is not linearizable")
     assert trace.before(verdict) == []
     window = relevant(trace, verdict, 8)
     assert window[-1] is verdict
-    assert [event.text for event in window][-4:-1] == ["to nobody", "power loss", "two leaders"]
+    assert [event.text for event in window][-4:-1] == ["undelivered message", "power loss", "two leaders"]
 
 
-# --- the page --------------------------------------------------------------------------------
+# --- documentation -------------------------------------------------------------------------------------
 
 
-def test_the_session_of_the_page_runs_as_written() -> None:
-    blocks = re.findall(r"```pycon\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+def test_documentation_example_runs() -> None:
+    blocks = re.findall(r"```pycon\n(.*?)```", CLOCKS_PAGE.read_text(encoding="utf-8"), re.DOTALL)
     assert blocks
-    session = doctest.DocTestParser().get_doctest("\n".join(blocks), {}, PAGE.name, str(PAGE), 0)
-    said: list[str] = []
-    failed, attempted = doctest.DocTestRunner(verbose=False).run(session, out=said.append)
+    session = doctest.DocTestParser().get_doctest("\n".join(blocks), {}, CLOCKS_PAGE.name, str(CLOCKS_PAGE), 0)
+    output: list[str] = []
+    failed, attempted = doctest.DocTestRunner(verbose=False).run(session, out=output.append)
     assert attempted > 5
-    assert not failed, "".join(said)
+    assert not failed, "".join(output)

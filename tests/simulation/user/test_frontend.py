@@ -1,4 +1,4 @@
-"""The door of a user's state machine keeps the contract of doors, and its client tells what it knows of outcomes."""
+"""Tests for the frontend, client and store that wrap a user's state machine."""
 
 from __future__ import annotations
 
@@ -13,31 +13,30 @@ from examples.simulate_counter import Counter
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.runtime.random_source import RandomSource
-from quorate.services.api import DoorConfig
-from quorate.services.api import Refused as Why
+from quorate.services.api import FrontendConfig, RejectReason
 from quorate.simulation.harness.framed_client import StateMachineClient
 from quorate.simulation.harness.framed_wire import (
-    REPLY_HEAD,
-    REQUEST_HEAD,
-    Frames,
+    REPLY_HEADER,
+    REQUEST_HEADER,
+    FrameDecoder,
     Status,
     describe,
     encode_reply,
     encode_request,
 )
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
-from quorate.simulation.user.frontend import StateMachineDoor
-from quorate.simulation.user.statemachine import Replicas, StateMachineStore
+from quorate.simulation.user.frontend import StateMachineFrontend
+from quorate.simulation.user.statemachine import ReplicaComparator, StateMachineStore
 from tests.support.fake_groups import NoFreshReads
 
 HOST, PORT = "10.0.0.1", 2181
-USUAL = DoorConfig(HOST, PORT)
+DEFAULT_CONFIG = FrontendConfig(HOST, PORT)
 
 
 class FakeGroup(NoFreshReads):
-    """Keeps what the door submits; the test answers."""
+    """A group that records submitted commands, so that the test can supply their outcomes."""
 
     node_id = 0
     random: RandomSource = cast(RandomSource, Random(1))
@@ -46,19 +45,19 @@ class FakeGroup(NoFreshReads):
         self.leadership = Leadership(Role.LEADER, 0, 1)
         self.commands: list[bytes] = []
         self.waiters: list[Any] = []
-        self.is_congested = False
+        self.overloaded = False
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], generation: int | None = None) -> None:
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
         self.commands += commands
         self.waiters += waiters
 
-    def congested(self) -> bool:
-        return self.is_congested
+    def is_overloaded(self) -> bool:
+        return self.overloaded
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
+    def read_index(self, callback: Callable[[bool], None]) -> None:
         raise AssertionError
 
-    def tell(self, node: int, note: bytes) -> None:
+    def send_message(self, node: int, message: bytes) -> None:
         raise AssertionError
 
     def quorum_contact_ms(self) -> int | None:
@@ -74,23 +73,23 @@ class FakeGroup(NoFreshReads):
         raise AssertionError
 
 
-class Stage:
-    """A door on one machine, and raw connections to it from another."""
+class FrontendHarness:
+    """A frontend on one simulated machine, and a second machine for its clients."""
 
-    def __init__(self, limits: DoorConfig = USUAL) -> None:
+    def __init__(self, config: FrontendConfig = DEFAULT_CONFIG) -> None:
         self.simulation = Simulation(seed=1)
         self.server = self.simulation.boot(HOST)
         self.client = self.simulation.boot("10.0.1.1")
         self.group = FakeGroup()
-        self.door = StateMachineDoor(self.group, limits)
-        self.simulation.run(self.server, self.door.start())
-        self.simulation.run(self.server, self.door.open())
+        self.frontend = StateMachineFrontend(self.group, config)
+        self.simulation.run(self.server, self.frontend.start())
+        self.simulation.run(self.server, self.frontend.open())
 
-    def connect(self) -> Raw:
-        return self.simulation.run(self.client, Raw.open())
+    def connect(self) -> RawConnection:
+        return self.simulation.run(self.client, RawConnection.open())
 
     def settle(self) -> None:
-        self.simulation.pass_until(self.simulation.now_s + 0.1)
+        self.simulation.run_until(self.simulation.now_s + 0.1)
 
     def on_server(self, call: Callable[..., None], *args: object) -> None:
         async def act() -> None:
@@ -100,8 +99,8 @@ class Stage:
         self.settle()
 
 
-class Raw:
-    """The bytes of one connection."""
+class RawConnection:
+    """A connection that writes raw bytes and collects the decoded replies."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
@@ -110,196 +109,196 @@ class Raw:
         self._task = asyncio.get_running_loop().create_task(self._read(reader))
 
     @classmethod
-    async def open(cls) -> Raw:
+    async def open(cls) -> RawConnection:
         return cls(*await asyncio.open_connection(HOST, PORT))
 
     async def _read(self, reader: asyncio.StreamReader) -> None:
-        frames = Frames(REPLY_HEAD)
+        frames = FrameDecoder(REPLY_HEADER)
         try:
             while data := await reader.read(1 << 16):
                 frames.feed(data)
-                while (body := frames.take()) is not None:
-                    request_id, status = REPLY_HEAD.unpack_from(body)
-                    self.replies.append((request_id, Status(status), body[REPLY_HEAD.size :]))
+                while (body := frames.next_frame()) is not None:
+                    request_id, status = REPLY_HEADER.unpack_from(body)
+                    self.replies.append((request_id, Status(status), body[REPLY_HEADER.size :]))
         except ConnectionError:
             pass
         self.closed = True
 
 
 def test_each_outcome_has_its_status() -> None:
-    stage = Stage()
-    raw = stage.connect()
+    harness = FrontendHarness()
+    raw = harness.connect()
     raw.writer.write(b"".join(encode_request(number, b"command %d" % number) for number in range(3)))
-    stage.settle()
-    assert stage.group.commands == [b"command 0", b"command 1", b"command 2"]
-    first, second, third = stage.group.waiters
-    stage.on_server(stage.door.applied, [b"result"], [second])
-    stage.on_server(stage.door.refused, [first], Why.NO_LEADER)
-    stage.on_server(stage.door.lost, [third])
-    stage.on_server(stage.door.applied, [b"of another door"], None)
+    harness.settle()
+    assert harness.group.commands == [b"command 0", b"command 1", b"command 2"]
+    first, second, third = harness.group.waiters
+    harness.on_server(harness.frontend.on_applied, [b"result"], [second])
+    harness.on_server(harness.frontend.on_rejected, [first], RejectReason.NO_LEADER)
+    harness.on_server(harness.frontend.on_outcome_unknown, [third])
+    harness.on_server(harness.frontend.on_applied, [b"of another door"], None)
     assert raw.replies == [
         (1, Status.DONE, b"result"),
         (0, Status.REFUSED, b"no leader is known"),
         (2, Status.UNKNOWN, b""),
     ]
-    assert stage.door.summary() == {"connections": 1, "requests": 3, "in_flight": 0}
+    assert harness.frontend.stats() == {"connections": 1, "requests": 3, "in_flight": 0}
 
 
 @pytest.mark.parametrize("frame", [encode_request(1, bytes(993)), b"\0\0\0\7", b"GET / HTTP/1.1\r\n\r\n"])
-def test_what_is_no_frame_or_too_large_closes_the_connection(frame: bytes) -> None:
-    stage = Stage(DoorConfig(HOST, PORT, max_frame_bytes=1000))
-    raw, other = stage.connect(), stage.connect()
+def test_malformed_or_oversized_frame_closes_connection(frame: bytes) -> None:
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_request_bytes=1000))
+    raw, other = harness.connect(), harness.connect()
     raw.writer.write(encode_request(0, bytes(992)) + frame)
-    stage.settle()
+    harness.settle()
     assert raw.closed and not other.closed
-    assert len(stage.group.commands) == 1, "the largest frame that is allowed came before"
+    assert len(harness.group.commands) == 1, "the preceding frame of maximum size must be accepted"
 
 
-def test_one_connection_too_many_is_closed() -> None:
-    stage = Stage(DoorConfig(HOST, PORT, max_connections=2))
-    raws = [stage.connect() for _ in range(3)]
-    stage.settle()
-    assert [raw.closed for raw in raws] == [False, False, True]
+def test_connection_over_limit_is_closed() -> None:
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_connections=2))
+    connections = [harness.connect() for _ in range(3)]
+    harness.settle()
+    assert [raw.closed for raw in connections] == [False, False, True]
 
 
 def test_requests_in_flight_are_bounded() -> None:
-    stage = Stage(DoorConfig(HOST, PORT, max_requests_in_flight=2))
-    raw = stage.connect()
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_requests_in_flight=2))
+    raw = harness.connect()
     raw.writer.write(b"".join(encode_request(number, b"%d" % number) for number in range(5)))
-    stage.settle()
-    assert stage.group.commands == [b"0", b"1"]
-    stage.on_server(stage.door.applied, [b""], stage.group.waiters[:1])
-    assert stage.group.commands == [b"0", b"1", b"2"]
+    harness.settle()
+    assert harness.group.commands == [b"0", b"1"]
+    harness.on_server(harness.frontend.on_applied, [b""], harness.group.waiters[:1])
+    assert harness.group.commands == [b"0", b"1", b"2"]
 
 
-def test_a_congested_group_is_not_fed() -> None:
-    stage = Stage()
-    raw, other = stage.connect(), stage.connect()
-    stage.group.is_congested = True
+def test_overloaded_group_pauses_submission_until_drained() -> None:
+    harness = FrontendHarness()
+    raw, other = harness.connect(), harness.connect()
+    harness.group.overloaded = True
     raw.writer.write(encode_request(1, b"first"))
-    stage.settle()
+    harness.settle()
     other.writer.write(encode_request(1, b"second"))
-    stage.settle()
-    assert stage.group.commands == [b"first"]
-    stage.group.is_congested = False
-    stage.on_server(stage.door.relieved)
-    assert stage.group.commands == [b"first", b"second"]
+    harness.settle()
+    assert harness.group.commands == [b"first"]
+    harness.group.overloaded = False
+    harness.on_server(harness.frontend.on_drain)
+    assert harness.group.commands == [b"first", b"second"]
 
 
-def test_a_client_that_does_not_read_is_closed_and_one_that_reads_gets_a_large_reply() -> None:
-    stage = Stage(DoorConfig(HOST, PORT, max_unread_bytes=1 << 20))
-    reads = stage.connect()
-    reads.writer.write(encode_request(1, b"much"))
-    stage.settle()
-    stage.on_server(stage.door.applied, [bytes(3 << 20)], stage.group.waiters)
-    stage.settle()
-    assert [len(result) for _, _, result in reads.replies] == [3 << 20]
+def test_output_limit_closes_stalled_client_but_allows_large_reply() -> None:
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_output_buffer_bytes=1 << 20))
+    reading = harness.connect()
+    reading.writer.write(encode_request(1, b"much"))
+    harness.settle()
+    harness.on_server(harness.frontend.on_applied, [bytes(3 << 20)], harness.group.waiters)
+    harness.settle()
+    assert [len(result) for _, _, result in reading.replies] == [3 << 20]
 
-    deaf = stage.connect()
-    deaf.writer.write(b"".join(encode_request(number, b"much") for number in range(5)))
-    stage.settle()
-    deaf.writer.transport.pause_reading()  # type: ignore[attr-defined]
-    stage.on_server(stage.door.applied, [bytes(1 << 20)] * 2, stage.group.waiters[1:3])
-    assert stage.door.summary()["connections"] == 2
-    stage.on_server(stage.door.applied, [bytes(1 << 20)] * 2, stage.group.waiters[3:5])
-    stage.on_server(stage.door.applied, [b""], stage.group.waiters[5:])
-    assert stage.door.summary()["connections"] == 1
+    stalled = harness.connect()
+    stalled.writer.write(b"".join(encode_request(number, b"much") for number in range(5)))
+    harness.settle()
+    stalled.writer.transport.pause_reading()  # type: ignore[attr-defined]
+    harness.on_server(harness.frontend.on_applied, [bytes(1 << 20)] * 2, harness.group.waiters[1:3])
+    assert harness.frontend.stats()["connections"] == 2
+    harness.on_server(harness.frontend.on_applied, [bytes(1 << 20)] * 2, harness.group.waiters[3:5])
+    harness.on_server(harness.frontend.on_applied, [b""], harness.group.waiters[5:])
+    assert harness.frontend.stats()["connections"] == 1
 
 
-def test_stop_writes_what_there_is_to_say_and_closes() -> None:
-    stage = Stage()
-    raw = stage.connect()
+def test_stop_flushes_replies_and_closes_connections() -> None:
+    harness = FrontendHarness()
+    raw = harness.connect()
     raw.writer.write(encode_request(7, b"command"))
-    stage.settle()
+    harness.settle()
 
-    async def leave() -> None:
-        stage.door.lost(stage.group.waiters)
-        await stage.door.stop()
+    async def shut_down() -> None:
+        harness.frontend.on_outcome_unknown(harness.group.waiters)
+        await harness.frontend.stop()
 
-    stage.simulation.run(stage.server, leave())
-    stage.settle()
+    harness.simulation.run(harness.server, shut_down())
+    harness.settle()
     assert raw.replies == [(7, Status.UNKNOWN, b"")]
     assert raw.closed
     with pytest.raises(ConnectionError):
-        stage.connect()
+        harness.connect()
 
 
 # --- the client --------------------------------------------------------------------------------
 
 
-def _call(stage: Stage, client: StateMachineClient, command: bytes) -> asyncio.Task[bytes]:
-    task = stage.simulation.start(stage.client, client.call(command))
-    stage.settle()
+def _call(harness: FrontendHarness, client: StateMachineClient, command: bytes) -> asyncio.Task[bytes]:
+    task = harness.simulation.start(harness.client, client.call(command))
+    harness.settle()
     return task
 
 
-def _client(stage: Stage, *servers: str) -> StateMachineClient:
+def _client(harness: FrontendHarness, *servers: str) -> StateMachineClient:
     async def make() -> StateMachineClient:
         return StateMachineClient(servers or [f"{HOST}:{PORT}"], Random(1), timeout_s=0.5)
 
-    return stage.simulation.run(stage.client, make())
+    return harness.simulation.run(harness.client, make())
 
 
-def test_a_client_is_told_the_outcome() -> None:
-    stage = Stage()
-    client = _client(stage)
-    done, refused, lost = (_call(stage, client, command) for command in (b"a", b"b", b"c"))
-    assert stage.door.summary() == {"connections": 1, "requests": 3, "in_flight": 3}
-    stage.on_server(stage.door.applied, [b"result"], stage.group.waiters[:1])
-    stage.on_server(stage.door.refused, stage.group.waiters[1:2], Why.DISK_FULL)
-    stage.on_server(stage.door.lost, stage.group.waiters[2:])
+def test_client_reports_each_outcome() -> None:
+    harness = FrontendHarness()
+    client = _client(harness)
+    done, refused, lost = (_call(harness, client, command) for command in (b"a", b"b", b"c"))
+    assert harness.frontend.stats() == {"connections": 1, "requests": 3, "in_flight": 3}
+    harness.on_server(harness.frontend.on_applied, [b"result"], harness.group.waiters[:1])
+    harness.on_server(harness.frontend.on_rejected, harness.group.waiters[1:2], RejectReason.DISK_FULL)
+    harness.on_server(harness.frontend.on_outcome_unknown, harness.group.waiters[2:])
     assert done.result() == b"result"
     assert isinstance(refused.exception(), Refused) and str(refused.exception()) == "the disk is full"
     assert isinstance(lost.exception(), OutcomeUnknown)
 
 
-def test_a_client_goes_to_the_next_server_after_trouble() -> None:
-    stage = Stage()
-    client = _client(stage, f"10.0.0.9:{PORT}", f"{HOST}:{PORT}")
-    silent = _call(stage, client, b"a")
-    stage.simulation.pass_until(stage.simulation.now_s + 1)
-    assert stage.group.commands == [b"a"], "the first server is not there"
-    stage.simulation.pass_until(stage.simulation.now_s + 1)
-    assert isinstance(silent.exception(), OutcomeUnknown) and "0.5 s" in str(silent.exception())
-    stage.settle()
-    assert stage.door.summary()["connections"] == 0, "what did not answer in time is left"
-    again = _call(stage, client, b"b")
-    stage.simulation.pass_until(stage.simulation.now_s + 1)
-    stage.on_server(stage.door.applied, [b"result"], stage.group.waiters[1:])
-    assert again.result() == b"result"
+def test_client_fails_over_to_next_server() -> None:
+    harness = FrontendHarness()
+    client = _client(harness, f"10.0.0.9:{PORT}", f"{HOST}:{PORT}")
+    timed_out = _call(harness, client, b"a")
+    harness.simulation.run_until(harness.simulation.now_s + 1)
+    assert harness.group.commands == [b"a"], "the client must skip the unreachable first server"
+    harness.simulation.run_until(harness.simulation.now_s + 1)
+    assert isinstance(timed_out.exception(), OutcomeUnknown) and "0.5 s" in str(timed_out.exception())
+    harness.settle()
+    assert harness.frontend.stats()["connections"] == 0, "the client must close a connection that timed out"
+    retried = _call(harness, client, b"b")
+    harness.simulation.run_until(harness.simulation.now_s + 1)
+    harness.on_server(harness.frontend.on_applied, [b"result"], harness.group.waiters[1:])
+    assert retried.result() == b"result"
 
 
-def test_a_lost_connection_leaves_the_outcome_unknown_and_no_server_is_a_refusal() -> None:
-    stage = Stage()
-    client = _client(stage)
-    lost = _call(stage, client, b"a")
-    stage.simulation.kill(HOST)
-    stage.settle()
+def test_lost_connection_is_outcome_unknown_and_failed_connect_is_refused() -> None:
+    harness = FrontendHarness()
+    client = _client(harness)
+    lost = _call(harness, client, b"a")
+    harness.simulation.kill(HOST)
+    harness.settle()
     assert isinstance(lost.exception(), OutcomeUnknown)
-    stage.simulation.boot(HOST)
-    refused = _call(stage, client, b"b")
+    harness.simulation.boot(HOST)
+    refused = _call(harness, client, b"b")
     assert isinstance(refused.exception(), Refused)
 
 
-# --- the store and the words -------------------------------------------------------------------
+# --- the store and trace labels --------------------------------------------------------------------------
 
 
 def _store(violations: list[Violation], node: int = 0) -> StateMachineStore:
-    return StateMachineStore(Counter, node, Replicas(StoreAgreement(violations.append)))
+    return StateMachineStore(Counter, node, ReplicaComparator(StateHashChecker(violations.append)))
 
 
-def test_a_snapshot_is_of_the_moment_it_was_asked_for_and_must_be_whole() -> None:
+def test_snapshot_is_point_in_time_and_rejected_if_truncated() -> None:
     violations: list[Violation] = []
     store, other = _store(violations), _store(violations)
     store.apply([b"increment"] * 3, 0)
-    slices = store.snapshot()
+    chunks = store.snapshot()
     store.apply([b"increment"], 0)
     loader = other.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
-    assert other.number == 3 and other.apply([b"read"], 0) == [b"3"]
-    for data in (b"", b"\0" * 15, b"".join(slices)[:-1]):
+    assert other.applied_count == 3 and other.apply([b"read"], 0) == [b"3"]
+    for data in (b"", b"\0" * 15, b"".join(chunks)[:-1]):
         loader = other.restore()
         loader.feed(data)
         with pytest.raises(ValueError, match="expected"):
@@ -307,25 +306,27 @@ def test_a_snapshot_is_of_the_moment_it_was_asked_for_and_must_be_whole() -> Non
     assert not violations
 
 
-def test_large_snapshots_go_in_slices() -> None:
-    class Large(Counter):
+def test_large_snapshot_is_split_into_chunks() -> None:
+    class LargeSnapshotCounter(Counter):
+        """A counter whose snapshot spans several chunks."""
+
         def snapshot(self) -> bytes:
             return bytes(200_000)
 
         def restore(self, data: bytes) -> None:
             assert data == bytes(200_000)
 
-    store = StateMachineStore(Large, 0, Replicas(StoreAgreement(lambda _: None)))
-    slices = list(store.snapshot())
-    assert len(slices) == 4 and max(map(len, slices)) == 1 << 16
+    store = StateMachineStore(LargeSnapshotCounter, 0, ReplicaComparator(StateHashChecker(lambda _: None)))
+    chunks = list(store.snapshot())
+    assert len(chunks) == 4 and max(map(len, chunks)) == 1 << 16
     loader = store.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
 
 
-def test_bytes_are_described() -> None:
+def test_frames_are_described_for_traces() -> None:
     assert describe(encode_request(3, b"x") + encode_request(4, b""), True) == "call #3 b'x', call #4 b''"
     assert describe(encode_reply(3, Status.REFUSED, b"why"), False) == "refused #3 b'why'"
     assert describe(b"\0\0\0\1", True) == "4 bytes"
-    assert REQUEST_HEAD.size == 8
+    assert REQUEST_HEADER.size == 8

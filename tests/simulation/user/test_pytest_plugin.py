@@ -1,4 +1,4 @@
-"""The fixture `simulate` as a user's pytest shows it."""
+"""Tests for the `simulate` fixture as it appears in a user's pytest run."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from quorate.simulation.runner.shrink import Progress
+from quorate.simulation.runner.shrink import ShrinkProgress
 from quorate.simulation.user import runner
 from tests.support.paths import DOCS
 
 pytest_plugins = ["pytester"]
 
-FAILING = """
+EXAMPLE_TESTS = """
 import asyncio
 from quorate.simulation.user import StateMachineClient
 
@@ -52,8 +52,8 @@ def test_passes(simulate):
 """
 
 
-def test_a_failure_says_all_that_is_needed(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile(test_mine=FAILING)
+def test_failure_report_includes_violation_command_and_diagram(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(test_mine=EXAMPLE_TESTS)
     result = pytester.runpytest_inprocess("-p", "no:cacheprovider")
     result.assert_outcomes(passed=1, failed=1)
     result.stdout.fnmatch_lines(
@@ -62,17 +62,17 @@ def test_a_failure_says_all_that_is_needed(pytester: pytest.Pytester) -> None:
             "  check    own check",
             "  seen     there is a seven",
             "  repeat   pytest test_mine.py::test_fails --simulate-seed 3",
-            "Shrunk by 2 runs:",
+            "Shrunk in 2 runs:",
             "  to       0 faults, *",
             "The last relevant events of the smallest run:",
             "*node-0*node-1*node-2*client-*",
             "*return: increment: ok*",
         ]
     )
-    assert "trial.py" not in result.stdout.str(), "the inside of the simulator explains nothing"
+    assert "user/runner.py" not in result.stdout.str(), "the report must hide the simulator's stack frames"
 
 
-def test_the_command_line_chooses_the_seeds(pytester: pytest.Pytester) -> None:
+def test_command_line_options_select_seeds(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         def test_seeds(simulate):
@@ -84,17 +84,17 @@ def test_the_command_line_chooses_the_seeds(pytester: pytest.Pytester) -> None:
         result.stdout.fnmatch_lines([f"*0S {seeds}"])
 
 
-def test_a_seed_of_the_command_line_is_run(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile(test_mine=FAILING)
+def test_command_line_seed_overrides_test_seeds(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(test_mine=EXAMPLE_TESTS)
     result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "test_mine.py::test_fails", "--simulate-seed", "8")
     result.stdout.fnmatch_lines(["VIOLATION in seed 8 *"])
 
 
 @pytest.mark.thorough
-def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documentation_examples_run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        runner, "Progress", lambda failed, tries: Progress(failed, min(tries, 2))
-    )  # shrinking takes long
+        runner, "ShrinkProgress", lambda failed, tries: ShrinkProgress(failed, min(tries, 2))
+    )  # full shrinking is slow
     page = (DOCS / "simulation_own.md").read_text(encoding="utf-8")
     for block in re.findall(r"```python\n(# test_\w+\.py\n.*?)```", page, re.DOTALL):
         Path(pytester.path, block.split()[1]).write_text(block, encoding="utf-8")
@@ -103,8 +103,8 @@ def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester, monkey
     result.stdout.fnmatch_lines(["VIOLATION in seed 0 *", "*invalid as a lock: *", "  repeat   pytest test_lock.py::*"])
 
 
-def test_pytest_starts_without_the_simulator() -> None:
-    """The plugin is imported by every pytest run of everybody who has Quorate installed."""
+def test_plugin_does_not_import_simulator() -> None:
+    """Every pytest run imports the plugin wherever Quorate is installed, so the import must be cheap."""
     code = "import quorate.pytest_plugin, sys; print(sorted(m for m in sys.modules if 'quorate' in m))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "['quorate', 'quorate._version', 'quorate.pytest_plugin']"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "['quorate', 'quorate._version', 'quorate.pytest_plugin']"

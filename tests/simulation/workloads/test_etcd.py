@@ -1,4 +1,4 @@
-"""The etcd workload on a whole simulated cluster: it does everything that it is there for, and finds nothing wrong."""
+"""Tests that the etcd workload reaches its intended coverage on a simulated cluster without violations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from quorate.checking.etcd.operations import operations
+from quorate.checking.etcd.operations import to_kv_operations
 from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
@@ -18,23 +18,23 @@ from quorate.simulation.workloads.etcd.workload import SimulatedEtcdWorkload
 from quorate.simulation.workloads.registry import EtcdUnderTest
 from quorate.wire.etcd import messages
 
-SEEN_IN_A_SHORT_RUN = (
+EXPECTED_COVERAGE = (
     *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),
     *("watches set", "watches resumed", "watches cancelled", "watch events", "progress notified"),
     *("LeaseGrant", "LeaseRevoke", "leases kept alive", "leased keys deleted", "locks acquired", "unknown outcomes"),
     *("fenced writes done", "fenced uses accepted", "members changed"),
 )
-TROUBLE = (
+INJECTIONS = (
     Injection("crash", 4.0, 2.0, "leader"),
     Injection("partition-isolation", 8.0, 3.0, "leader"),
     Injection("power-loss", 12.0, 2.0, "0"),
     Injection("pause", 13.0, 3.0, "client-2"),
 )
-PLAN = Plan(seed=3, service="etcd", duration_s=16.0, faults=tuple(FAULTS), injections=TROUBLE)
+PLAN = Plan(seed=3, service="etcd", duration_s=16.0, faults=tuple(FAULTS), injections=INJECTIONS)
 
 
-class Observed(EtcdUnderTest):
-    """Keeps the workload at hand."""
+class CapturingEtcd(EtcdUnderTest):
+    """An etcd service that exposes the workloads it creates."""
 
     workloads: list[SimulatedEtcdWorkload]
 
@@ -47,26 +47,26 @@ class Observed(EtcdUnderTest):
 
 
 @pytest.fixture(scope="module")
-def trouble() -> tuple[SimulatedEtcdWorkload, Counter[str], str]:
-    """A run in which leaders die and are cut off: the workload, the coverage, the digest."""
-    service = Observed()
-    outcome = run(PLAN, service=service)
-    assert outcome.violation is None, outcome.violation
-    return service.workloads[0], outcome.coverage, outcome.digest
+def faulty_run() -> tuple[SimulatedEtcdWorkload, Counter[str], str]:
+    """Return the workload, coverage and digest of a run in which leaders crash and are partitioned."""
+    service = CapturingEtcd()
+    result = run(PLAN, service=service)
+    assert result.violation is None, result.violation
+    return service.workloads[0], result.coverage, result.digest
 
 
-def test_a_cluster_in_trouble_keeps_its_promise_and_everything_is_seen(
-    trouble: tuple[SimulatedEtcdWorkload, Counter[str], str],
+def test_run_with_faults_is_linearizable_and_reaches_coverage(
+    faulty_run: tuple[SimulatedEtcdWorkload, Counter[str], str],
 ) -> None:
-    workload, coverage, _ = trouble
-    assert [what for what in SEEN_IN_A_SHORT_RUN if not coverage[what]] == []
-    answer = check(operations(workload.history), KV)
-    assert (answer.verdict, answer.keys) == (Verdict.VALID, 5)
-    assert answer.operations > 300
+    workload, coverage, _ = faulty_run
+    assert [key for key in EXPECTED_COVERAGE if not coverage[key]] == []
+    result = check(to_kv_operations(workload.history), KV)
+    assert (result.verdict, result.keys) == (Verdict.VALID, 5)
+    assert result.operations > 300
 
 
-def test_what_it_recorded_is_checked(trouble: tuple[SimulatedEtcdWorkload, Counter[str], str]) -> None:
-    workload, _, _ = trouble
+def test_tampered_history_is_detected(faulty_run: tuple[SimulatedEtcdWorkload, Counter[str], str]) -> None:
+    workload, _, _ = faulty_run
 
     def is_read(call: Call) -> bool:
         response = call.response
@@ -82,31 +82,31 @@ def test_what_it_recorded_is_checked(trouble: tuple[SimulatedEtcdWorkload, Count
 
 
 @pytest.mark.thorough
-def test_all_runs_alike_from_one_seed_recorded_or_not(
-    trouble: tuple[SimulatedEtcdWorkload, Counter[str], str],
+def test_recording_does_not_change_the_run(
+    faulty_run: tuple[SimulatedEtcdWorkload, Counter[str], str],
 ) -> None:
-    outcome = run(PLAN, record=True)
-    assert (outcome.violation, outcome.digest) == (None, trouble[2])
-    assert outcome.trace is not None
-    texts = [event.text for event in outcome.trace.events]
+    result = run(PLAN, record=True)
+    assert (result.violation, result.digest) == (None, faulty_run[2])
+    assert result.trace is not None
+    texts = [event.text for event in result.trace.events]
     assert any("HEADERS" in text for text in texts)
     assert any(text.startswith("put 'registers/") for text in texts)
 
 
-def test_a_run_goes_with_few_clients_and_operations() -> None:
-    """As a shrunk one: whoever is left is chronicler."""
+def test_run_works_with_few_clients_and_operations() -> None:
+    """As in a shrunk plan, one of the remaining clients must act as the history watcher."""
     plan = msgspec.structs.replace(PLAN, duration_s=10.0, injections=(), client_numbers=(4, 7), max_operations=40)
-    service = Observed()
-    outcome = run(plan, service=service)
-    assert outcome.violation is None, outcome.violation
+    service = CapturingEtcd()
+    result = run(plan, service=service)
+    assert result.violation is None, result.violation
     clients = {call.client for call in service.workloads[0].history.calls}
     assert clients == {"client-4", "client-7", "client-10"}
-    assert 60 < outcome.coverage["operations"] < 200
+    assert 60 < result.coverage["operations"] < 200
 
 
 @pytest.mark.thorough
-def test_users_are_switched_on_while_clients_work() -> None:
-    outcome = run(Plan(seed=5, service="etcd", duration_s=7.0, clients=5))
-    assert outcome.violation is None, outcome.violation
-    assert outcome.coverage["users switched on"] == 1
-    assert outcome.coverage["rights revoked"] >= 3
+def test_auth_is_enabled_while_clients_run() -> None:
+    result = run(Plan(seed=5, service="etcd", duration_s=7.0, clients=5))
+    assert result.violation is None, result.violation
+    assert result.coverage["users switched on"] == 1
+    assert result.coverage["rights revoked"] >= 3

@@ -1,4 +1,4 @@
-"""The etcd store under observation: what goes wrong in it is seen, also over a snapshot."""
+"""Tests that the observed etcd store detects inconsistencies, including across snapshots."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.services.api import SnapshotSlices
+from quorate.services.api import SnapshotChunks
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.workloads.etcd.observed_store import ObservedStore
 from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeRequest
@@ -18,8 +18,8 @@ from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeReque
 
 def stores() -> tuple[ObservedStore, ObservedStore, list[Violation]]:
     violations: list[Violation] = []
-    agreement = StoreAgreement(violations.append)
-    return ObservedStore(agreement, 0), ObservedStore(agreement, 1), violations
+    hash_checker = StateHashChecker(violations.append)
+    return ObservedStore(hash_checker, 0), ObservedStore(hash_checker, 1), violations
 
 
 def put(key: bytes, value: bytes = b"x", lease: int = 0) -> bytes:
@@ -33,10 +33,10 @@ def compact(revision: int) -> bytes:
 BATCH = [commands.grant(7, 5), *(put(b"%d" % number, lease=7) for number in range(30)), compact(10)]
 
 
-def restore(store: ObservedStore, slices: SnapshotSlices) -> None:
+def restore(store: ObservedStore, chunks: SnapshotChunks) -> None:
     loader = store.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
 
 
@@ -44,11 +44,11 @@ def checks(violations: list[Violation]) -> list[str]:
     return [violation.check for violation in violations]
 
 
-def test_what_nodes_compare_is_compared_here_too() -> None:
+def test_checksum_mismatch_is_detected() -> None:
     first, second, violations = stores()
     for store in (first, second):
         store.apply(BATCH, 5)
-    parts = [*first.parts()]
+    parts = [*first.checksum_parts()]
     assert [first.checksum(part) for part in parts] == [second.checksum(part) for part in parts]
     assert violations == []
     second.time_ms += 1
@@ -56,59 +56,59 @@ def test_what_nodes_compare_is_compared_here_too() -> None:
     assert checks(violations) == ["checksums"]
 
 
-def test_equal_stores_agree_and_so_does_one_that_was_restored_while_another_goes_on() -> None:
+def test_equal_and_restored_stores_agree() -> None:
     first, second, violations = stores()
     first.apply(BATCH, 5)
-    slices = first.snapshot()
+    chunks = first.snapshot()
     first.apply([put(b"later")], 6)
-    assert len([*slices]) > 4
-    slices.close()
+    assert len([*chunks]) > 4
+    chunks.close()
     second.apply(BATCH, 5)
     restore(second, second.snapshot())
     second.apply([put(b"later")], 6)
-    first.look()
-    second.look()
+    first.check_state()
+    second.check_state()
     assert violations == []
-    assert first.commands == second.commands == 33
+    assert first.applied_count == second.applied_count == 33
     assert first.revision == second.revision == 32
 
 
 @pytest.mark.parametrize(("batch", "time_ms"), [([*BATCH[:-1], compact(9)], 5), (BATCH, 6)], ids=["commands", "time"])
-def test_other_commands_or_another_time_are_seen(batch: list[bytes], time_ms: int) -> None:
+def test_different_commands_or_timestamps_are_detected(batch: list[bytes], time_ms: int) -> None:
     first, second, violations = stores()
     first.apply(BATCH, 5)
     second.apply(batch, time_ms)
     assert {*checks(violations)} == {"state machine agreement"}
 
 
-def test_another_state_is_seen_where_it_is_looked_at() -> None:
+def test_check_state_detects_different_state() -> None:
     first, second, violations = stores()
     for store in (first, second):
         store.apply(BATCH, 5)
     second._keyspace.put(b"0", b"y", 7, second.revision)
-    first.look()
-    second.look()
+    first.check_state()
+    second.check_state()
     assert checks(violations) == ["state machine agreement"]
 
 
-def test_what_goes_back_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_or_revision_going_backwards_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     first, _, violations = stores()
     first.apply(BATCH[:5], 5)
     first.apply(BATCH[5:6], 4)
     assert checks(violations) == ["time order"]
     apply = Store.apply
 
-    def forgetful(self: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
+    def apply_and_rewind(self: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         results = apply(self, commands, time_ms)
         self.revision -= 3
         return results
 
-    monkeypatch.setattr(Store, "apply", forgetful)
+    monkeypatch.setattr(Store, "apply", apply_and_rewind)
     first.apply([put(b"k")], 5)
     assert checks(violations) == ["time order", "revision order"]
 
 
-def test_a_snapshot_that_takes_a_store_back_is_seen() -> None:
+def test_restoring_older_snapshot_is_detected() -> None:
     first, second, violations = stores()
     first.apply(BATCH, 5)
     second.apply(BATCH, 5)
@@ -117,18 +117,18 @@ def test_a_snapshot_that_takes_a_store_back_is_seen() -> None:
     assert checks(violations) == ["revision order"]
 
 
-def test_a_key_that_hangs_on_no_lease_is_seen() -> None:
+def test_mismatch_between_keys_and_leases_is_detected() -> None:
     first, _, violations = stores()
     first.apply(BATCH, 5)
     first.leases[7].keys.discard(b"3")
-    first.look()
+    first.check_state()
     first.leases[7].keys.update((b"3", b"other"))
-    first.look()
+    first.check_state()
     assert checks(violations) == ["attached keys", "attached keys", "state machine agreement"]
     assert first.range(RangeRequest(key=b"3")).error is None
 
 
-def test_a_snapshot_without_its_number_of_commands_is_refused() -> None:
+def test_snapshot_without_command_count_is_rejected() -> None:
     first, second, _ = stores()
     first.apply(BATCH, 5)
     with pytest.raises(ValueError, match="number of commands"):

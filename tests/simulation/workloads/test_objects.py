@@ -1,69 +1,77 @@
-"""Objects under faults: the runs pass, and what contradicts their promises is seen."""
+"""Tests that the objects workload passes under faults and that its checkers detect inconsistent histories."""
 
 from __future__ import annotations
 
 import pytest
 
-from quorate.simulation.runner.run import Options, run_seed
-from quorate.simulation.workloads.objects.checker import Arena, Request
+from quorate.simulation.runner.run import PlanOptions, run_seed
+from quorate.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
 from quorate.simulation.workloads.objects.journals import JournalHistory
 
 
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
-def test_objects_keep_their_promises_under_all_faults(protocol: str) -> None:
-    outcome = run_seed(3, Options(service="objects", protocol=protocol, duration_s=5.0))
-    assert outcome.violation is None
-    assert all(outcome.coverage[name] for name in ("calls answered", "transactions answered", "strong reads"))
-    assert all(outcome.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
+def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
+    result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
+    assert result.violation is None
+    assert all(result.coverage[name] for name in ("calls answered", "transactions answered", "strong reads"))
+    assert all(result.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
 
 
-def touch(name: str, version: int | None, *, key: str = "a", began_s: float = 0, ended_s: float | None = 9) -> Request:
-    """One that was told that it made this version."""
-    made = {} if version is None else {key: version}
-    return Request(name, began_s, ended_s, {key: version - 1} if version else {}, made, (key,))
+def write_request(
+    name: str, version: int | None, *, key: str = "a", started_s: float = 0, ended_s: float | None = 9
+) -> RequestRecord:
+    """Return a request whose response reported that it wrote `version`."""
+    written = {} if version is None else {key: version}
+    return RequestRecord(name, started_s, ended_s, {key: version - 1} if version else {}, written, (key,))
 
 
-def refused(name: str, saw: int) -> Request:
-    return Request(name, 0, 9, {"a": saw}, {}, ("a",), was_refused=True)
+def rejected_request(name: str, read_version: int) -> RequestRecord:
+    return RequestRecord(name, 0, 9, {"a": read_version}, {}, ("a",), was_rejected=True)
 
 
-def asking(name: str, then: str) -> Request:
-    return Request(name, 0, 9, {"a": 0}, {"a": 1}, ("a",), then=then, then_key="b")
+def request_with_follow_up(name: str, follow_up_id: str) -> RequestRecord:
+    return RequestRecord(name, 0, 9, {"a": 0}, {"a": 1}, ("a",), follow_up_id=follow_up_id, follow_up_key="b")
 
 
 @pytest.mark.parametrize(
     ("requests", "logs", "check"),
     [
-        ([touch("1", 1), touch("2", 2)], {"a": ["1", "2"]}, None),
-        ([touch("1", 1), touch("lost", None, ended_s=None)], {"a": ["1"]}, None),
-        ([touch("1", 1), touch("unheard", None, ended_s=None)], {"a": ["1", "unheard"]}, None),
-        ([asking("1", "later")], {"a": ["1"], "b": ["later"]}, None),
-        ([touch("1", 1)], {"a": ["1", "1"]}, "once"),
-        ([touch("1", 1)], {"a": []}, "answers"),
-        ([touch("1", 1), touch("2", 1)], {"a": ["2", "1"]}, "answers"),
-        ([refused("1", 0)], {"a": ["1"]}, "refusals"),
-        ([Request("1", 0, None, touches=("a", "b"))], {"a": ["1"], "b": []}, "atomicity"),
-        ([touch("1", 1)], {"a": ["1", "nobody's"]}, "tasks"),
-        ([touch("1", 1, ended_s=1), refused("late", 0), touch("2", 2)], {"a": ["1", "2"]}, None),
+        ([write_request("1", 1), write_request("2", 2)], {"a": ["1", "2"]}, None),
+        ([write_request("1", 1), write_request("lost", None, ended_s=None)], {"a": ["1"]}, None),
+        ([write_request("1", 1), write_request("unheard", None, ended_s=None)], {"a": ["1", "unheard"]}, None),
+        ([request_with_follow_up("1", "later")], {"a": ["1"], "b": ["later"]}, None),
+        ([write_request("1", 1)], {"a": ["1", "1"]}, "once"),
+        ([write_request("1", 1)], {"a": []}, "answers"),
+        ([write_request("1", 1), write_request("2", 1)], {"a": ["2", "1"]}, "answers"),
+        ([rejected_request("1", 0)], {"a": ["1"]}, "refusals"),
+        ([RequestRecord("1", 0, None, write_keys=("a", "b"))], {"a": ["1"], "b": []}, "atomicity"),
+        ([write_request("1", 1)], {"a": ["1", "nobody's"]}, "tasks"),
         (
-            [touch("1", 1, ended_s=1), Request("late", 2, 3, {"a": 0}, was_refused=True)],
+            [write_request("1", 1, ended_s=1), rejected_request("late", 0), write_request("2", 2)],
+            {"a": ["1", "2"]},
+            None,
+        ),
+        (
+            [write_request("1", 1, ended_s=1), RequestRecord("late", 2, 3, {"a": 0}, was_rejected=True)],
             {"a": ["1"]},
             "strict serializability",
         ),
     ],
 )
-def test_a_contradiction_is_seen(requests: list[Request], logs: dict[str, list[str]], check: str | None) -> None:
-    arena = Arena()
-    arena.requests = requests
-    assert {found for found, _ in arena.contradictions(logs)} >= ({check} if check else set())
-    assert check is not None or not [*arena.contradictions(logs)]
+def test_inconsistent_history_is_detected(
+    requests: list[RequestRecord], logs: dict[str, list[str]], check: str | None
+) -> None:
+    history = ObjectsHistory()
+    history.requests = requests
+    assert {failed_check for failed_check, _ in history.violations(logs)} >= ({check} if check else set())
+    assert check is not None or not [*history.violations(logs)]
 
 
-def test_a_task_that_is_still_to_come_is_missing() -> None:
-    arena = Arena()
-    arena.requests = [asking("1", "later"), Request("never done", 0, then="nor this")]
-    assert arena.missing({"a": ["1"], "b": []}) == ["later"]
-    assert arena.missing({"a": ["1"], "b": ["later"]}) == []
+def test_follow_up_is_pending_until_it_runs() -> None:
+    history = ObjectsHistory()
+    history.requests = [request_with_follow_up("1", "later"), RequestRecord("never done", 0, follow_up_id="nor this")]
+    assert history.pending_follow_ups({"a": ["1"], "b": []}) == ["later"]
+    assert history.pending_follow_ups({"a": ["1"], "b": ["later"]}) == []
 
 
 @pytest.mark.parametrize(

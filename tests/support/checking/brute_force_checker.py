@@ -1,4 +1,7 @@
-"""A checker that tries every order, with a specification of its own: slow, and plain enough to be believed."""
+"""A brute-force linearizability checker and a random history generator, used to test the real checker.
+
+It tries every order and has its own models. It is slow, but simple enough to trust.
+"""
 
 from __future__ import annotations
 
@@ -9,169 +12,167 @@ from dataclasses import replace
 
 from quorate.checking.history import JsonValue, Operation
 
-Object = list[JsonValue]
-"""What an object holds: of a register or key the value, of a lock the holder, of a queue everything in it."""
+ObjectState = list[JsonValue]
+"""The value of a register or key, the holder of a lock, or the items of a queue."""
 
 
-def linearizable(operations: list[Operation], model: str) -> bool:
+def is_linearizable(operations: list[Operation], model: str) -> bool:
     for key in dict.fromkeys(operation.key for operation in operations):
-        part = [operation for operation in operations if operation.key == key]
-        if not any(explains(order, model) for order in orders(part)):
+        key_operations = [operation for operation in operations if operation.key == key]
+        if not any(is_valid_order(order, model) for order in candidate_orders(key_operations)):
             return False
     return True
 
 
-def orders(operations: list[Operation]) -> Iterator[tuple[Operation, ...]]:
-    """Every order of every choice of those whose outcome is unknown that agrees with time."""
+def candidate_orders(operations: list[Operation]) -> Iterator[tuple[Operation, ...]]:
+    """Yield every order that respects real time, for every subset of the operations with unknown outcomes."""
     known = [operation for operation in operations if operation.returned_at is not None]
     unknown = [operation for operation in operations if operation.returned_at is None]
     for size in range(len(unknown) + 1):
-        for happened in itertools.combinations(unknown, size):
-            for order in itertools.permutations([*known, *happened]):
-                if not any(before(late, early) for early, late in itertools.combinations(order, 2)):
+        for applied in itertools.combinations(unknown, size):
+            for order in itertools.permutations([*known, *applied]):
+                if not any(precedes(late, early) for early, late in itertools.combinations(order, 2)):
                     yield order
 
 
-def before(first: Operation, second: Operation) -> bool:
+def precedes(first: Operation, second: Operation) -> bool:
     if first.returned_at is None:
         return False
     same_process = first.process == second.process and first.line < second.line
     return first.returned_at < second.invoked_at or same_process
 
 
-def explains(order: tuple[Operation, ...], model: str) -> bool:
-    held: Object = [] if model == "queue" else [None]
+def is_valid_order(order: tuple[Operation, ...], model: str) -> bool:
+    state: ObjectState = [] if model == "queue" else [None]
     step = {"register": value_step, "kv": value_step, "queue": queue_step, "lock": lock_step}[model]
     for operation in order:
-        answer = step(held, operation)
-        if operation.returned_at is not None and not same(answer, operation.result):
+        expected = step(state, operation)
+        if operation.returned_at is not None and not result_matches(expected, operation.result):
             return False
     return True
 
 
-def same(answer: JsonValue, result: JsonValue) -> bool:
-    """A success may be recorded as null, too."""
-    return (type(answer) is type(result) and answer == result) or (answer is True and result is None)
+def result_matches(expected: JsonValue, result: JsonValue) -> bool:
+    """Return whether `result` equals `expected`. A success may also be recorded as null."""
+    return (type(expected) is type(result) and expected == result) or (expected is True and result is None)
 
 
-def value_step(held: Object, operation: Operation) -> JsonValue:
+def value_step(state: ObjectState, operation: Operation) -> JsonValue:
     argument = operation.argument
     match operation.f:
         case "read" | "get":
-            # A value that is true would be taken for a success by `same`; tests use numbers and strings.
-            return held[0]
+            # `result_matches` would mistake the value `True` for a success, so tests use numbers and strings.
+            return state[0]
         case "write" | "put":
-            held[0] = argument
+            state[0] = argument
         case "append":
             assert isinstance(argument, str)
-            held[0] = str(held[0] or "") + argument
+            state[0] = str(state[0] or "") + argument
         case "delete":
-            was_there = held[0] is not None
-            held[0] = None
-            return was_there or (None if operation.result is None else False)
+            existed = state[0] is not None
+            state[0] = None
+            return existed or (None if operation.result is None else False)
         case "cas":
             assert isinstance(argument, list)
-            if held[0] != argument[0]:
+            if state[0] != argument[0]:
                 return False
-            held[0] = argument[1]
+            state[0] = argument[1]
     return True
 
 
-def queue_step(held: Object, operation: Operation) -> JsonValue:
+def queue_step(state: ObjectState, operation: Operation) -> JsonValue:
     if operation.f == "enqueue":
-        held.append(operation.argument)
+        state.append(operation.argument)
         return True
-    return held.pop(0) if held else None
+    return state.pop(0) if state else None
 
 
-def lock_step(held: Object, operation: Operation) -> JsonValue:
+def lock_step(state: ObjectState, operation: Operation) -> JsonValue:
     if operation.f == "acquire":
-        if held[0] is not None:
+        if state[0] is not None:
             return False
-        held[0] = operation.process
+        state[0] = operation.process
         return True
-    if held[0] != operation.process:
+    if state[0] != operation.process:
         return False
-    held[0] = None
+    state[0] = None
     return True
 
 
-def random_history(random_: random.Random, model: str, most: int) -> list[Operation]:
-    """A small history: played by a real object with overlapping operations, and then perhaps spoilt."""
+def random_history(rng: random.Random, model: str, max_operations: int) -> list[Operation]:
+    """Return a small history of overlapping operations on a correct object, possibly with corrupted results."""
     operations: list[Operation] = []
-    objects: dict[str | None, Object] = {}
-    step: Callable[[Object, Operation], JsonValue]
+    objects: dict[str | None, ObjectState] = {}
+    step: Callable[[ObjectState, Operation], JsonValue]
     step = {"register": value_step, "kv": value_step, "queue": queue_step, "lock": lock_step}[model]
-    keys: list[str | None] = (
-        ["x", "y"] if model == "kv" and random_.random() < 0.3 else ["x" if model == "kv" else None]
-    )
+    keys: list[str | None] = ["x", "y"] if model == "kv" and rng.random() < 0.3 else ["x" if model == "kv" else None]
     process = 0
     last_return: dict[int, int] = {}
-    count = random_.randint(1, most)
-    spread = random_.choice((2, 4, 12))
-    for number in range(count):
-        process = random_.randint(0, 3)
-        invoked = max(last_return.get(process, 0), number * 2 + random_.randint(-spread, spread))
-        returned = invoked + random_.randint(0, spread * 2)
+    count = rng.randint(1, max_operations)
+    spread = rng.choice((2, 4, 12))
+    for index in range(count):
+        process = rng.randint(0, 3)
+        invoked = max(last_return.get(process, 0), index * 2 + rng.randint(-spread, spread))
+        returned = invoked + rng.randint(0, spread * 2)
         last_return[process] = returned
-        f, argument = random_call(random_, model, number)
-        operations.append(Operation(process, f, random_.choice(keys), argument, None, invoked, returned, number + 1))
-    # Each takes effect at a random moment while it runs, mostly.
-    moments = [(random_.uniform(each.invoked_at, each.returned_at or 0), each.line) for each in operations]
-    for _, line in sorted(moments):
+        f, argument = random_call(rng, model, index)
+        operations.append(Operation(process, f, rng.choice(keys), argument, None, invoked, returned, index + 1))
+    # Each operation takes effect at a random time between its invocation and its return.
+    effect_times = [(rng.uniform(item.invoked_at, item.returned_at or 0), item.line) for item in operations]
+    for _, line in sorted(effect_times):
         operation = operations[line - 1]
-        if operation.f == "delete" and random_.random() < 0.5:
+        if operation.f == "delete" and rng.random() < 0.5:
             operation = replace(operation, result=True)
-        held = objects.setdefault(operation.key, [] if model == "queue" else [None])
-        result = step(held, operation)
+        state = objects.setdefault(operation.key, [] if model == "queue" else [None])
+        result = step(state, operation)
         if operation.f == "delete" and operation.result is None:
             result = None
         operations[line - 1] = replace(operation, result=result)
-    for _ in range(random_.choice((0, 0, 1, 2))):
-        spoil(random_, operations)
-    return forget(random_, operations)
+    for _ in range(rng.choice((0, 0, 1, 2))):
+        corrupt_result(rng, operations)
+    return drop_outcomes(rng, operations)
 
 
-def random_call(random_: random.Random, model: str, number: int) -> tuple[str, JsonValue]:
-    value = random_.choice((random_.randint(1, 2), number + 10))
+def random_call(rng: random.Random, model: str, index: int) -> tuple[str, JsonValue]:
+    value = rng.choice((rng.randint(1, 2), index + 10))
     if model == "queue":
-        return random_.choice((("enqueue", value), ("dequeue", None)))
+        return rng.choice((("enqueue", value), ("dequeue", None)))
     if model == "lock":
-        return random_.choice((("acquire", None), ("release", None)))
-    old = random_.choice((None, 1, 2, number + 9))
+        return rng.choice((("acquire", None), ("release", None)))
+    old = rng.choice((None, 1, 2, index + 9))
     if model == "register":
-        return random_.choice((("read", None), ("read", None), ("write", value), ("cas", [old, value])))
-    words = str(random_.randint(0, 1))
-    return random_.choice(
+        return rng.choice((("read", None), ("read", None), ("write", value), ("cas", [old, value])))
+    text = str(rng.randint(0, 1))
+    return rng.choice(
         (
-            *(("get", None), ("get", None), ("put", words), ("append", words), ("delete", None)),
-            ("cas", [random_.choice((None, "0", "1", "01")), random_.choice((None, words))]),
+            *(("get", None), ("get", None), ("put", text), ("append", text), ("delete", None)),
+            ("cas", [rng.choice((None, "0", "1", "01")), rng.choice((None, text))]),
         )
     )
 
 
-def spoil(random_: random.Random, operations: list[Operation]) -> None:
-    """Change a result to that of another operation, or shift one in time."""
-    number = random_.randrange(len(operations))
-    operation = operations[number]
+def corrupt_result(rng: random.Random, operations: list[Operation]) -> None:
+    """Replace the result of a random read with another operation's value, or invert a boolean result."""
+    index = rng.randrange(len(operations))
+    operation = operations[index]
     if operation.f in ("read", "get", "dequeue"):
-        other = random_.choice(operations)
+        other = rng.choice(operations)
         value = other.result if other.f == operation.f else other.argument
         if not isinstance(value, list):
-            operations[number] = replace(operation, result=value)
+            operations[index] = replace(operation, result=value)
     elif operation.f in ("cas", "acquire", "release") or (operation.f == "delete" and operation.result is not None):
-        operations[number] = replace(operation, result=not operation.result)
+        operations[index] = replace(operation, result=not operation.result)
 
 
-def forget(random_: random.Random, operations: list[Operation]) -> list[Operation]:
-    """Make some outcomes unknown; the client goes on as another process, where the owner does not matter."""
-    names: dict[int | str, int] = {}
-    kept = []
-    for operation in sorted(operations, key=lambda each: (each.invoked_at, each.line)):
-        process = names.setdefault(operation.process, int(operation.process))
+def drop_outcomes(rng: random.Random, operations: list[Operation]) -> list[Operation]:
+    """Make some outcomes unknown. After each one, the client continues as a new process."""
+    process_ids: dict[int | str, int] = {}
+    updated = []
+    for operation in sorted(operations, key=lambda item: (item.invoked_at, item.line)):
+        process = process_ids.setdefault(operation.process, int(operation.process))
         operation = replace(operation, process=process)
-        if random_.random() < 0.25:
+        if rng.random() < 0.25:
             operation = replace(operation, returned_at=None, result=None)
-            names[process % 4] = process + 4
-        kept.append(operation)
-    return kept
+            process_ids[process % 4] = process + 4
+        updated.append(operation)
+    return updated

@@ -1,6 +1,7 @@
-"""Histories of etcd's clients, written by hand: one call a second, each answered half a second later, and rightly.
+"""A builder for handwritten etcd client histories.
 
-What is right is what the checks' own model says; a test spoils it afterwards, and sees which check objects.
+One call is invoked per second and returns half a second later, with the response that the checker's own model predicts.
+A test then corrupts the history and asserts which check fails.
 """
 
 from __future__ import annotations
@@ -8,156 +9,158 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import Any
 
-from quorate.checking.etcd.check import findings
-from quorate.checking.etcd.model import Past
-from quorate.checking.etcd.order import effect
+from quorate.checking.etcd.check import find_violations
+from quorate.checking.etcd.model import VersionedKeyspace
+from quorate.checking.etcd.order import apply_write
 from quorate.checking.etcd.records import (
-    EVERYTHING,
+    ALL_KEYS,
     Call,
-    Delivery,
-    Finding,
+    EtcdViolation,
     History,
-    Hold,
     KeepAlive,
+    LockAcquisition,
     Request,
     Response,
     Watch,
+    WatchDelivery,
 )
-from quorate.checking.etcd.watches import due
+from quorate.checking.etcd.watches import expected_events
 from quorate.wire.etcd import messages
 from quorate.wire.etcd.errors import EtcdError
 
 
-class Log:
-    """Calls are appended as they are named; each gives its record, to be spoiled afterwards."""
+class EtcdHistoryBuilder:
+    """Appends calls to a history and returns their records, so that a test can corrupt them."""
 
     def __init__(self) -> None:
         self.history = History()
-        self.past = Past()
-        self.at = 0.0
-        self._values = 0
-        self.everything = self.watch(EVERYTHING, EVERYTHING, 1, prev_kv=True)
+        self.keyspace = VersionedKeyspace()
+        self.now = 0.0
+        self._value_count = 0
+        self.global_watch = self.watch(ALL_KEYS, ALL_KEYS, 1, prev_kv=True)
 
     @property
     def revision(self) -> int:
-        return self.past.revision
+        return self.keyspace.revision
 
     def header(self) -> messages.ResponseHeader:
         return messages.ResponseHeader(cluster_id=1, member_id=1, revision=self.revision, raft_term=1)
 
-    def _begin(self, request: Request, client: str = "a", **fields: Any) -> Call:
-        self.at += 1.0
-        call = Call(client, request, self.at, connection=1, **fields)
+    def _invoke(self, request: Request, client: str = "a", **fields: Any) -> Call:
+        self.now += 1.0
+        call = Call(client, request, self.now, connection=1, **fields)
         self.history.calls.append(call)
         return call
 
-    def _answer(self, call: Call, response: Response) -> Call:
+    def _respond(self, call: Call, response: Response) -> Call:
         response.header = self.header()
-        call.response, call.returned_at = response, self.at + 0.5
+        call.response, call.returned_at = response, self.now + 0.5
         return call
 
-    def refused(self, request: Request, error: EtcdError) -> Call:
-        call = self._begin(request)
-        call.error, call.returned_at = error, self.at + 0.5
+    def reject(self, request: Request, error: EtcdError) -> Call:
+        call = self._invoke(request)
+        call.error, call.returned_at = error, self.now + 0.5
         return call
 
     # --- keys --------------------------------------------------------------------------------
 
     def write(self, request: Request, **fields: Any) -> Call:
-        """Answered, and told to whoever watches everything."""
-        call = self._begin(request, **fields)
-        response, events = effect(self.past, request, self.revision)
+        """Record a successful write and deliver its events to the global watch."""
+        call = self._invoke(request, **fields)
+        response, events = apply_write(self.keyspace, request, self.revision)
         if events:
-            self.past.add(events)
-            self.tell(self.everything)
-        # A test may spoil the answer, and not the model.
-        return self._answer(call, deepcopy(response))
+            self.keyspace.add(events)
+            self.deliver_events(self.global_watch)
+        # Copy the response so that a test can corrupt it without changing the model.
+        return self._respond(call, deepcopy(response))
 
-    def lost(self, request: Request, *, done: bool) -> Call:
-        """Of unknown outcome to its client, and done or not."""
-        call = self._begin(request)
-        if done:
-            self.past.add(effect(self.past, request, self.revision)[1])
-            self.tell(self.everything)
+    def lost_write(self, request: Request, *, applied: bool) -> Call:
+        """Record a write whose outcome the client never learns. It takes effect if `applied` is true."""
+        call = self._invoke(request)
+        if applied:
+            self.keyspace.add(apply_write(self.keyspace, request, self.revision)[1])
+            self.deliver_events(self.global_watch)
         return call
 
     def put(self, key: bytes, value: bytes = b"", **fields: Any) -> Call:
-        return self.write(self.putting(key, value, **fields))
+        return self.write(self.put_request(key, value, **fields))
 
-    def putting(self, key: bytes, value: bytes = b"", **fields: Any) -> messages.PutRequest:
-        self._values += 1
-        return messages.PutRequest(key=key, value=value or b"%d" % self._values, **fields)
+    def put_request(self, key: bytes, value: bytes = b"", **fields: Any) -> messages.PutRequest:
+        self._value_count += 1
+        return messages.PutRequest(key=key, value=value or b"%d" % self._value_count, **fields)
 
     def read(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Call:
         request = messages.RangeRequest(key=key, range_end=range_end, **fields)
-        return self._answer(self._begin(request), deepcopy(self.past.draft(self.revision).range(request)))
+        return self._respond(self._invoke(request), deepcopy(self.keyspace.begin(self.revision).range(request)))
 
     def compact(self, revision: int) -> Call:
-        return self._answer(self._begin(messages.CompactionRequest(revision=revision)), messages.CompactionResponse())
+        return self._respond(self._invoke(messages.CompactionRequest(revision=revision)), messages.CompactionResponse())
 
     # --- watches -----------------------------------------------------------------------------
 
     def watch(self, key: bytes, range_end: bytes = b"", start: int = 0, **fields: Any) -> Watch:
         request = messages.WatchCreateRequest(key=key, range_end=range_end, start_revision=start, **fields)
-        watch = Watch("w", request, self.at)
+        watch = Watch("w", request, self.now)
         self.history.watches.append(watch)
         self.deliver(watch, messages.WatchResponse(header=self.header(), created=True))
         return watch
 
-    def deliver(self, watch: Watch, response: messages.WatchResponse) -> Delivery:
-        delivery = Delivery(self.at + 0.5, response)
+    def deliver(self, watch: Watch, response: messages.WatchResponse) -> WatchDelivery:
+        delivery = WatchDelivery(self.now + 0.5, response)
         watch.deliveries.append(delivery)
         return delivery
 
-    def tell(self, watch: Watch, revision: int = 0) -> Delivery:
-        """The events of a revision (of the last) in a range, rightly."""
-        events = list(due(watch.request, self.past, revision or self.revision, revision or self.revision))
+    def deliver_events(self, watch: Watch, revision: int = 0) -> WatchDelivery:
+        """Deliver the events of `revision` (by default the latest) that match the watch."""
+        events = list(
+            expected_events(watch.request, self.keyspace, revision or self.revision, revision or self.revision)
+        )
         if not watch.request.prev_kv:
             events = [event.replaced(prev_kv=None) for event in events]
         return self.deliver(watch, messages.WatchResponse(header=self.header(), events=deepcopy(events)))
 
-    def progress(self, watch: Watch) -> Delivery:
+    def progress(self, watch: Watch) -> WatchDelivery:
         return self.deliver(watch, messages.WatchResponse(header=self.header()))
 
     # --- leases and locks --------------------------------------------------------------------
 
     def grant(self, lease: int, ttl_s: int) -> Call:
         request = messages.LeaseGrantRequest(ID=lease, TTL=ttl_s)
-        return self._answer(self._begin(request), messages.LeaseGrantResponse(ID=lease, TTL=ttl_s))
+        return self._respond(self._invoke(request), messages.LeaseGrantResponse(ID=lease, TTL=ttl_s))
 
     def keep_alive(self, lease: int, ttl_s: int) -> KeepAlive:
-        self.at += 1.0
-        keep_alive = KeepAlive("a", lease, self.at, self.at + 0.5, ttl_s, self.revision)
+        self.now += 1.0
+        keep_alive = KeepAlive("a", lease, self.now, self.now + 0.5, ttl_s, self.revision)
         self.history.keep_alives.append(keep_alive)
         return keep_alive
 
     def expire(self, lease: int) -> None:
-        """A second later."""
-        self.at += 1.0
-        self.past.add(self.past.end_of_lease(lease, self.revision))
-        self.tell(self.everything)
+        """Advance the time by one second and expire the lease."""
+        self.now += 1.0
+        self.keyspace.add(self.keyspace.lease_end_events(lease, self.revision))
+        self.deliver_events(self.global_watch)
 
     def revoke(self, lease: int) -> Call:
-        call = self._begin(messages.LeaseRevokeRequest(ID=lease))
-        events = self.past.end_of_lease(lease, self.revision)
+        call = self._invoke(messages.LeaseRevokeRequest(ID=lease))
+        events = self.keyspace.lease_end_events(lease, self.revision)
         if events:
-            self.past.add(events)
-            self.tell(self.everything)
-        return self._answer(call, messages.LeaseRevokeResponse())
+            self.keyspace.add(events)
+            self.deliver_events(self.global_watch)
+        return self._respond(call, messages.LeaseRevokeResponse())
 
-    def hold(self, claim: bytes, client: str = "a") -> Hold:
-        """A claim `lock/...` was found to be the oldest."""
-        item = self.past.get(claim, self.revision)
+    def acquire(self, claim: bytes, client: str = "a") -> LockAcquisition:
+        """Record that the client found `claim`, a key under `lock/`, to be the oldest and so acquired the lock."""
+        item = self.keyspace.get(claim, self.revision)
         assert item is not None
-        hold = Hold(b"lock/", claim, client, item.create_revision, self.revision, self.at)
-        self.history.holds.append(hold)
-        return hold
+        acquisition = LockAcquisition(b"lock/", claim, client, item.create_revision, self.revision, self.now)
+        self.history.acquisitions.append(acquisition)
+        return acquisition
 
-    # --- what comes of it --------------------------------------------------------------------
+    # --- results ---------------------------------------------------------------------------------------
 
-    def findings(self) -> list[Finding]:
-        return findings(self.history)
+    def violations(self) -> list[EtcdViolation]:
+        return find_violations(self.history)
 
-    def checks(self) -> frozenset[str]:
-        """The names of the checks that found something."""
-        return frozenset(finding.check for finding in self.findings())
+    def failed_checks(self) -> frozenset[str]:
+        """Return the names of the checks that found a violation."""
+        return frozenset(violation.check for violation in self.violations())

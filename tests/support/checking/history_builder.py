@@ -1,4 +1,4 @@
-"""Small histories, written down as one would draw them."""
+"""Helpers for writing small histories by hand."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ def op(
     returned: float | None,
     key: str | None = None,
 ) -> Operation:
-    """An operation whose number is that of its process, hundredfold, and its time."""
+    """Return an operation whose line number is `100 * process + invoked`."""
     return Operation(process, f, key, argument, result, invoked, returned, line=100 * process + int(invoked))
 
 
-def keyed(operations: list[Operation], key: str = "x") -> list[Operation]:
+def with_key(operations: list[Operation], key: str = "x") -> list[Operation]:
     return [
-        Operation(each.process, each.f, key, each.argument, each.result, each.invoked_at, each.returned_at, each.line)
-        for each in operations
+        Operation(item.process, item.f, key, item.argument, item.result, item.invoked_at, item.returned_at, item.line)
+        for item in operations
     ]

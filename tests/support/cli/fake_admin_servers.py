@@ -1,4 +1,4 @@
-"""Admin listeners that answer whatever a test wants, on free ports of this machine."""
+"""Fake admin servers that listen on free local ports and return responses chosen by the test."""
 
 from __future__ import annotations
 
@@ -9,18 +9,22 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-Answer = Callable[[bytes], bytes]
+Responder = Callable[[bytes], bytes]
 
 
 @contextmanager
-def listener(answer: Answer) -> Iterator[int]:
-    """Listen on a free port, which is yielded; answer the first bytes of each connection, then close it."""
+def fake_listener(respond: Responder) -> Iterator[int]:
+    """Listen on a free port and yield it. Each connection gets one response to its first bytes and is then closed."""
 
     class Handler(socketserver.BaseRequestHandler):
+        """Sends the response to a single request."""
+
         def handle(self) -> None:
-            self.request.sendall(answer(self.request.recv(65536)))
+            self.request.sendall(respond(self.request.recv(65536)))
 
     class Server(socketserver.ThreadingTCPServer):
+        """A TCP server that handles each connection in a daemon thread."""
+
         allow_reuse_address = True
         daemon_threads = True
 
@@ -34,21 +38,21 @@ def listener(answer: Answer) -> Iterator[int]:
             thread.join()
 
 
-def http(body: bytes, status: str = "200 OK") -> bytes:
+def http_response(body: bytes, status: str = "200 OK") -> bytes:
     return f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n".encode() + body
 
 
-def group_of(group: int, service: str, node: int, voters: list[int], leader: int | None, generation: int) -> Any:
-    """One of a status' groups."""
+def make_group_status(group: int, service: str, node: int, voters: list[int], leader: int | None, term: int) -> Any:
+    """Return one entry of the `groups` list in a node's status."""
     role = "leader" if leader == node else "follower" if node in voters else "learner"
     return {
         "group": group,
         "service": service,
         "role": role,
         "leader": leader,
-        "term": generation,
+        "term": term,
         "ready": role == "leader",
-        "protocol_state": {"term": generation},
+        "protocol_state": {"term": term},
         "commit_index": 1200 - node,
         "applied_index": 1200 - 2 * node,
         "serving": True,
@@ -65,8 +69,8 @@ def group_of(group: int, service: str, node: int, voters: list[int], leader: int
     }
 
 
-def member_of(node: int, admin: str, **more: Any) -> Any:
-    """One of a status' members."""
+def make_member_status(node: int, admin: str, **overrides: Any) -> Any:
+    """Return one entry of the `members` list in a node's status."""
     return {
         "node": node,
         "peer": f"127.0.0.1:{3181 + node}",
@@ -76,27 +80,27 @@ def member_of(node: int, admin: str, **more: Any) -> Any:
         "resyncing": False,
         "leaving": False,
         "incarnation": f"{node}" * 32,
-        **more,
+        **overrides,
     }
 
 
 CLUSTER_ID = "ab" * 16
 
 
-def status_of(
+def make_node_status(
     node: int,
     admins: list[str],
     *,
     leader: int | None = 0,
-    generation: int = 3,
+    term: int = 3,
     voters: list[int] | None = None,
     version: int = 1,
     pending_groups: Mapping[str, int] | None = None,
-    **more: Any,
+    **overrides: Any,
 ) -> Any:
-    """The JSON of `GET /status` of one node of a healthy cluster."""
+    """Return the `GET /status` response body of one node in a healthy cluster."""
     voters = list(range(len(admins))) if voters is None else voters
-    zookeeper = group_of(1, "zookeeper", node, voters, leader, generation)
+    zookeeper = make_group_status(1, "zookeeper", node, voters, leader, term)
     return {
         "version": "0.1.0",
         "release": "0.1.0",
@@ -112,11 +116,11 @@ def status_of(
         "protocol": "raft",
         "role": zookeeper["role"],
         "leader": leader,
-        "term": generation,
+        "term": term,
         "ready": zookeeper["ready"],
-        "protocol_state": {"term": generation},
-        "members": [member_of(member, admin, voter=member in voters) for member, admin in enumerate(admins)],
-        "groups": [zookeeper, group_of(0, "cluster", node, voters, leader, generation)],
+        "protocol_state": {"term": term},
+        "members": [make_member_status(member, admin, voter=member in voters) for member, admin in enumerate(admins)],
+        "groups": [zookeeper, make_group_status(0, "cluster", node, voters, leader, term)],
         "wal_bytes": 16 << 20,
         "wal_segments": 1,
         "disk_full": False,
@@ -127,21 +131,21 @@ def status_of(
             "members": {str(member): f"127.0.0.1:{3181 + member}" for member in range(len(admins))},
             "listen": {"admin": admins[node], "zookeeper": f"127.0.0.1:{2181 + node}"},
         },
-        **more,
+        **overrides,
     }
 
 
-def with_etcd(status: Any, leader: int | None, generation: int = 7) -> Any:
-    """The status of a node that serves etcd too."""
+def with_etcd(status: Any, leader: int | None, term: int = 7) -> Any:
+    """Return a copy of `status` for a node that also serves etcd."""
     node = status["node"]
-    etcd = group_of(2, "etcd", node, status["groups"][0]["voters"], leader, generation)
+    etcd = make_group_status(2, "etcd", node, status["groups"][0]["voters"], leader, term)
     zookeeper, cluster = status["groups"]
     endpoints = {**status["endpoints"], "etcd": f"127.0.0.1:{2379 + node}"}
     return {**status, "groups": [zookeeper, etcd, cluster], "endpoints": endpoints}
 
 
-def members_of(status: Any) -> Any:
-    """The JSON of `GET /members` of a node with that status."""
+def make_members_response(status: Any) -> Any:
+    """Return the `GET /members` response body of a node with the given status."""
     return {
         "cluster": status["cluster"],
         "cluster_id": status["cluster_id"],
@@ -151,39 +155,40 @@ def members_of(status: Any) -> Any:
     }
 
 
-def _no_post(node: int, path: str, body: Any) -> bytes:
-    return http(b"", "404 Not Found")
+def _reject_post(node: int, path: str, body: Any) -> bytes:
+    return http_response(b"", "404 Not Found")
 
 
 @contextmanager
-def cluster(
-    make_status: Callable[[int, list[str]], Any],
+def fake_cluster(
+    status_factory: Callable[[int, list[str]], Any],
     nodes: int = 3,
-    post: Callable[[int, str, Any], bytes] = _no_post,
+    post: Callable[[int, str, Any], bytes] = _reject_post,
 ) -> Iterator[list[str]]:
-    """Admin listeners of some nodes; yields their addresses.  A node for which None is made does not answer.
+    """Start one fake admin server per node and yield their addresses.
 
-    `post` gets node, path and the decoded body of a POST, and gives the whole answer.
+    A node does not respond if `status_factory` returns `None` for it. `post` receives the node ID, the path and the
+    decoded body of a POST request, and returns the complete HTTP response.
     """
     admins: list[str] = []
 
-    def answer_as(node: int) -> Answer:
-        def answer(request: bytes) -> bytes:
-            status = make_status(node, admins)
+    def responder_for(node: int) -> Responder:
+        def respond(request: bytes) -> bytes:
+            status = status_factory(node, admins)
             if status is None:
                 return b""
             method, path, _ = request.split(b" ", 2)
             if method == b"POST":
                 return post(node, path.decode(), json.loads(request.partition(b"\r\n\r\n")[2]))
             if path == b"/status":
-                return http(json.dumps(status).encode())
+                return http_response(json.dumps(status).encode())
             if path == b"/members":
-                return http(json.dumps(members_of(status)).encode())
+                return http_response(json.dumps(make_members_response(status)).encode())
             return b""
 
-        return answer
+        return respond
 
     with ExitStack() as listeners:
-        ports = [listeners.enter_context(listener(answer_as(node))) for node in range(nodes)]
+        ports = [listeners.enter_context(fake_listener(responder_for(node))) for node in range(nodes)]
         admins += [f"127.0.0.1:{port}" for port in ports]
         yield admins

@@ -1,4 +1,4 @@
-"""The command line as a user of a cluster has it: real processes, with or without a terminal."""
+"""Helpers that run the `quorate` command in this process, in a subprocess or in a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from tests.support.e2e.cluster import READY_S, eventually
 Process = subprocess.Popen[bytes]
 
 
-def command(*arguments: str) -> list[str]:
+def cli_argv(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "quorate", *arguments]
 
 
-def ask(url: str, *arguments: str, stdin: bytes = b"") -> Result:
-    """Run it to its end, in this process: that is ten times as quick."""
+def invoke_cli(url: str, *arguments: str, stdin: bytes = b"") -> Result:
+    """Run the command to completion in this process, which is ten times faster than a subprocess."""
     return CliRunner().invoke(main, arguments, input=stdin, env={"QUORATE_URL": url})
 
 
-def run(url: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
-    """Run it to its end, as a process."""
+def run_cli(url: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
+    """Run the command to completion in a subprocess."""
     return subprocess.run(
-        command(*arguments), env=environment(url), capture_output=True, timeout=2 * READY_S, check=False
+        cli_argv(*arguments), env=cli_environment(url), capture_output=True, timeout=2 * READY_S, check=False
     )
 
 
 @contextlib.contextmanager
-def running(url: str, *arguments: str) -> Iterator[Process]:
-    """In a process group of its own, as from a shell; killed at the end if it runs still."""
+def spawn_cli(url: str, *arguments: str) -> Iterator[Process]:
+    """Start the command in its own process group, as a shell would, and kill it on exit if it is still running."""
     process = subprocess.Popen(
-        command(*arguments),
-        env=environment(url),
+        cli_argv(*arguments),
+        env=cli_environment(url),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -52,44 +52,44 @@ def running(url: str, *arguments: str) -> Iterator[Process]:
         process.communicate()
 
 
-def environment(url: str) -> dict[str, str]:
+def cli_environment(url: str) -> dict[str, str]:
     return {**os.environ, "QUORATE_URL": url}
 
 
-def in_terminal(url: str, *arguments: str) -> Terminal:
-    return Terminal(command(*arguments), environment(url))
+def spawn_in_terminal(url: str, *arguments: str) -> Terminal:
+    return Terminal(cli_argv(*arguments), cli_environment(url))
 
 
 class Terminal:
-    """A program that runs in a terminal of its own."""
+    """A program running in its own pseudo-terminal."""
 
     def __init__(self, program: list[str], environment: Mapping[str, str]) -> None:
-        self._process, self._terminal = pty.fork()
-        if not self._process:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)  # a shell has its background jobs ignore it
+        self._pid, self._fd = pty.fork()
+        if not self._pid:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)  # Shells start background jobs with SIGINT ignored.
             os.execvpe(program[0], program, environment)
-        self._said = b""
+        self._output = b""
 
     def type(self, text: str) -> None:
-        os.write(self._terminal, text.encode())
+        os.write(self._fd, text.encode())
 
     def wait_for(self, text: str) -> None:
         eventually(lambda: text.encode() in self._read(), f"the terminal shows {text!r}")
 
     def _read(self) -> bytes:
-        # After the last process has closed the terminal, reading it is an error.
+        # Reading fails after the last process has closed the terminal.
         with contextlib.suppress(OSError):
-            self._said += os.read(self._terminal, 1 << 16)
-        return self._said
+            self._output += os.read(self._fd, 1 << 16)
+        return self._output
 
-    def end(self) -> int:
-        """Wait for its end.  Its exit code, negative for a signal."""
+    def wait(self) -> int:
+        """Wait for the program to exit and return its exit code, which is negative if a signal killed it."""
         with contextlib.suppress(OSError):
-            while more := os.read(self._terminal, 1 << 16):
-                self._said += more
-        os.close(self._terminal)
-        return os.waitstatus_to_exitcode(os.waitpid(self._process, 0)[1])
+            while chunk := os.read(self._fd, 1 << 16):
+                self._output += chunk
+        os.close(self._fd)
+        return os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
 
     @property
-    def said(self) -> str:
-        return self._said.decode().replace("\r\n", "\n")
+    def output(self) -> str:
+        return self._output.decode().replace("\r\n", "\n")

@@ -1,4 +1,4 @@
-"""A gevent and Django application that uses the blocking APIs.  `test_gevent.py` runs it in a process of its own."""
+"""A gevent and Django application that uses the blocking APIs. `test_gevent.py` runs it in a subprocess."""
 
 # ruff: noqa: E402
 
@@ -23,10 +23,12 @@ import pytest
 from django.conf import settings
 from django.db import connection
 
-LIMIT_S = 60
+TIMEOUT_S = 60
 
 
 class Visits(quorate.Object):
+    """A replicated object that counts visits."""
+
     count: int = 0
 
     def add(self) -> int:
@@ -66,12 +68,12 @@ def check_callback_may_yield(client: quorate.Client) -> None:
 
     def callback(_: object) -> None:
         entered.set()
-        resume.wait(LIMIT_S)
+        resume.wait(TIMEOUT_S)
 
     config = client.config("settings")
     config.on_change(callback)
     update = gevent.spawn(config.update, debug=True)
-    assert entered.wait(LIMIT_S)
+    assert entered.wait(TIMEOUT_S)
     query()
     resume.set()
     update.get()

@@ -1,4 +1,4 @@
-"""A client whose transactions are done, and whose answers get lost now and then."""
+"""Fault injection that drops the responses to some of a client's committed transactions."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from quorate.client.etcd.errors import OutcomeUnknown
 from quorate.wire.etcd.messages import TxnRequest, TxnResponse
 
 
-def lose_answers(client: quorate.AsyncClient, every: int) -> list[int]:
-    """From now on each `every`-th answer is lost.  The list grows with each."""
-    etcd = client._core.etcd
+def drop_responses(client: quorate.AsyncClient, every: int) -> list[int]:
+    """Drop one in `every` transaction responses, and return a list that collects their revisions."""
+    etcd = client._context.etcd
     txn = etcd.txn
-    lost: list[int] = []
-    asked = 0
+    dropped_revisions: list[int] = []
+    request_count = 0
 
-    async def forgetful_txn(request: TxnRequest) -> TxnResponse:
-        nonlocal asked
-        answer = await txn(request)
-        asked += 1
-        if asked % every == 0:
-            lost.append(answer.header.revision)
-            raise OutcomeUnknown("the answer was lost")
-        return answer
+    async def lossy_txn(request: TxnRequest) -> TxnResponse:
+        nonlocal request_count
+        response = await txn(request)
+        request_count += 1
+        if request_count % every == 0:
+            dropped_revisions.append(response.header.revision)
+            raise OutcomeUnknown("the response was lost")
+        return response
 
-    etcd.txn = forgetful_txn  # type: ignore[method-assign]
-    return lost
+    etcd.txn = lossy_txn  # type: ignore[method-assign]
+    return dropped_revisions

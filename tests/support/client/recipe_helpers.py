@@ -1,4 +1,4 @@
-"""What tests of recipes share."""
+"""Shared helpers for the recipe tests."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from random import Random
 from quorate.client.etcd.client import EtcdClient
 from quorate.wire.etcd.messages import LeaseLeasesRequest, LeaseRevokeRequest
 
-LIMIT_S = 20
+TIMEOUT_S = 20
 
 
-async def end_all_sessions(address: str) -> None:
-    """As if the servers had heard none of their clients for too long."""
+async def revoke_all_sessions(address: str) -> None:
+    """Revoke every lease, as if all sessions had expired."""
     async with EtcdClient([address], Random()) as etcd:
         for lease in (await etcd.lease_leases(LeaseLeasesRequest())).leases:
             await etcd.lease_revoke(LeaseRevokeRequest(ID=lease.ID))
 
 
-async def end_session(address: str, lease: int) -> None:
+async def revoke_session(address: str, lease: int) -> None:
     async with EtcdClient([address], Random()) as etcd:
         await etcd.lease_revoke(LeaseRevokeRequest(ID=lease))
 
 
-def end_sessions(address: str) -> None:
-    """`end_all_sessions` for tests without a loop."""
-    asyncio.run(end_all_sessions(address))
+def revoke_all_sessions_sync(address: str) -> None:
+    """Blocking version of `revoke_all_sessions`, for tests without an event loop."""
+    asyncio.run(revoke_all_sessions(address))
 
 
 @contextmanager
-def in_threads(*works: Callable[[], object]) -> Iterator[None]:
-    """Run them beside the block, and have them end with it: an error of theirs fails the test."""
+def in_threads(*functions: Callable[[], object]) -> Iterator[None]:
+    """Run each function in a thread during the block, then join the threads and re-raise the first error."""
     errors: list[BaseException] = []
 
-    def run(work: Callable[[], object]) -> None:
+    def run(function: Callable[[], object]) -> None:
         try:
-            work()
+            function()
         except BaseException as error:
             errors.append(error)
 
-    threads = [threading.Thread(target=run, args=[work], daemon=True) for work in works]
+    threads = [threading.Thread(target=run, args=[function], daemon=True) for function in functions]
     for thread in threads:
         thread.start()
     yield
     for thread in threads:
-        thread.join(LIMIT_S)
+        thread.join(TIMEOUT_S)
     if errors:
         raise errors[0]
-    assert not any(thread.is_alive() for thread in threads), "a thread did not end"
+    assert not any(thread.is_alive() for thread in threads), "a thread did not finish"

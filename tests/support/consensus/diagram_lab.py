@@ -9,7 +9,7 @@ from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import TruncateFrom
 from quorate.consensus.api.replica import ConsensusProtocol, Effects, Event, NodeId, ReplicaConfig, Role, Send
 from quorate.simulation.tracing.diagram_text import render_text
-from quorate.simulation.tracing.labels import generation_label, message_label
+from quorate.simulation.tracing.labels import message_label, term_label
 from quorate.simulation.tracing.trace import Trace
 from tests.support.consensus.lab import InFlight, Lab, Server
 from tests.support.consensus.trace_script import EvenlySpread
@@ -44,14 +44,14 @@ class DrawnLab(Lab):
         node, now_s = place(server.config.node_id), self.now_ms / 1000
         for record in effects.records:
             if isinstance(record, TruncateFrom):
-                self.trace.note(node, now_s, "truncate", f"from {record.position}")
+                self.trace.note(node, now_s, "truncate", f"from {record.index}")
         for entry in effects.committed:
-            generation = generation_label(self.protocol.name, entry.generation)
+            generation = term_label(self.protocol.name, entry.term)
             content = entry.payload.decode() or "empty"
-            self.trace.note(node, now_s, "commit", f"{entry.position}, {content}, {generation}")
+            self.trace.note(node, now_s, "commit", f"{entry.index}, {content}, {generation}")
         leadership = effects.leadership
         if leadership is not None and leadership.role is Role.LEADER:
-            generation = generation_label(self.protocol.name, leadership.generation)
+            generation = term_label(self.protocol.name, leadership.term)
             self.trace.note(node, now_s, "role", f"leads {generation}{', ready' if leadership.ready else ''}")
 
     def _post(self, server: Server, sends: Sequence[Send]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from hypothesis import strategies as st
 
-from quorate.consensus.api.membership import NO_CONFIGURATION, PREFIX, Configuration
+from quorate.consensus.api.membership import CONFIG_PREFIX, NO_CONFIGURATION, Configuration
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import (
     ChangeMembers,
@@ -17,12 +17,12 @@ from quorate.consensus.api.replica import (
     Event,
     Message,
     NodeId,
-    PeerLost,
+    PeerDisconnected,
     Propose,
-    ReadBarrier,
+    ReadIndex,
     Receive,
     ReplicaConfig,
-    SnapshotArrived,
+    SnapshotReceived,
     SnapshotSent,
     Tick,
     TransferLeadership,
@@ -66,7 +66,7 @@ NUMBERS: st.SearchStrategy[int] = st.integers(-1, 6) | LIMITS
 CONFIGURATIONS = st.sampled_from(
     [
         b"",
-        PREFIX,
+        CONFIG_PREFIX,
         NO_CONFIGURATION.encode(),
         Configuration.make(2, {1: "", 2: ""}).encode(),
         Configuration.make(3, {4: "", 7: ""}, {1: ""}, {1: "", 2: ""}).encode(),
@@ -92,12 +92,12 @@ def events_of(messages: st.SearchStrategy[Message], numbers: st.SearchStrategy[i
     """Whatever may happen to a replica, and what may not."""
     return st.one_of(
         st.builds(Receive, PEERS, messages),
-        st.builds(SnapshotArrived, PEERS, numbers, numbers, numbers, CONFIGURATIONS),
-        st.builds(PeerLost, PEERS),
+        st.builds(SnapshotReceived, PEERS, numbers, numbers, numbers, CONFIGURATIONS),
+        st.builds(PeerDisconnected, PEERS),
         st.builds(SnapshotSent, PEERS, st.none()),
         st.just(Tick()),
         st.just(Propose(b"x")),
-        st.just(ReadBarrier(1)),
+        st.just(ReadIndex(1)),
         st.builds(TransferLeadership, st.none() | PEERS, st.lists(PEERS, max_size=3).map(tuple)),
         st.builds(ChangeMembers, GOALS),
     )

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from quorate.consensus.api.membership import NO_CONFIGURATION
-from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState
 from quorate.consensus.api.replica import (
     Compacted,
     ConsensusProtocol,
@@ -28,12 +28,12 @@ from quorate.consensus.api.replica import (
     ReplicaConfig,
     Role,
     Send,
-    SnapshotArrived,
+    SnapshotReceived,
     SnapshotSent,
     Tick,
 )
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.invariants.durable_log import DurableRecords
+from quorate.simulation.invariants.durable_log import LogModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +72,8 @@ class Server:
 
     config: ReplicaConfig
     random: RandomSource
-    durable: DurableRecords
-    written: DurableRecords
+    durable: LogModel
+    written: LogModel
     """The log as it will be when everything unsynced is durable."""
     snapshots: dict[int, tuple[Entry, ...]]
     """By position: the applied entries that a snapshot stands for."""
@@ -95,7 +95,7 @@ SendWatcher: TypeAlias = Callable[[Server, Send], None]
 """Called when a message really leaves its server."""
 
 
-BuildWatcher: TypeAlias = Callable[[Server, Recovered], None]
+BuildWatcher: TypeAlias = Callable[[Server, RecoveredState], None]
 """Called when a server starts again, before it does anything."""
 
 
@@ -107,7 +107,7 @@ class Lab:
         protocol: ConsensusProtocol,
         configs: Sequence[ReplicaConfig],
         random_for: Callable[[NodeId], RandomSource],
-        recovered: dict[NodeId, Recovered] | None = None,
+        recovered: dict[NodeId, RecoveredState] | None = None,
     ) -> None:
         self.protocol = protocol
         self.now_ms = 0
@@ -118,12 +118,12 @@ class Lab:
         self.build_watchers: list[BuildWatcher] = []
         self.servers: dict[NodeId, Server] = {}
         for config in configs:
-            start = (recovered or {}).get(config.node_id, Recovered())
+            start = (recovered or {}).get(config.node_id, RecoveredState())
             self.servers[config.node_id] = Server(
                 config=config,
                 random=random_for(config.node_id),
-                durable=DurableRecords(start),
-                written=DurableRecords(start),
+                durable=LogModel(start),
+                written=LogModel(start),
                 snapshots={0: ()},
             )
             self.restart(config.node_id)
@@ -144,10 +144,10 @@ class Lab:
                 Unsynced(effects.ticket, tuple(effects.records), tuple(effects.messages_after_persist))
             )
         if effects.install is not None:
-            server.applied = list(server.snapshots[effects.install.position])
+            server.applied = list(server.snapshots[effects.install.index])
         server.applied.extend(effects.committed)
         for wanted in effects.snapshots:
-            self.transfers.append(Transfer(node, wanted.to, wanted.generation, server.written.compacted))
+            self.transfers.append(Transfer(node, wanted.to, wanted.term, server.written.compacted))
         return effects
 
     def _post(self, server: Server, sends: Sequence[Send]) -> None:
@@ -184,8 +184,8 @@ class Lab:
         recovered = server.durable.recover()
         for watcher in self.build_watchers:
             watcher(server, recovered)
-        server.written = DurableRecords(recovered)
-        server.applied = list(server.snapshots[recovered.compacted.position])
+        server.written = LogModel(recovered)
+        server.applied = list(server.snapshots[recovered.compacted.index])
         server.replica = self.protocol.build(server.config, recovered, server.random, self.now_ms)
 
     def wipe(self, node: NodeId) -> None:
@@ -197,8 +197,10 @@ class Lab:
         assert server.replica is None
         self.network = [flight for flight in self.network if flight.to != node]
         self.transfers = [transfer for transfer in self.transfers if transfer.to != node]
-        server.config = replace(server.config, initial=NO_CONFIGURATION, incarnation=server.config.incarnation + "'")
-        server.durable = DurableRecords(Recovered())
+        server.config = replace(
+            server.config, initial_configuration=NO_CONFIGURATION, incarnation=server.config.incarnation + "'"
+        )
+        server.durable = LogModel(RecoveredState())
         server.snapshots = {0: ()}
 
     def compact(self, node: NodeId, position: int) -> None:
@@ -220,12 +222,12 @@ class Lab:
         self.transfers.remove(transfer)
         receiver = self.servers[transfer.to]
         arrives = arrives and receiver.replica is not None
-        position = transfer.compacted.position
+        position = transfer.compacted.index
         if arrives:
             receiver.snapshots[position] = self.servers[transfer.sender].snapshots[position]
             compacted = transfer.compacted
-            event = SnapshotArrived(
-                transfer.sender, transfer.generation, position, compacted.generation, compacted.configuration
+            event = SnapshotReceived(
+                transfer.sender, transfer.generation, position, compacted.term, compacted.configuration
             )
             self.step(transfer.to, event)
         self.step(transfer.sender, SnapshotSent(transfer.to, position if arrives else None))
@@ -246,5 +248,5 @@ class Lab:
         for node in self.up():
             status = self.servers[node].running().status()
             if status.role is Role.LEADER and status.ready:
-                found.append((status.generation, node))
+                found.append((status.term, node))
         return [node for _, node in sorted(found)]

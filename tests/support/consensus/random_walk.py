@@ -14,9 +14,9 @@ from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import (
     ChangeMembers,
     ConsensusProtocol,
-    PeerLost,
+    PeerDisconnected,
     Propose,
-    ReadBarrier,
+    ReadIndex,
     ReplicaConfig,
     Role,
     TransferLeadership,
@@ -120,10 +120,10 @@ class Walk:
             ReplicaConfig(
                 node,
                 initial if node in initial.voters else NO_CONFIGURATION,
-                max_bytes_in_flight=64,
+                max_in_flight_bytes=64,
                 max_message_bytes=24,
                 max_uncommitted_bytes=512,
-                max_tail_bytes=self.random.choice((0, 40, 1000)),
+                max_log_cache_bytes=self.random.choice((0, 40, 1000)),
             )
             for node in everybody
         ]
@@ -190,7 +190,10 @@ class Walk:
     def _reach_goal(self) -> None:
         """With nothing in the way, the group comes to the members that are wanted."""
         lab = self.lab
-        while not lab.leaders() or lab.servers[lab.leaders()[-1]].running().settled_version() != self.goal.version:
+        while (
+            not lab.leaders()
+            or lab.servers[lab.leaders()[-1]].running().committed_config_version() != self.goal.version
+        ):
             self._settle()
             self._change()
             lab.tick(min(lab.up(), key=lambda node: lab.servers[node].running().deadline_ms()))
@@ -201,7 +204,7 @@ class Walk:
         self._heal()
         self.full.clear()
         self._settle()
-        configurations = self.invariants.group.counting()
+        configurations = self.invariants.group.active_configurations()
         up = list(lab.servers)
         for node in self.random.sample(up, len(up)):
             rest = [other for other in up if other != node]
@@ -222,7 +225,7 @@ class Walk:
     def _is_quorum(self, configuration: Configuration, nodes: Sequence[int]) -> bool:
         """Counted under their present incarnations."""
         servers = self.lab.servers
-        sound = [node for node in nodes if configuration.incarnation(node) == servers[node].config.incarnation]
+        sound = [node for node in nodes if configuration.voter_incarnation(node) == servers[node].config.incarnation]
         return configuration.quorum().is_quorum(sound)
 
     def recover(self) -> None:
@@ -249,7 +252,7 @@ class Walk:
     def _is_settled(self, leader: int) -> bool:
         """The members are those that were wanted last, and hold all that was ever committed."""
         servers, replica = self.lab.servers, self.lab.servers[leader].running()
-        settled = replica.settled_version() == self.goal.version and replica.configuration() == self.goal
+        settled = replica.committed_config_version() == self.goal.version and replica.configuration() == self.goal
         return settled and all(servers[node].applied == self.invariants.committed for node in self.goal.members)
 
     def _settle(self) -> None:
@@ -311,7 +314,7 @@ class Walk:
         if self.lab.up():
             node = self.random.choice(self.lab.up())
             self.barriers[node] += 1
-            self.lab.step(node, ReadBarrier(self.barriers[node]))
+            self.lab.step(node, ReadIndex(self.barriers[node]))
 
     def _crash(self) -> None:
         if self.lab.up():
@@ -320,7 +323,7 @@ class Walk:
             self.lab.crash(node, self.random.choice((0, self.random.randint(0, unsynced))))
             if self.random.random() < 0.5:
                 for other in self.lab.up():
-                    self.lab.step(other, PeerLost(node))
+                    self.lab.step(other, PeerDisconnected(node))
 
     def _restart(self) -> None:
         down = [node for node in self.lab.servers if node not in self.lab.up()]
@@ -345,7 +348,9 @@ class Walk:
 
     def _peer_lost(self) -> None:
         if self.lab.up():
-            self.lab.step(self.random.choice(self.lab.up()), PeerLost(self.random.choice(list(self.lab.servers))))
+            self.lab.step(
+                self.random.choice(self.lab.up()), PeerDisconnected(self.random.choice(list(self.lab.servers)))
+            )
 
     def _partition(self) -> None:
         """Cut a random group off, in both directions or in one."""
@@ -359,7 +364,7 @@ class Walk:
     def _coup(self) -> None:
         """Cut the newest leader off, in the middle of whatever it does, and let it sleep: it does not know."""
         leaders = [
-            (status.generation, node)
+            (status.term, node)
             for node, status in [(node, self.lab.servers[node].running().status()) for node in self.lab.up()]
             if status.role is Role.LEADER
         ]
@@ -369,7 +374,7 @@ class Walk:
             self.frozen = {leader}
             for other in self.lab.up():
                 if other != leader:
-                    self.lab.step(other, PeerLost(leader))
+                    self.lab.step(other, PeerDisconnected(leader))
 
     def _wish(self) -> None:
         """Somebody decides on other members."""
@@ -381,8 +386,8 @@ class Walk:
     def _want(self, voters: Sequence[int], learners: Sequence[int]) -> None:
         """Of who lost its folder the former incarnation must stop voting before the present one may."""
         present = {node: server.config.incarnation for node, server in self.lab.servers.items()}
-        counting = self.invariants.group.counting()
-        ready = [node for node in voters if all(c.incarnation(node) in (None, present[node]) for c in counting)]
+        counting = self.invariants.group.active_configurations()
+        ready = [node for node in voters if all(c.voter_incarnation(node) in (None, present[node]) for c in counting)]
         if ready:
             others = [node for node in (*voters, *learners) if node not in ready]
             version = self.goal.version + 1
@@ -399,13 +404,15 @@ class Walk:
         group = self.invariants.group
         # What was wanted once may be on its way to a log.
         wanted = [goal for goal in self._goals if goal.version >= group.history.latest.version]
-        if not all(self._is_quorum(configuration, others) for configuration in [*group.counting(), *wanted]):
+        if not all(
+            self._is_quorum(configuration, others) for configuration in [*group.active_configurations(), *wanted]
+        ):
             return
         if lost in lab.up():
             lab.crash(lost)
         lab.wipe(lost)
         self.lost_folders += 1
-        self.invariants.group.lost(lost)
+        self.invariants.group.on_data_lost(lost)
         self._want(list(self.goal.voters), list(self.goal.learners))
 
     def _change(self) -> None:

@@ -44,7 +44,7 @@ from typing import Any
 import msgspec
 
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration, decode_configuration, is_configuration
-from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry, SaveState
 from quorate.consensus.api.replica import (
     ChangeMembers,
     ConsensusProtocol,
@@ -52,10 +52,10 @@ from quorate.consensus.api.replica import (
     Event,
     Message,
     NodeId,
-    PeerLost,
+    PeerDisconnected,
     Persisted,
     Propose,
-    ReadBarrier,
+    ReadIndex,
     Receive,
     ReplicaConfig,
     Send,
@@ -87,7 +87,7 @@ class Script:
         self.encode_state = encode_state
         """generation -> the protocol's hard state of a server that has not voted in it."""
         self.lab: Lab | None = None
-        self.recovered: dict[NodeId, Recovered] = {}
+        self.recovered: dict[NodeId, RecoveredState] = {}
         self.spare: tuple[NodeId, ...] = ()
         self.cut: set[tuple[NodeId, NodeId]] = set()
         self.full: set[NodeId] = set()
@@ -129,7 +129,7 @@ class Script:
         generations = [word for word in log.removeprefix("log=").split(",") if word]
         entries = tuple(Entry(p, int(g), b"%d" % p) for p, g in enumerate(generations, start=1) if g != "-")
         state = self.encode_state(int(generation.removeprefix("generation=")))
-        self.recovered[int(node)] = Recovered(state, CompactedThrough(0, 0), entries)
+        self.recovered[int(node)] = RecoveredState(state, CompactedThrough(0, 0), entries)
 
     def _do_start(self, nodes: str, *options: str) -> None:
         voters = tuple(range(1, int(nodes) + 1))
@@ -172,7 +172,7 @@ class Script:
         self._lab().step(int(node), Propose(text.encode()))
 
     def _do_barrier(self, node: str, barrier_id: str) -> None:
-        self._lab().step(int(node), ReadBarrier(int(barrier_id)))
+        self._lab().step(int(node), ReadIndex(int(barrier_id)))
 
     def _do_change(self, node: str, version: str, voters: str, learners: str = "") -> None:
         goal = Configuration.make(int(version), _members(voters), _members(learners))
@@ -231,7 +231,7 @@ class Script:
         self._show(int(node))
 
     def _do_lost(self, node: str, peer: str) -> None:
-        self._lab().step(int(node), PeerLost(int(peer)))
+        self._lab().step(int(node), PeerDisconnected(int(peer)))
 
     def _do_compact(self, node: str, position: str) -> None:
         self._lab().compact(int(node), int(position))
@@ -276,10 +276,10 @@ class Script:
         if effects.leadership is not None:
             leader = "nobody" if effects.leadership.leader is None else effects.leadership.leader
             ready = ", ready" if effects.leadership.ready else ""
-            role, generation = effects.leadership.role.value, effects.leadership.generation
+            role, generation = effects.leadership.role.value, effects.leadership.term
             write(f"    {role} in generation {generation}, led by {leader}{ready}")
         if effects.configuration is not None:
-            settled = server.running().settled_version() == effects.configuration.version
+            settled = server.running().committed_config_version() == effects.configuration.version
             write(f"    {describe_configuration(effects.configuration)}{', settled' if settled else ''}")
         for record in effects.records:
             write(f"    save {describe_record(record, server)}")
@@ -288,17 +288,17 @@ class Script:
         for send in effects.messages_after_persist:
             write(f"    once persisted {describe_send(send)}")
         if effects.install is not None:
-            write(f"    install snapshot {effects.install.position}/{effects.install.generation}")
+            write(f"    install snapshot {effects.install.index}/{effects.install.term}")
         if effects.committed:
             write(f"    apply {describe_entries(tuple(effects.committed))}")
-        for barrier in effects.barriers_passed:
-            write(f"    barrier {barrier.barrier_id} passed at {barrier.position}")
-        for barrier_id in effects.barriers_failed:
+        for barrier in effects.reads_confirmed:
+            write(f"    barrier {barrier.read_id} passed at {barrier.index}")
+        for barrier_id in effects.reads_failed:
             write(f"    barrier {barrier_id} failed")
         for wanted in effects.snapshots:
             write(f"    send snapshot to {wanted.to}")
-        if effects.refused is not None:
-            write(f"    refused: {effects.refused.value}")
+        if effects.rejected is not None:
+            write(f"    refused: {effects.rejected.value}")
 
     def _show(self, node: NodeId) -> None:
         server = self._lab().servers[node]
@@ -306,10 +306,10 @@ class Script:
             self.output.append(f"{node}: down")
             return
         status = server.replica.status()
-        words = " ".join(f"{key}={value}" for key, value in status.words.items() if key in (*STATE, "state"))
-        first, held = server.written.compacted.position + 1, server.written.entries
-        log = " ".join(str(held[p].generation) if p in held else "-" for p in range(first, max(held, default=0) + 1))
-        positions = f"commit={status.commit_position} applied={len(server.applied)}"
+        words = " ".join(f"{key}={value}" for key, value in status.protocol_state.items() if key in (*STATE, "state"))
+        first, held = server.written.compacted.index + 1, server.written.entries
+        log = " ".join(str(held[p].term) if p in held else "-" for p in range(first, max(held, default=0) + 1))
+        positions = f"commit={status.commit_index} applied={len(server.applied)}"
         self.output.append(f"{node}: {words} {positions} log from {first}: {log}".rstrip())
         configuration = server.replica.configuration()
         if configuration.version != 1 or configuration.learners:
@@ -336,7 +336,7 @@ def describe_entries(entries: tuple[Entry | AcceptedValue, ...]) -> str:
 def describe_entry(entry: Entry | AcceptedValue) -> str:
     if isinstance(entry, AcceptedValue):
         return f"{describe_entry(entry.entry)} under {entry.ballot}"
-    return f"{entry.position}/{entry.generation} {describe_payload(entry.payload)}"
+    return f"{entry.index}/{entry.term} {describe_payload(entry.payload)}"
 
 
 def describe_payload(payload: bytes) -> str:
@@ -375,12 +375,14 @@ def describe_send(send: Send) -> str:
 
 def describe_record(record: Record, server: Server) -> str:
     if isinstance(record, SaveState):
-        return " ".join(f"{key}={value}" for key, value in server.running().status().words.items() if key in STATE)
+        return " ".join(
+            f"{key}={value}" for key, value in server.running().status().protocol_state.items() if key in STATE
+        )
     if isinstance(record, SaveEntry):
         return describe_entries((record.entry,))
     if isinstance(record, CompactedThrough):
-        return f"compacted through {record.position}/{record.generation}"
-    return f"truncate from {record.position}"
+        return f"compacted through {record.index}/{record.term}"
+    return f"truncate from {record.index}"
 
 
 def describe_event(event: Event) -> str:
@@ -389,7 +391,7 @@ def describe_event(event: Event) -> str:
     if isinstance(event, Tick):
         return "tick"
     if isinstance(event, ChangeMembers):
-        return f"ChangeMembers to {describe_configuration(event.goal)}"
+        return f"ChangeMembers to {describe_configuration(event.target)}"
     if isinstance(event, Persisted):
         return f"Persisted ticket={event.ticket}"
     words = [

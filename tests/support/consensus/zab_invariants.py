@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.zab.messages import Ack
-from quorate.simulation.invariants.zab import ZabInvariants, vouched_by
+from quorate.simulation.invariants.zab import ZabInvariants, entry_acked_by
 from tests.support.consensus.invariants import Invariants
 from tests.support.consensus.lab import Lab, Server
 
@@ -22,12 +22,12 @@ class ZabInLab:
 
     def _stepped(self, server: Server, event: Event, effects: Effects) -> None:
         node = server.config.node_id
-        self.own.stepped(node, event, effects, server.running().status)
+        self.own.on_step(node, event, effects, server.running().status)
         for send in (*effects.messages, *effects.messages_after_persist):
             if isinstance(send.message, Ack):
-                self._vouched[node, send.message] = vouched_by(server.written, send.message)
+                self._vouched[node, send.message] = entry_acked_by(server.written, send.message)
 
     def _spoken(self, server: Server, send: Send) -> None:
         node, message = server.config.node_id, send.message
         vouched = self._vouched.get((node, message)) if isinstance(message, Ack) else None
-        self.own.check_spoken(node, send, server.durable, vouched)
+        self.own.check_durable_before_send(node, send, server.durable, vouched)

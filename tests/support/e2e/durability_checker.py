@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from quorate.consensus.api.records import CompactedThrough, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.replication.messages import items_decoder
-from quorate.storage.wal.format import SEGMENT_HEADER_BYTES, Block, LogRecord, decode_block, decode_records
+from quorate.storage.wal.format import SEGMENT_HEADER_BYTES, Block, WalRecord, decode_block, decode_records
 from tests.support.e2e.durability_claims import Disk, claims
 from tests.support.e2e.strace import Call, parse
 
@@ -37,18 +37,18 @@ class Durable(Disk):
     positions: dict[bytes, int] = field(default_factory=dict)
     """Marker of a write -> position of its entry."""
 
-    def take(self, record: LogRecord, marker: re.Pattern[bytes]) -> None:
+    def take(self, record: WalRecord, marker: re.Pattern[bytes]) -> None:
         if isinstance(record, SaveState):
             self.state = record.data
         elif isinstance(record, SaveEntry):
             entry = record.entry
-            self.entries[entry.position] = entry.generation
+            self.entries[entry.index] = entry.term
             for found in marker.findall(entry.payload):
-                self.positions[found] = entry.position
+                self.positions[found] = entry.index
         elif isinstance(record, TruncateFrom):
-            self.entries = {at: generation for at, generation in self.entries.items() if at < record.position}
+            self.entries = {at: generation for at, generation in self.entries.items() if at < record.index}
         elif isinstance(record, CompactedThrough):
-            self.compacted = max(self.compacted, record.position)
+            self.compacted = max(self.compacted, record.index)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class _Judge:
         """By group: they share the log, and nothing else."""
         self._images: dict[str, bytearray] = {}
         self._ends: dict[str, int] = {}
-        self._unsynced: dict[str, list[tuple[int, LogRecord]]] = {}
+        self._unsynced: dict[str, list[tuple[int, WalRecord]]] = {}
         self._covered: dict[int, tuple[str, int]] = {}
         """A sync under way, by the line where it was entered -> its file and how many records it covers."""
 

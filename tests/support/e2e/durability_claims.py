@@ -1,8 +1,8 @@
 """What a message between nodes says of its sender's disk, protocol by protocol: `durability` holds it against that.
 
     Raft    the term of every message, but for pre-votes, which speak of a term nobody is in; the vote that a granted
-            `Vote` gives, and the candidate's own behind its `RequestVote`; every entry through the position that
-            an `Appended` vouches for
+            `RequestVoteResponse` gives, and the candidate's own behind its `RequestVote`; every entry through the position that
+            an `AppendEntriesResponse` vouches for
     ZAB     the accepted epoch of every message; to whom it is promised, in an `AckEpoch`, and in one's own `NewEpoch`;
             every entry through the position of an `Ack`, and the current epoch too in an `AckLeader`
     Paxos   the promise of the ballot of every message, but for pre-votes; every entry that an `Accepted` names
@@ -70,16 +70,16 @@ def claims(message: Message, sender: int, to_node: int, disk: Disk) -> Iterator[
 
 def _raft(message: raft.RaftMessage, to_node: int, disk: Disk) -> Iterator[Claim]:
     term, vote = raft_state(disk.state)
-    if isinstance(message, raft.RequestVote | raft.Vote) and message.pre_vote:
+    if isinstance(message, raft.RequestVote | raft.RequestVoteResponse) and message.pre_vote:
         return
     yield Claim(term >= message.term, f"its term is durable through {term}")
-    if isinstance(message, raft.Vote) and message.granted:
+    if isinstance(message, raft.RequestVoteResponse) and message.granted:
         held = term > message.term or (term, vote) == (message.term, to_node)
         yield Claim(held, f"durable is a vote for {vote} in term {term}", "votes")
     elif isinstance(message, raft.RequestVote):
         yield Claim(vote is not None, "no own vote is durable", "requests for votes")
-    elif isinstance(message, raft.Appended):
-        yield _through(message.match_position, disk)
+    elif isinstance(message, raft.AppendEntriesResponse):
+        yield _through(message.match_index, disk)
 
 
 def _zab(message: zab.ZabMessage, sender: int, to_node: int, disk: Disk) -> Iterator[Claim]:
@@ -91,20 +91,20 @@ def _zab(message: zab.ZabMessage, sender: int, to_node: int, disk: Disk) -> Iter
         kind = "epochs accepted" if isinstance(message, zab.AckEpoch) else "epochs proposed"
         yield Claim(held, f"its epoch is promised durably to {state.promised_to}", kind)
     elif isinstance(message, zab.Ack):
-        yield _through(message.position, disk)
+        yield _through(message.index, disk)
         if isinstance(message, zab.AckLeader):
             held = state.current_epoch >= message.epoch
             yield Claim(held, f"its current epoch is durably {state.current_epoch}", "histories accepted")
 
 
 def _paxos(message: paxos.PaxosMessage, disk: Disk) -> Iterator[Claim]:
-    if isinstance(message, paxos.PreVote | paxos.PreVoted):
+    if isinstance(message, paxos.PreVote | paxos.PreVoteResponse):
         return
     promised = paxos_state(disk.state).promised
     kind = {paxos.Promise: "promises", paxos.Prepare: "ballots of candidates"}.get(type(message), "")
     yield Claim(promised >= message.ballot, f"promised durably is ballot {promised}", kind)
     if isinstance(message, paxos.Accepted):
-        positions = range(message.first_position, message.last_position + 1)
+        positions = range(message.first_index, message.last_index + 1)
         missing = [at for at in positions if not disk.holds([at])]
         yield Claim(not missing, f"not durable are {missing[:5]}", "acknowledgements")
 

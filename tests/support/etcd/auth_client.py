@@ -1,4 +1,4 @@
-"""Calls of etcd's Auth service, as one user or another, to doors in this process."""
+"""A client that calls etcd's Auth service on in-process frontends as a given user."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from google.protobuf.message import Message
 
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.etcd.frontend_cluster import Doors
+from tests.support.etcd.frontend_cluster import ClusterHarness
 
 READ, WRITE, READWRITE = pb.Permission.READ, pb.Permission.WRITE, pb.Permission.READWRITE
-ALL: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
+ALL_KEYS: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
 
-_KEY_CALLS: dict[type[Message], tuple[str, type[Message]]] = {
+_NON_AUTH_METHODS: dict[type[Message], tuple[str, type[Message]]] = {
     pb.RangeRequest: ("KV/Range", pb.RangeResponse),
     pb.PutRequest: ("KV/Put", pb.PutResponse),
     pb.DeleteRangeRequest: ("KV/DeleteRange", pb.DeleteRangeResponse),
@@ -30,75 +30,79 @@ _KEY_CALLS: dict[type[Message], tuple[str, type[Message]]] = {
 }
 
 
-def path_of(request: Message) -> tuple[str, type[Message]]:
-    """The call that takes it, and what that answers."""
-    kind = type(request)
-    if kind in _KEY_CALLS:
-        name, response = _KEY_CALLS[kind]
+def method_for(request: Message) -> tuple[str, type[Message]]:
+    """Return the gRPC method path and the response type for `request`."""
+    request_type = type(request)
+    if request_type in _NON_AUTH_METHODS:
+        name, response = _NON_AUTH_METHODS[request_type]
         return f"/etcdserverpb.{name}", response
-    name = kind.__name__.removesuffix("Request")
+    name = request_type.__name__.removesuffix("Request")
     response = getattr(pb, f"{name}Response")
-    short = name if name in ("AuthEnable", "AuthDisable", "AuthStatus", "Authenticate") else name.removeprefix("Auth")
-    return f"/etcdserverpb.Auth/{short}", response
+    method_name = (
+        name if name in ("AuthEnable", "AuthDisable", "AuthStatus", "Authenticate") else name.removeprefix("Auth")
+    )
+    return f"/etcdserverpb.Auth/{method_name}", response
 
 
-class Somebody:
-    """One user at one node; nobody without a token."""
+class AuthClient:
+    """A client of one node that sends one user's auth token, or is anonymous if it has no token."""
 
-    def __init__(self, doors: Doors, token: str = "", node: int = 0) -> None:
-        self.doors = doors
+    def __init__(self, frontends: ClusterHarness, token: str = "", node: int = 0) -> None:
+        self.frontends = frontends
         self.token = token
         self._node = node
 
-    def at(self, node: int) -> Somebody:
-        return Somebody(self.doors, self.token, node)
+    def at_node(self, node: int) -> AuthClient:
+        return AuthClient(self.frontends, self.token, node)
 
-    def begin(self, request: Message) -> grpc.Future[Any]:
-        path, response = path_of(request)
-        return self.doors.begin(path, request, response, self._node, **({"token": self.token} if self.token else {}))
+    def start_call(self, request: Message) -> grpc.Future[Any]:
+        path, response = method_for(request)
+        return self.frontends.start_call(
+            path, request, response, self._node, **({"token": self.token} if self.token else {})
+        )
 
-    def ask(self, request: Message) -> Any:
-        """The response, or the error."""
-        return answer(self.begin(request))
+    def call(self, request: Message) -> Any:
+        """Send `request` and return the response or the `EtcdError`."""
+        return response_or_error(self.start_call(request))
 
-    def log_in(self, name: str, password: str) -> Somebody:
-        response = self.ask(pb.AuthenticateRequest(name=name, password=password))
+    def log_in(self, name: str, password: str) -> AuthClient:
+        response = self.call(pb.AuthenticateRequest(name=name, password=password))
         assert not isinstance(response, EtcdError), response
-        return Somebody(self.doors, response.token, self._node)
+        return AuthClient(self.frontends, response.token, self._node)
 
     def add_user(self, name: str, *permissions: tuple[int, bytes, bytes], password: str = "secret") -> None:
-        """With a role of the same name that has these permissions."""
+        """Add a user, and grant it a new role of the same name that has `permissions`."""
         grants = [
             pb.AuthRoleGrantPermissionRequest(
                 name=name,
-                perm=pb.Permission(permType=kind, key=key, range_end=end),  # type: ignore[arg-type]
+                perm=pb.Permission(permType=permission_type, key=key, range_end=end),  # type: ignore[arg-type]
             )
-            for kind, key, end in permissions
+            for permission_type, key, end in permissions
         ]
-        self.do(
+        self.call_all(
             pb.AuthUserAddRequest(name=name, password=password),
             pb.AuthRoleAddRequest(name=name),
             *grants,
             pb.AuthUserGrantRoleRequest(user=name, role=name),
         )
 
-    def enable(self) -> Somebody:
-        """Switch users on; root."""
-        self.do(
+    def enable_auth(self) -> AuthClient:
+        """Enable authentication and return a client that is logged in as root."""
+        self.call_all(
             pb.AuthUserAddRequest(name="root", password="secret"),
             pb.AuthUserGrantRoleRequest(user="root", role="root"),
             pb.AuthEnableRequest(),
         )
         return self.log_in("root", "secret")
 
-    def do(self, *requests: Message) -> None:
+    def call_all(self, *requests: Message) -> None:
         for request in requests:
-            response = self.ask(request)
+            response = self.call(request)
             assert not isinstance(response, EtcdError), (request, response)
 
 
-def answer(call: grpc.Future[Any]) -> Any:
-    """The response, or the error."""
+def response_or_error(call: grpc.Future[Any]) -> Any:
+    """Wait for `call` and return its response or the `EtcdError` that it failed with."""
     try:
         return call.result()
     except grpc.RpcError as error:

@@ -1,8 +1,9 @@
-"""The same steps sent to two servers of etcd's API, and what is different in what they answer.
+"""Differential testing: sends the same steps to two etcd API servers and compares their responses.
 
-A step is a request with *relative* numbers: revisions as on a store that is new (where the first write makes 2), and
-leases by small names.  A `Run` translates them for each server and back, so a sequence of steps can be run again, and
-without some of its steps, on servers that have been written to before: that is how a difference is made smaller.
+A step is a request with *relative* numbers. Revisions count as in a new store, where the first write creates revision
+2, and leases have small aliases. A `DifferentialRun` translates these numbers to and from those of each server. A
+sequence of steps, or a subset of it, can therefore be replayed on servers that already have a history, which is how a
+failing sequence is shrunk.
 """
 
 from __future__ import annotations
@@ -19,22 +20,22 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.etcd.auth_client import path_of
+from tests.support.etcd.auth_client import method_for
 
-Answer: TypeAlias = str
-"""A response or an error as text, relative again: two answers are the same if their texts are."""
+ResponseText: TypeAlias = str
+"""A response or an error as text, with relative numbers. Two responses match if their texts are equal."""
 
-REVISIONS = {
+REVISION_FIELDS = {
     *("revision", "create_revision", "mod_revision", "start_revision", "compact_revision"),
     *("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"),
 }
-LEASES = {"lease", "ID"}
-IDENTITIES = {"cluster_id", "member_id", "raft_term"}
-CALL_S = 10.0
-QUIET_S = 10.0
-"""How long the events of a watch may take to come, on a busy machine."""
-SHRINKING_QUIET_S = 1.0
-SHRINKING_S = 60.0
+LEASE_FIELDS = {"lease", "ID"}
+IDENTITY_FIELDS = {"cluster_id", "member_id", "raft_term"}
+CALL_TIMEOUT_S = 10.0
+EVENT_TIMEOUT_S = 10.0
+"""How long watch events may take to arrive on a busy machine."""
+SHRINK_EVENT_TIMEOUT_S = 1.0
+SHRINK_TIMEOUT_S = 60.0
 
 METHODS: dict[type[Message], tuple[str, type[Message]]] = {
     pb.RangeRequest: ("/etcdserverpb.KV/Range", pb.RangeResponse),
@@ -51,7 +52,7 @@ METHODS: dict[type[Message], tuple[str, type[Message]]] = {
 
 @dataclass(frozen=True)
 class Step:
-    """One request; those of `Watch` go to the one stream that a run has."""
+    """One request of a run. Watch requests are sent on the run's single watch stream."""
 
     request: Message
 
@@ -60,78 +61,78 @@ class Step:
         return f"{name:<16} {MessageToString(self.request, as_one_line=True)}"
 
     @property
-    def moves_watches(self) -> bool:
-        """Whether it matters behind this step how much the watches were told before it.
+    def affects_watches(self) -> bool:
+        """Whether the outcome of this step depends on how many events the watches have received so far.
 
-        A watch that is about to be cancelled keeps its number from others.
+        For example, a watch that is about to be cancelled still occupies its watch ID.
         """
         return isinstance(self.request, pb.WatchRequest | pb.CompactionRequest)
 
 
-class Difference(AssertionError):
-    """The answers to a step are not the same."""
+class MismatchError(AssertionError):
+    """The two servers responded differently to the step at `index`."""
 
     def __init__(self, index: int, text: str) -> None:
         super().__init__(text)
         self.index = index
 
 
-class Change(NamedTuple):
-    """An event, in relative numbers."""
+class WatchEvent(NamedTuple):
+    """A watch event with relative numbers."""
 
     key: bytes
     deleted: bool
     revision: int
-    text: Answer
+    text: ResponseText
 
 
 @dataclass(frozen=True)
-class Live:
-    """A watch that was created and not cancelled."""
+class ActiveWatch:
+    """A watch that has been created and not cancelled."""
 
     request: pb.WatchCreateRequest
-    start: int
-    """The first revision that it is to be told of."""
-    created: int
-    """The revision of the answer to creating it."""
-    already: int
-    """Changes that were told under its number before: it may have been another's."""
-    compacted: bool
-    """It starts before what was compacted when it was created, so it is about to be cancelled."""
+    start_revision: int
+    """The first revision that the watch should receive."""
+    created_revision: int
+    """The header revision of the create response."""
+    prior_event_count: int
+    """The number of events that earlier watches with the same ID received."""
+    is_compacted: bool
+    """Whether the start revision was already compacted at creation, so that the watch is about to be cancelled."""
 
-    def sees(self, change: Change) -> bool:
-        """Whether etcd's documentation says that it is told of this change."""
+    def matches(self, event: WatchEvent) -> bool:
+        """Return whether the watch should receive `event`, according to etcd's documentation."""
         request = self.request
         key, end = request.key or b"\0", request.range_end
-        hit = change.key == key if not end else key <= change.key and (end == b"\0" or change.key < end)
-        unwanted = pb.WatchCreateRequest.NODELETE if change.deleted else pb.WatchCreateRequest.NOPUT
-        return hit and change.revision >= self.start and unwanted not in request.filters
+        in_range = event.key == key if not end else key <= event.key and (end == b"\0" or event.key < end)
+        excluding_filter = pb.WatchCreateRequest.NODELETE if event.deleted else pb.WatchCreateRequest.NOPUT
+        return in_range and event.revision >= self.start_revision and excluding_filter not in request.filters
 
 
 @dataclass
-class Watched:
-    """What came for one watch, in order."""
+class WatchLog:
+    """Everything that was received for one watch ID, in order."""
 
-    changes: list[Change] = field(default_factory=list)
-    """Without how they were gathered into messages, which is a matter of time."""
-    controls: list[Answer] = field(default_factory=list)
-    """The answers to creating and cancelling."""
+    events: list[WatchEvent] = field(default_factory=list)
+    """The events as a flat list, because their grouping into messages depends on timing."""
+    control_responses: list[ResponseText] = field(default_factory=list)
+    """The responses to create and cancel requests."""
 
 
-class Watches:
-    """One stream of `Watch`, read by a thread.  At most one watch is being created at a time."""
+class WatchStream:
+    """One `Watch` stream that is read by a background thread. At most one create request is in flight at a time."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self._requests: queue.SimpleQueue[pb.WatchRequest | None] = queue.SimpleQueue()
         self._changed = threading.Condition()
-        self._creating = pb.WatchCreateRequest()
+        self._pending_create = pb.WatchCreateRequest()
         self._compacted = 0
-        self.of: dict[int, Watched] = {}
-        self.live: dict[int, Live] = {}
-        self.overtaken: set[int] = set()
-        """Numbers of watches that a compaction cancelled."""
-        self.broken: str | None = None
+        self.logs: dict[int, WatchLog] = {}
+        self.active: dict[int, ActiveWatch] = {}
+        self.compacted_ids: set[int] = set()
+        """The IDs of the watches that were cancelled by a compaction."""
+        self.failure: str | None = None
         call = server.channel.stream_stream(
             "/etcdserverpb.Watch/Watch",
             request_serializer=pb.WatchRequest.SerializeToString,
@@ -148,109 +149,120 @@ class Watches:
         try:
             for response in self._call:
                 with self._changed:
-                    self._take(response)
+                    self._record(response)
                     self._changed.notify_all()
         except Exception as error:
             with self._changed:
-                self.broken = error_text(error) if isinstance(error, grpc.RpcError) else repr(error)
+                self.failure = error_text(error) if isinstance(error, grpc.RpcError) else repr(error)
                 self._changed.notify_all()
 
-    def _take(self, response: pb.WatchResponse) -> None:
+    def _record(self, response: pb.WatchResponse) -> None:
         revisions = [event.kv.mod_revision for event in response.events]
         if revisions != sorted(revisions) or max(revisions, default=0) > response.header.revision:
-            self.broken = f"events of revisions {revisions} under a header of {response.header.revision}"
-        watch = self.of.setdefault(response.watch_id, Watched())
+            self.failure = (
+                f"received events of revisions {revisions} in a response with header revision "
+                f"{response.header.revision}"
+            )
+        watch = self.logs.setdefault(response.watch_id, WatchLog())
         for event in response.events:
-            text = self._server.text(event)
-            watch.changes.append(Change(event.kv.key, event.type == pb.Event.DELETE, event.kv.mod_revision, text))
+            text = self._server.to_relative_text(event)
+            watch.events.append(WatchEvent(event.kv.key, event.type == pb.Event.DELETE, event.kv.mod_revision, text))
         del response.events[:]
         if response.compact_revision:
-            # It is found out at some moment after the watch was created.
+            # The server detects the compaction at an unpredictable time after it has created the watch.
             response.header.revision = 0
         if response.created or response.canceled:
-            watch.controls.append(self._server.text(response))
+            watch.control_responses.append(self._server.to_relative_text(response))
         if response.created and not response.canceled:
-            # A watch from the present on begins behind the revision of this very answer.
-            start = self._creating.start_revision or response.header.revision + 1
-            revision, already = response.header.revision, len(watch.changes)
-            self.live[response.watch_id] = Live(self._creating, start, revision, already, start < self._compacted)
+            # A watch without a start revision starts after the header revision of this response.
+            start = self._pending_create.start_revision or response.header.revision + 1
+            revision, prior_event_count = response.header.revision, len(watch.events)
+            self.active[response.watch_id] = ActiveWatch(
+                self._pending_create, start, revision, prior_event_count, start < self._compacted
+            )
         if response.canceled:
-            self.live.pop(response.watch_id, None)
+            self.active.pop(response.watch_id, None)
         if response.compact_revision:
-            self.overtaken.add(response.watch_id)
+            self.compacted_ids.add(response.watch_id)
 
     def create(self, request: pb.WatchCreateRequest, compacted: int) -> None:
-        """Ask for a watch, in relative numbers, and wait for the answer; what is before `compacted` is forgotten."""
+        """Create a watch and wait for the response. `request` and the compaction revision `compacted` are relative."""
         with self._changed:
-            before = self._answers()
+            before = self._control_response_count()
             self._compacted = compacted
-            self._creating = request
+            self._pending_create = request
             self._send(pb.WatchRequest(create_request=request))
-            self._changed.wait_for(lambda: self.broken is not None or self._answers() > before, CALL_S)
+            self._changed.wait_for(
+                lambda: self.failure is not None or self._control_response_count() > before, CALL_TIMEOUT_S
+            )
 
-    def cancel(self, number: int) -> None:
-        """Wait for the answer if there is such a watch; else none comes."""
+    def cancel(self, watch_id: int) -> None:
+        """Cancel a watch, and wait for the response if the watch exists. The server does not respond otherwise."""
         with self._changed:
-            self._send(pb.WatchRequest(cancel_request=pb.WatchCancelRequest(watch_id=number)))
-            self._changed.wait_for(lambda: self.broken is not None or number not in self.live, CALL_S)
+            self._send(pb.WatchRequest(cancel_request=pb.WatchCancelRequest(watch_id=watch_id)))
+            self._changed.wait_for(lambda: self.failure is not None or watch_id not in self.active, CALL_TIMEOUT_S)
 
-    def _answers(self) -> int:
-        return sum(len(watch.controls) for watch in self.of.values())
+    def _control_response_count(self) -> int:
+        return sum(len(watch.control_responses) for watch in self.logs.values())
 
     def _send(self, request: pb.WatchRequest) -> None:
-        translated = self._server.absolute(request)
+        translated = self._server.to_absolute(request)
         assert isinstance(translated, pb.WatchRequest)
         self._requests.put(translated)
 
-    def wait_for(self, changes: Sequence[Change], quiet_s: float) -> None:
-        """Until every watch was told of those of the changes that it should see, or was cancelled, or time is over."""
+    def wait_for_events(self, events: Sequence[WatchEvent], timeout_s: float) -> None:
+        """Wait until every active watch has received the matching `events` or is cancelled, or until the timeout."""
 
         def settled() -> bool:
-            return self.broken is not None or all(
-                not live.compacted and len(self.of[number].changes) - live.already >= sum(map(live.sees, changes))
-                for number, live in self.live.items()
+            return self.failure is not None or all(
+                not watch.is_compacted
+                and len(self.logs[watch_id].events) - watch.prior_event_count >= sum(map(watch.matches, events))
+                for watch_id, watch in self.active.items()
             )
 
         with self._changed:
-            self._changed.wait_for(settled, quiet_s)
+            self._changed.wait_for(settled, timeout_s)
 
-    def wait_until(self, revision: int, quiet_s: float) -> list[Change]:
-        """What the first watch was told of, once that includes this revision or time is over."""
+    def wait_for_revision(self, revision: int, timeout_s: float) -> list[WatchEvent]:
+        """Wait until watch 0 has received `revision` or the timeout expires, and return its events."""
         with self._changed:
-            self._changed.wait_for(lambda: any(c.revision >= revision for c in self.of[0].changes), quiet_s)
-            return list(self.of[0].changes)
+            self._changed.wait_for(lambda: any(c.revision >= revision for c in self.logs[0].events), timeout_s)
+            return list(self.logs[0].events)
 
-    def would_be_lost(self, compacted: int) -> bool:
-        """Whether a compaction may overtake a watch.
+    def may_be_compacted(self, compacted: int) -> bool:
+        """Return whether a compaction at `compacted` could cancel a watch that has not caught up.
 
-        One that starts in the past is behind, in etcd, until a round of a tenth of a second has found it, even where
-        there is nothing that it should be told; whether a compaction finds it so is a matter of time.  What proves
-        that it has caught up is an event behind its creation.
+        In etcd, a watch that starts in the past stays unsynced until the sync loop, which runs every 100 ms, reaches
+        it, even if there are no events for it. Whether a compaction finds the watch unsynced therefore depends on
+        timing. Only an event newer than its creation proves that the watch has caught up.
         """
         with self._changed:
             return any(
-                live.start < compacted
-                and live.start <= live.created
-                and all(change.revision <= live.created for change in self.of[number].changes[live.already :])
-                for number, live in self.live.items()
+                watch.start_revision < compacted
+                and watch.start_revision <= watch.created_revision
+                and all(
+                    event.revision <= watch.created_revision
+                    for event in self.logs[watch_id].events[watch.prior_event_count :]
+                )
+                for watch_id, watch in self.active.items()
             )
 
     def close(self) -> None:
         self._requests.put(None)
         self._call.cancel()
-        self._thread.join(CALL_S)
+        self._thread.join(CALL_TIMEOUT_S)
 
 
 class Server:
-    """One of the two, with the numbers by which its revisions and leases are translated."""
+    """One of the two compared servers, with the state needed to translate its revisions and lease IDs."""
 
     def __init__(self, name: str, endpoint: str) -> None:
         self.name = name
         self.channel = grpc.insecure_channel(endpoint, [("grpc.max_receive_message_length", -1)])
-        self.base = 1
-        """The revision that a run calls 1."""
+        self.base_revision = 1
+        """The absolute revision that corresponds to relative revision 1."""
         self.leases: dict[int, int] = {}
-        """Name of a lease whose id the server drew -> that id."""
+        """Maps the alias of each lease with a server-generated ID to that ID."""
 
     def __enter__(self) -> Self:
         return self
@@ -259,43 +271,45 @@ class Server:
         self.channel.close()
 
     def start(self, request: Message, token: str = "") -> grpc.Future[Any]:
-        """Send a request with absolute numbers."""
-        path, response = METHODS.get(type(request)) or path_of(request)
+        """Send a request that has absolute numbers, without waiting for the response."""
+        path, response = METHODS.get(type(request)) or method_for(request)
         call = self.channel.unary_unary(
             path, request_serializer=type(request).SerializeToString, response_deserializer=response.FromString
         )
         metadata = (("token", token),) if token else None
-        future: grpc.Future[Any] = call.future(request, timeout=CALL_S, metadata=metadata)
+        future: grpc.Future[Any] = call.future(request, timeout=CALL_TIMEOUT_S, metadata=metadata)
         return future
 
     def call(self, request: Message) -> Any:
         return self.start(request).result()
 
     def reset(self) -> None:
-        """Leave no key, no lease, and no history before revision 1 of the run."""
+        """Delete all keys and leases, and compact the history before the run's revision 1."""
         for lease in self.call(pb.LeaseLeasesRequest()).leases:
             self.call(pb.LeaseRevokeRequest(ID=lease.ID))
         self.call(pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         self.call(pb.PutRequest(key=b"reset"))
-        self.base = self.call(pb.DeleteRangeRequest(key=b"reset")).header.revision
-        self.call(pb.CompactionRequest(revision=self.base))
+        self.base_revision = self.call(pb.DeleteRangeRequest(key=b"reset")).header.revision
+        self.call(pb.CompactionRequest(revision=self.base_revision))
         self.leases.clear()
 
-    def absolute(self, request: Message) -> Message:
-        """The request in this server's numbers."""
+    def to_absolute(self, request: Message) -> Message:
+        """Return a copy of `request` with this server's revisions and lease IDs."""
         translated = type(request)()
         translated.CopyFrom(request)
-        walk(translated, lambda n: n + self.base - 1 if n > 0 else n, lambda n: self.leases.get(n, n))
+        translate_fields(
+            translated, lambda n: n + self.base_revision - 1 if n > 0 else n, lambda n: self.leases.get(n, n)
+        )
         return translated
 
-    def text(self, response: Message) -> Answer:
-        """The response in the run's numbers.  It is changed."""
+    def to_relative_text(self, response: Message) -> ResponseText:
+        """Translate `response` to relative numbers in place, and return it as text."""
         names = {lease: name for name, lease in list(self.leases.items())}
-        walk(response, lambda n: n - self.base + 1 if n > 0 else n, lambda n: names.get(n, n))
+        translate_fields(response, lambda n: n - self.base_revision + 1 if n > 0 else n, lambda n: names.get(n, n))
         return f"{type(response).__name__} {MessageToString(response, as_one_line=True)}"
 
-    def answer(self, request: Message, future: grpc.Future[Any]) -> tuple[Answer, int]:
-        """Wait for the answer to a relative request; the revision of its header, or 0 with an error."""
+    def await_response(self, request: Message, future: grpc.Future[Any]) -> tuple[ResponseText, int]:
+        """Wait for the response to a relative request. Return its text and header revision (0 for an error)."""
         try:
             response = future.result()
         except grpc.RpcError as error:
@@ -305,98 +319,104 @@ class Server:
         if isinstance(response, pb.LeaseTimeToLiveResponse):
             response.TTL = max(-1, min(response.TTL, 1))
             response.keys.sort()
-        text = self.text(response)
+        text = self.to_relative_text(response)
         if isinstance(response, pb.LeaseLeasesResponse):
-            # Those with equal expiry come in any order.
+            # Leases with the same expiry time are listed in arbitrary order.
             text = str(sorted(lease.ID for lease in response.leases))
         return text, response.header.revision
 
 
-def error_text(error: Any) -> Answer:
+def error_text(error: Any) -> ResponseText:
     return f"{error.code().name}: {error.details()}"
 
 
-def walk(message: Message, revision: Callable[[int], int], lease: Callable[[int], int]) -> None:
-    """Translate every revision and lease of a message, in place; of identities keep only whether they are there."""
+def translate_fields(message: Message, revision: Callable[[int], int], lease: Callable[[int], int]) -> None:
+    """Translate every revision and lease ID of `message` in place, and set each nonzero identity field to 1."""
     for descriptor, value in message.ListFields():
         name = descriptor.name
-        if name in REVISIONS:
+        if name in REVISION_FIELDS:
             setattr(message, name, revision(value))
-        elif name in LEASES:
+        elif name in LEASE_FIELDS:
             setattr(message, name, lease(value))
-        elif name in IDENTITIES:
+        elif name in IDENTITY_FIELDS:
             setattr(message, name, 1)
         elif isinstance(value, Message):
-            walk(value, revision, lease)
+            translate_fields(value, revision, lease)
         elif descriptor.is_repeated and value and isinstance(value[0], Message):
             for item in value:
-                walk(item, revision, lease)
+                translate_fields(item, revision, lease)
 
 
-class Run:
-    """One sequence of steps on both servers, from an empty store; raises Difference.  Close it."""
+class DifferentialRun:
+    """Runs one sequence of steps on both servers, starting from an empty store.
 
-    def __init__(self, servers: Sequence[Server], quiet_s: float = QUIET_S) -> None:
+    Use it as a context manager. Its methods raise `MismatchError` if the servers disagree.
+    """
+
+    def __init__(self, servers: Sequence[Server], timeout_s: float = EVENT_TIMEOUT_S) -> None:
         self._servers = servers
-        self._quiet_s = quiet_s
+        self._event_timeout_s = timeout_s
         self._steps = 0
         self._compacted = 1
-        self._given: set[int] = set()
-        """Numbers that were given to watches; with 0, which is the number of the first that was given none, too."""
+        self._requested_watch_ids: set[int] = set()
+        """The watch IDs named in requests. It includes 0, which the first watch without an explicit ID receives."""
         self.revision = 1
-        """That of the newest header."""
+        """The highest header revision so far."""
         for server in servers:
             server.reset()
-        self._watches = [Watches(server) for server in servers]
-        # Sees everything from the start, and so tells what the other watches should have been told.
-        self._witnesses = [Watches(server) for server in servers]
-        for witness in self._witnesses:
-            witness.create(pb.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=2), 1)
+        self._watches = [WatchStream(server) for server in servers]
+        # A reference stream watches all keys from the start, and so shows which events the other watches should
+        # receive.
+        self._reference_streams = [WatchStream(server) for server in servers]
+        for reference in self._reference_streams:
+            reference.create(pb.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=2), 1)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *reason: object) -> None:
-        for watches in (*self._watches, *self._witnesses):
+        for watches in (*self._watches, *self._reference_streams):
             watches.close()
 
-    def take(self, step: Step) -> None:
-        """Send a step to both and compare the answers."""
-        if step.moves_watches:
+    def execute(self, step: Step) -> None:
+        """Send a step to both servers and compare the responses."""
+        if step.affects_watches:
             self.compare_watches()
         request = step.request
-        if self._is_a_matter_of_etcds_own(request):
+        if self._hits_etcd_quirk(request):
             pass
         elif isinstance(request, pb.WatchRequest):
             self._watch(request)
         else:
-            futures = [server.start(server.absolute(request)) for server in self._servers]
-            answers = [server.answer(request, future) for server, future in zip(self._servers, futures, strict=True)]
-            self._check("", [text for text, _ in answers])
-            self.revision = max(self.revision, answers[0][1])
-            if isinstance(request, pb.CompactionRequest) and answers[0][1]:
+            futures = [server.start(server.to_absolute(request)) for server in self._servers]
+            responses = [
+                server.await_response(request, future) for server, future in zip(self._servers, futures, strict=True)
+            ]
+            self._check("", [text for text, _ in responses])
+            self.revision = max(self.revision, responses[0][1])
+            if isinstance(request, pb.CompactionRequest) and responses[0][1]:
                 self._compacted = request.revision
         self._steps += 1
 
-    def _is_a_matter_of_etcds_own(self, request: Message) -> bool:
-        """Steps that are left out.
+    def _hits_etcd_quirk(self, request: Message) -> bool:
+        """Return whether `request` must be skipped because it would expose a quirk of etcd.
 
-        etcd keeps the number of a watch that a compaction cancelled: it is refused to others until the client cancels
-        what is cancelled already.  And 3.4.23 does not tell a watch that begins at the compacted revision of deletions
-        at it.
+        etcd does not release the ID of a watch that a compaction cancelled: it rejects that ID until the client cancels
+        the watch too. Also, in etcd 3.4.23, a watch that starts at the compacted revision does not receive the
+        deletions of that revision.
         """
         watches = self._watches[0]
         if isinstance(request, pb.CompactionRequest):
-            return watches.would_be_lost(request.revision)
+            return watches.may_be_compacted(request.revision)
         if isinstance(request, pb.WatchRequest) and request.create_request.start_revision == self._compacted:
             return True
-        if isinstance(request, pb.WatchRequest) and watches.overtaken:
-            is_given = request.create_request.watch_id or request.HasField("cancel_request")
-            return bool(is_given) or not watches.overtaken.isdisjoint(self._given)
+        if isinstance(request, pb.WatchRequest) and watches.compacted_ids:
+            names_watch_id = request.create_request.watch_id or request.HasField("cancel_request")
+            return bool(names_watch_id) or not watches.compacted_ids.isdisjoint(self._requested_watch_ids)
         return False
 
     def _watch(self, request: pb.WatchRequest) -> None:
-        self._given.add(request.create_request.watch_id)
+        self._requested_watch_ids.add(request.create_request.watch_id)
         for watches in self._watches:
             if request.HasField("create_request"):
                 watches.create(request.create_request, self._compacted)
@@ -404,50 +424,58 @@ class Run:
                 watches.cancel(request.cancel_request.watch_id)
 
     def compare_watches(self) -> None:
-        """Wait until both have told the watches all that they should, and compare."""
-        for watches, witness in zip(self._watches, self._witnesses, strict=True):
-            changes = witness.wait_until(self.revision, self._quiet_s) if self.revision > 1 else []
-            watches.wait_for(changes, self._quiet_s)
-        theirs, ours = self._watches
-        self._check("the stream of watches", [str(watches.broken) for watches in self._watches])
-        for number in sorted(theirs.of.keys() | ours.of.keys()):
-            both = [watches.of.get(number, Watched()) for watches in self._watches]
-            self._check(f"what was said of watch {number}", ["\n".join(watch.controls) for watch in both])
-            texts = ["\n".join(change.text for change in watch.changes) for watch in both]
-            self._check(f"the events of watch {number}", texts)
+        """Wait until both servers have delivered all expected watch events, and then compare them."""
+        for watches, reference in zip(self._watches, self._reference_streams, strict=True):
+            events = reference.wait_for_revision(self.revision, self._event_timeout_s) if self.revision > 1 else []
+            watches.wait_for_events(events, self._event_timeout_s)
+        expected, actual = self._watches
+        self._check("the failure of the watch stream", [str(watches.failure) for watches in self._watches])
+        for watch_id in sorted(expected.logs.keys() | actual.logs.keys()):
+            logs = [watches.logs.get(watch_id, WatchLog()) for watches in self._watches]
+            self._check(
+                f"the create and cancel responses of watch {watch_id}",
+                ["\n".join(watch.control_responses) for watch in logs],
+            )
+            texts = ["\n".join(event.text for event in watch.events) for watch in logs]
+            self._check(f"the events of watch {watch_id}", texts)
 
-    def _check(self, what: str, answers: Sequence[Answer]) -> None:
-        if answers[0] != answers[1]:
-            lines = [f"{server.name}: {answer}" for server, answer in zip(self._servers, answers, strict=True)]
-            raise Difference(self._steps, "\n".join([what, *lines] if what else lines))
+    def _check(self, subject: str, responses: Sequence[ResponseText]) -> None:
+        if responses[0] != responses[1]:
+            lines = [f"{server.name}: {response}" for server, response in zip(self._servers, responses, strict=True)]
+            raise MismatchError(self._steps, "\n".join([subject, *lines] if subject else lines))
 
 
-def replay(servers: Sequence[Server], steps: Sequence[Step]) -> Difference | None:
-    """Run the steps from an empty store; the first difference."""
+def replay(servers: Sequence[Server], steps: Sequence[Step]) -> MismatchError | None:
+    """Run `steps` from an empty store and return the first mismatch, if any."""
     try:
-        with Run(servers, SHRINKING_QUIET_S) as run:
+        with DifferentialRun(servers, SHRINK_EVENT_TIMEOUT_S) as run:
             for step in steps:
-                run.take(step)
+                run.execute(step)
             run.compare_watches()
-    except Difference as difference:
-        return difference
+    except MismatchError as mismatch:
+        return mismatch
     return None
 
 
-def shrink(servers: Sequence[Server], steps: Sequence[Step], difference: Difference) -> tuple[list[Step], Difference]:
-    """As few of the steps as still show a difference: nothing behind it, then ever smaller pieces left out."""
-    kept = list(steps[: difference.index + 1])
-    piece = max(len(kept) // 2, 1)
-    deadline_s = time.monotonic() + SHRINKING_S
+def shrink(
+    servers: Sequence[Server], steps: Sequence[Step], mismatch: MismatchError
+) -> tuple[list[Step], MismatchError]:
+    """Shrink `steps` to a short sequence that still causes a mismatch.
+
+    This drops the steps after the mismatch, and then tries to remove chunks of decreasing size.
+    """
+    remaining = list(steps[: mismatch.index + 1])
+    chunk_size = max(len(remaining) // 2, 1)
+    deadline_s = time.monotonic() + SHRINK_TIMEOUT_S
     while True:
         start = 0
-        while start < len(kept) and time.monotonic() < deadline_s:
-            fewer = kept[:start] + kept[start + piece :]
-            found = replay(servers, fewer)
-            if found is None:
-                start += piece
+        while start < len(remaining) and time.monotonic() < deadline_s:
+            candidate = remaining[:start] + remaining[start + chunk_size :]
+            candidate_mismatch = replay(servers, candidate)
+            if candidate_mismatch is None:
+                start += chunk_size
             else:
-                kept, difference = fewer[: found.index + 1], found
-        if piece == 1:
-            return kept, difference
-        piece //= 2
+                remaining, mismatch = candidate[: candidate_mismatch.index + 1], candidate_mismatch
+        if chunk_size == 1:
+            return remaining, mismatch
+        chunk_size //= 2

@@ -1,4 +1,4 @@
-"""Sessions of etcdctl: the same commands to two servers, and what is said apart from ids, times and addresses."""
+"""Runs the same etcdctl commands against two servers and compares the output, ignoring IDs, times and addresses."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from google.protobuf.text_format import MessageToString
 
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import READY_S, eventually
-from tests.support.etcd.servers import Peer, etcdctl, running_etcdctl
+from tests.support.etcd.servers import EtcdApiCluster, etcdctl, running_etcdctl
 
-WITHOUT_MEANING = (
+VOLATILE_PATTERNS = (
     (r'"(cluster_id|member_id|raft_term|leader|ID|id|raftIndex|raftTerm|raftAppliedIndex|lease)":\d+', r'"\1":N'),
     (r'"(dbSize|dbSizeInUse|ttl|took)":("[^"]*"|\d+)', r'"\1":N'),
     (r'"(ClusterID|MemberID|RaftTerm|Leader|RaftIndex|RaftAppliedIndex|DBSize|ID|Lease)" : [1-9]\d*', r'"\1" : N'),
@@ -29,99 +29,100 @@ WITHOUT_MEANING = (
     (r"endpoint://client-[-0-9a-f]+/", "endpoint://"),
     (r"\b[0-9a-f]{13,16}\b", "ID"),
     (r"\b\d+\.\d+[nµm]?s\b|(?<=remaining\()\d+s|(?<=\"TTL\" : )5\d\d\b", "T"),
-    (r"(?s)goroutine \d+ .*", ""),  # etcdctl's own panics
+    (r"(?s)goroutine \d+ .*", ""),  # Stack traces from panics in etcdctl itself.
     (r"\d+(\.\d+)? [kKMG]?i?B\b", "SIZE"),
     (r"\b3\.\d+\.\d+\b", "VERSION"),
     (r"\b(etcd0|node-?0)\b", "NAME"),
-    (r"-{3,}", "---"),  # the widths of tables
+    (r"-{3,}", "---"),  # Table borders vary in width.
     (r" {2,}", " "),
 )
-"""Patterns of what may differ, and what stands there instead."""
+"""Patterns for output that may differ between the servers, each with its replacement."""
 
 STATUS_NUMBERS = re.compile(r"(true|false), \d+, \d+, \d+, |(true|false) \| +\d+ \| +\d+ \| +\d+ \|")
-"""Raft term, index and applied index in `endpoint status`."""
+"""Matches the Raft term, index and applied index in the output of `endpoint status`."""
 
 
 INITIAL_CLUSTER = re.compile(r'(?<=ETCD_INITIAL_CLUSTER=")[^"]*')
-KEYS_OF_A_LEASE = re.compile(r'(?<="keys":\[)[^\]]*|(?<=attached keys\(\[)[^\]]*')
-"""etcd lists them as it finds them in a map of Go's: in another order each time."""
+LEASE_KEYS = re.compile(r'(?<="keys":\[)[^\]]*|(?<=attached keys\(\[)[^\]]*')
+"""Matches the keys attached to a lease. etcd lists them in Go's map order, which is random."""
 
 
-def meaning(text: str) -> str:
-    """What is left to compare."""
-    text = KEYS_OF_A_LEASE.sub(lambda keys: " ".join(sorted(re.split("[ ,]", keys[0]))), text)
+def normalize(text: str) -> str:
+    """Return `text` with everything that may differ between the servers replaced or sorted."""
+    text = LEASE_KEYS.sub(lambda keys: " ".join(sorted(re.split("[ ,]", keys[0]))), text)
     text = STATUS_NUMBERS.sub("N", text)
-    lines = [log_line(line) if line.startswith('{"level"') else line for line in text.splitlines()]
+    lines = [normalize_log_line(line) if line.startswith('{"level"') else line for line in text.splitlines()]
     text = "\n".join(lines)
-    for pattern, replacement in WITHOUT_MEANING:
+    for pattern, replacement in VOLATILE_PATTERNS:
         text = re.sub(pattern, replacement, text)
-    # Members come in the order of their ids.
+    # Members are listed in the order of their IDs, which differ between the servers.
     text = INITIAL_CLUSTER.sub(lambda members: ",".join(sorted(members[0].split(","))), text)
     return "\n".join(sorted(text.splitlines())) if text.startswith("ID, ") else text
 
 
-def log_line(line: str) -> str:
-    """What the client library says of a retry: without when, and where in its code."""
-    logged: dict[str, Any] = json.loads(line)
-    return f"{logged['msg']}: {logged.get('error')}"
+def normalize_log_line(line: str) -> str:
+    """Reduce a retry log line of the client library to its message and error, without the time and source location."""
+    record: dict[str, Any] = json.loads(line)
+    return f"{record['msg']}: {record.get('error')}"
 
 
 class Session:
-    """etcdctl and one server.
+    """Runs etcdctl commands against one server and records a transcript.
 
-    In commands `{r}` stands for the revision at the start, so that `{r}` in braces with a number behind it is written
-    `{r1}`, `{r2}`...; `{lease}` is the lease that was granted last, `{member}` the member that was added last.
+    Commands can contain placeholders. `{r0}` is the revision at the start of the session, and `{r1}`, `{r2}` and so on
+    are the following revisions. `{lease}` is the most recently granted lease, and `{member}` is the most recently added
+    member.
     """
 
-    def __init__(self, peer: Peer, program: str = "etcdctl") -> None:
+    def __init__(self, peer: EtcdApiCluster, program: str = "etcdctl") -> None:
         self.peer = peer
         self._program = program
         self.lease = "0"
         self.member = "0"
-        self.base = 0
-        self.said: list[str] = []
-        """Each command with what came, in order."""
+        self.base_revision = 0
+        self.transcript: list[str] = []
+        """Each command with its normalized output, in order."""
 
     def revision(self) -> int:
         [status] = json.loads(etcdctl(self.peer.endpoints[:1], "endpoint", "status", "-w", "json").stdout)
         return int(status["Status"]["header"]["revision"])
 
     def arguments(self, command: str) -> list[str]:
-        revisions = {f"r{ahead}": self.base + ahead for ahead in range(30)}
+        revisions = {f"r{offset}": self.base_revision + offset for offset in range(30)}
         names = {"lease": self.lease, "lease_number": int(self.lease, 16), "member": self.member}
         return shlex.split(command.format(**names, **revisions))
 
     def run(self, command: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a command to its end and note what it said."""
-        stdin = stdin.format(lease=self.lease, lease_number=int(self.lease, 16), r0=self.base)
-        answer = etcdctl(self.peer.endpoints, *self.arguments(command), stdin=stdin, program=self._program)
-        self.note(command, f"exit code {answer.returncode}", answer.stdout, answer.stderr)
-        if granted := re.match(r"lease ([0-9a-f]+) granted", answer.stdout):
+        """Run a command to completion and record its output."""
+        stdin = stdin.format(lease=self.lease, lease_number=int(self.lease, 16), r0=self.base_revision)
+        result = etcdctl(self.peer.endpoints, *self.arguments(command), stdin=stdin, program=self._program)
+        self.record(command, f"exit code {result.returncode}", result.stdout, result.stderr)
+        if granted := re.match(r"lease ([0-9a-f]+) granted", result.stdout):
             self.lease = granted[1]
-        if added := re.match(r"Member +([0-9a-f]+) added", answer.stdout):
+        if added := re.match(r"Member +([0-9a-f]+) added", result.stdout):
             self.member = added[1]
-        return answer
+        return result
 
-    def note(self, command: str, *said: str) -> None:
-        self.said.append("\n".join([f"$ etcdctl {command}", *map(meaning, said)]))
+    def record(self, command: str, *outputs: str) -> None:
+        self.transcript.append("\n".join([f"$ etcdctl {command}", *map(normalize, outputs)]))
 
-    def decode(self, command: str, kind: type[Message]) -> None:
-        """Note a response in protobuf."""
+    def decode(self, command: str, response_type: type[Message]) -> None:
+        """Run a command with protobuf output and record the decoded response."""
         arguments = ["etcdctl", "--endpoints", self.peer.endpoints[0], *self.arguments(command), "-w", "protobuf"]
         output = subprocess.run(
             arguments, capture_output=True, check=True, env={**os.environ, "ETCDCTL_API": "3"}
         ).stdout
-        message: Any = kind.FromString(output)
+        message: Any = response_type.FromString(output)
         message.header.CopyFrom(pb.ResponseHeader(cluster_id=1, member_id=1, revision=message.header.revision))
-        self.note(command, MessageToString(message))
+        self.record(command, MessageToString(message))
 
-    def start(self, command: str) -> Running:
-        """A command that goes on."""
-        return Running(self, command)
+    def start(self, command: str) -> RunningCommand:
+        """Start a long-running command."""
+        return RunningCommand(self, command)
 
 
-class Running:
-    """An etcdctl that goes on: what it prints can be waited for.  Use it as a context manager."""
+class RunningCommand:
+    """A long-running etcdctl process whose output a test can wait for. Use it as a context manager."""
 
     def __init__(self, session: Session, command: str) -> None:
         self._command = command
@@ -129,7 +130,7 @@ class Running:
         self.output = ""
         self.errors = ""
 
-    def __enter__(self) -> Running:
+    def __enter__(self) -> RunningCommand:
         self._process = self._context.__enter__()
         return self
 
@@ -141,13 +142,13 @@ class Running:
         self._process.stdin.write(line.encode() + b"\n")
         self._process.stdin.flush()
 
-    def says(self, text: str, within_s: float) -> bool:
-        """Read until the text was printed, the output ended or the time is over."""
-        deadline_s = time.monotonic() + within_s
+    def read_until(self, text: str, timeout_s: float) -> bool:
+        """Read until `text` is printed, the output ends or the timeout expires. Return whether it was printed."""
+        deadline_s = time.monotonic() + timeout_s
         assert self._process.stdout is not None
         while text not in self.output:
-            left_s = deadline_s - time.monotonic()
-            readable, _, _ = select.select([self._process.stdout], [], [], max(left_s, 0))
+            remaining_s = deadline_s - time.monotonic()
+            readable, _, _ = select.select([self._process.stdout], [], [], max(remaining_s, 0))
             chunk = os.read(self._process.stdout.fileno(), 65536) if readable else b""
             if not chunk:
                 return False
@@ -155,53 +156,55 @@ class Running:
         return True
 
     def wait_for(self, text: str) -> None:
-        """Read until the text was printed."""
-        found = self.says(text, READY_S)
-        assert found, f"`etcdctl {self._command}` never said {text!r}; it said {self.output!r}"
+        """Read until `text` is printed, and fail if it is not."""
+        found = self.read_until(text, READY_S)
+        assert found, f"`etcdctl {self._command}` never printed {text!r}; its output was {self.output!r}"
 
     def close_input(self) -> int:
-        """Say that nothing more comes; the exit code."""
+        """Close standard input, wait for the process to exit and return its exit code."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.stdin = None
-        return self.end()
+        return self.wait_for_exit()
 
     def interrupt(self) -> int:
-        """As Ctrl-C does; the exit code."""
+        """Send SIGINT, as Ctrl-C does, and return the exit code."""
         self._process.send_signal(signal.SIGINT)
-        return self.end()
+        return self.wait_for_exit()
 
-    def end(self) -> int:
-        """Wait until it has ended and read what is left; the exit code."""
+    def wait_for_exit(self) -> int:
+        """Wait for the process to exit, read its remaining output and return its exit code."""
         output, errors = self._process.communicate(timeout=READY_S)
         self.output += output.decode()
         self.errors = errors.decode()
         return int(self._process.returncode)
 
 
-def begin(peers: Sequence[Peer]) -> list[Session]:
-    """Sessions on empty stores of one revision, whatever the servers were asked before."""
+def start_sessions(peers: Sequence[EtcdApiCluster]) -> list[Session]:
+    """Empty the servers' stores, advance them to the same revision and return a session for each."""
     sessions = [Session(peer) for peer in peers]
     for session in sessions:
         for line in etcdctl(session.peer.endpoints, "lease", "list").stdout.splitlines()[1:]:
             etcdctl(session.peer.endpoints, "lease", "revoke", line)
         etcdctl(session.peer.endpoints, "del", "--prefix", "")
-    goal = max(session.revision() for session in sessions) + 2
+    target_revision = max(session.revision() for session in sessions) + 2
     for session in sessions:
-        while session.revision() < goal - 1:
+        while session.revision() < target_revision - 1:
             etcdctl(session.peer.endpoints, "put", "pad", "")
         etcdctl(session.peer.endpoints, "del", "pad")
-        session.base = eventually(session.revision, "the server answers")
-    assert len({session.base for session in sessions}) == 1, [session.base for session in sessions]
+        session.base_revision = eventually(session.revision, "the server responds")
+    assert len({session.base_revision for session in sessions}) == 1, [session.base_revision for session in sessions]
     return sessions
 
 
 def compare(sessions: Sequence[Session]) -> None:
-    """Every command of the first session was answered to the second alike; raises AssertionError that shows all."""
-    theirs, ours = sessions
+    """Assert that the transcripts of both sessions are equal. The assertion message shows every difference."""
+    expected, actual = sessions
     differences = [
-        f"--- {theirs.peer.name}\n{one}\n--- {ours.peer.name}\n{other}"
-        for one, other in zip(theirs.said, ours.said, strict=True)
-        if one != other
+        f"--- {expected.peer.name}\n{expected_entry}\n--- {actual.peer.name}\n{actual_entry}"
+        for expected_entry, actual_entry in zip(expected.transcript, actual.transcript, strict=True)
+        if expected_entry != actual_entry
     ]
-    assert not differences, f"{len(differences)} of {len(theirs.said)} differ\n" + "\n\n".join(differences)
+    assert not differences, (
+        f"{len(differences)} of {len(expected.transcript)} commands have different output\n" + "\n\n".join(differences)
+    )

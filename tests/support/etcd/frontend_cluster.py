@@ -1,7 +1,7 @@
-"""etcd doors of several nodes around one log in one process: a group without consensus, network or disk.
+"""An in-process cluster of etcd frontends that share one log, without consensus, a peer network or disks.
 
-Clients are real: they connect over TCP, from another thread.  `DoorCluster` gives tests the levers that a real group
-has no handle for: hold the log, lose or refuse what waits, fail barriers, move the leadership.
+The clients are real and connect over TCP from another thread. `FrontendCluster` gives tests controls that a real group
+lacks: pausing the log, dropping or rejecting pending submissions, failing read index requests and changing the leader.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from google.protobuf.message import Message
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.random_source import RandomSource
 from quorate.security.principal import Principal
-from quorate.services.api import DoorConfig, Member, NotDone, Refused
+from quorate.services.api import ClusterChangeError, FrontendConfig, Member, RejectReason
 from quorate.services.etcd.common.config import EtcdOptions
-from quorate.services.etcd.frontend import EtcdDoor
+from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.service import make_service
 from quorate.services.etcd.store.store import Store
 from tests.support.e2e.cluster import eventually
@@ -35,41 +35,43 @@ TICK_S = 0.02
 CLUSTER_ID = "0123456789abcdef"
 
 
-class Submitted(NamedTuple):
+class Submission(NamedTuple):
+    """A batch of commands that a node has submitted and that has not been applied yet."""
+
     node: int
     commands: Sequence[bytes]
     waiters: Sequence[Any]
-    generation: int | None
+    term: int | None
 
 
 class FakeGroup(NoFreshReads):
-    """One node's `quorate.services.api.Group`."""
+    """A fake `quorate.services.api.Group` for one node."""
 
-    def __init__(self, cluster: DoorCluster, node_id: int) -> None:
+    def __init__(self, cluster: FrontendCluster, node_id: int) -> None:
         self._cluster = cluster
         self.node_id = node_id
         self.random: RandomSource = random.Random(node_id)
         self.leadership = cluster.leadership_of(node_id)
-        self.is_congested = False
+        self.overloaded = False
         self.submissions: list[int] = []
-        """The number of commands in each."""
-        self.barriers = 0
+        """The number of commands in each submission."""
+        self.read_index_count = 0
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], generation: int | None = None) -> None:
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
         self.submissions.append(len(commands))
-        self._cluster.log.append(Submitted(self.node_id, commands, waiters, generation))
+        self._cluster.log.append(Submission(self.node_id, commands, waiters, term))
         self._cluster.schedule()
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
-        self.barriers += 1
-        self._cluster.asked.append(done)
+    def read_index(self, callback: Callable[[bool], None]) -> None:
+        self.read_index_count += 1
+        self._cluster.pending_read_indexes.append(callback)
         self._cluster.schedule()
 
-    def congested(self) -> bool:
-        return self.is_congested
+    def is_overloaded(self) -> bool:
+        return self.overloaded
 
-    def tell(self, node: int, note: bytes) -> None:
-        self._cluster.tell(self.node_id, node, note)
+    def send_message(self, node: int, message: bytes) -> None:
+        self._cluster.deliver(self.node_id, node, message)
 
     def quorum_contact_ms(self) -> int | None:
         return self.now_ms() if self.leadership.ready else None
@@ -81,27 +83,27 @@ class FakeGroup(NoFreshReads):
         return 1_700_000_000_000 + self.now_ms()
 
     def describe(self) -> dict[str, Any]:
-        position = self._cluster.position
+        applied_index = self._cluster.applied_index
         return {
             "voters": self._cluster.voters,
             "old_voters": [],
             "learners": self._cluster.learners,
-            "commit_index": position,
-            "applied_index": position,
-            "divergent_voters": self._cluster.differing,
+            "commit_index": applied_index,
+            "applied_index": applied_index,
+            "divergent_voters": self._cluster.divergent_voters,
         }
 
 
-class FakeCluster:
-    """One node's `quorate.services.api.Cluster`: whatever is asked for is done at once."""
+class FakeClusterAdmin:
+    """A fake `quorate.services.api.ClusterAdmin` for one node that applies every change immediately."""
 
-    def __init__(self, cluster: DoorCluster, node_id: int) -> None:
+    def __init__(self, cluster: FrontendCluster, node_id: int) -> None:
         self._cluster = cluster
         self._node_id = node_id
-        self.forbids: NotDone | None = None
-        """What every change is refused with."""
+        self.change_error: ClusterChangeError | None = None
+        """If set, every change fails with this error."""
 
-    def permits(self, who: Principal) -> bool:
+    def is_authorized(self, principal: Principal) -> bool:
         return not self._cluster.only_operators
 
     def operator_by_token(self, token: str) -> Principal | None:
@@ -110,71 +112,74 @@ class FakeCluster:
     def members(self) -> list[Member]:
         return [*self._cluster.members.values()]
 
-    async def catch_up(self) -> bool:
+    async def sync_members(self) -> bool:
         return self._cluster.leader is not None
 
-    async def add(self, address: str, *, votes: bool) -> int:
+    async def add(self, address: str, *, is_voter: bool) -> int:
         self._check()
         node = max(self._cluster.members) + 1
-        self._cluster.members[node] = Member(node, address, votes)
+        self._cluster.members[node] = Member(node, address, is_voter)
         return node
 
     async def promote(self, node: int) -> None:
         self._check()
-        self._cluster.members[node] = dataclasses.replace(self._cluster.members[node], votes=True)
+        self._cluster.members[node] = dataclasses.replace(self._cluster.members[node], is_voter=True)
 
     async def remove(self, node: int) -> None:
         self._check()
         del self._cluster.members[node]
 
-    async def hand_over(self, node: int) -> None:
+    async def transfer_leadership(self, node: int) -> None:
         self._check()
-        self._cluster.lead(node)
+        self._cluster.set_leader(node)
 
-    def free_log(self) -> bool:
+    def reclaim_wal_space(self) -> bool:
         return True
 
     def _check(self) -> None:
-        if self.forbids is not None:
-            raise self.forbids
+        if self.change_error is not None:
+            raise self.change_error
 
 
-class DoorNode:
-    def __init__(self, cluster: DoorCluster, node_id: int, config: DoorConfig, options: EtcdOptions) -> None:
+class FrontendNode:
+    """One node of a `FrontendCluster`, with its store, its frontend and their fakes."""
+
+    def __init__(self, cluster: FrontendCluster, node_id: int, config: FrontendConfig, options: EtcdOptions) -> None:
         service = make_service(options)
         self.store: Store = service.create_store()
         self.group = FakeGroup(cluster, node_id)
-        self.cluster = FakeCluster(cluster, node_id)
+        self.cluster = FakeClusterAdmin(cluster, node_id)
         config = dataclasses.replace(config, cluster=self.cluster)
-        door = service.create_door(self.store, self.group, config)
-        assert isinstance(door, EtcdDoor)
-        self.door = door
+        frontend = service.create_frontend(self.store, self.group, config)
+        assert isinstance(frontend, EtcdFrontend)
+        self.frontend = frontend
 
 
-class DoorCluster:
-    """Nodes 0, 1, ...; node 0 leads.  Used on its own loop only."""
+class FrontendCluster:
+    """A cluster of nodes 0, 1, ... in which node 0 is the initial leader. Use it only on its own event loop."""
 
     def __init__(self, size: int, options: EtcdOptions, **config: Any) -> None:
         self.leader: int | None = 0
-        self.generation = 1
-        self.position = 0
+        self.term = 1
+        self.applied_index = 0
         self.voters = list(range(size))
         self.learners: list[int] = []
         self.members = {node: Member(node, f"127.0.0.1:{7000 + node}", name=f"node-{node}") for node in range(size)}
-        self.differing: list[int] = []
-        self.held = False
-        self.log: list[Submitted] = []
-        self.asked: list[Callable[[bool], None]] = []
+        self.divergent_voters: list[int] = []
+        self.is_paused = False
+        self.log: list[Submission] = []
+        self.pending_read_indexes: list[Callable[[bool], None]] = []
         self.errors: list[BaseException] = []
-        """What doors raised: always a bug."""
+        """Exceptions that the frontends raised, each of which indicates a bug."""
         self.only_operators = False
-        """Nobody here may change the members, since nobody has a certificate."""
-        self.cut: set[int] = set()
-        """Nodes whose notes get lost."""
-        self._due = False
+        """If true, only operators may change the membership. No test client is one, because none has a certificate."""
+        self.isolated_nodes: set[int] = set()
+        """Nodes whose incoming and outgoing messages are dropped."""
+        self._is_scheduled = False
         self._ticker: asyncio.TimerHandle | None = None
         self.nodes = [
-            DoorNode(self, node, DoorConfig(**{**self._config_of(node), **config}), options) for node in range(size)
+            FrontendNode(self, node, FrontendConfig(**{**self._config_of(node), **config}), options)
+            for node in range(size)
         ]
 
     def _config_of(self, node: int) -> dict[str, Any]:
@@ -186,121 +191,125 @@ class DoorCluster:
         }
 
     async def start(self) -> None:
-        asyncio.get_running_loop().set_exception_handler(self._note_error)
+        asyncio.get_running_loop().set_exception_handler(self._record_error)
         for node in self.nodes:
-            await node.door.start()
-            await node.door.open()
-            client = f"127.0.0.1:{node.door.port}"
-            self.members[node.group.node_id] = dataclasses.replace(self.members[node.group.node_id], client=client)
-        self.lead(self.leader)
+            await node.frontend.start()
+            await node.frontend.open()
+            client = f"127.0.0.1:{node.frontend.port}"
+            self.members[node.group.node_id] = dataclasses.replace(
+                self.members[node.group.node_id], client_address=client
+            )
+        self.set_leader(self.leader)
         self._tick()
 
     async def stop(self) -> None:
         if self._ticker is not None:
             self._ticker.cancel()
         for node in self.nodes:
-            await node.door.stop()
+            await node.frontend.stop()
 
-    # --- levers ------------------------------------------------------------------------------
+    # --- Test controls -----------------------------------------------------------------------
 
-    def lead(self, leader: int | None) -> None:
-        """Make this node the leader, in a new generation; what waits is lost, as with a real group."""
+    def set_leader(self, leader: int | None) -> None:
+        """Make `leader` the leader in a new term. Pending submissions are lost, as in a real group."""
         self.leader = leader
-        self.generation += 1
+        self.term += 1
         for node in self.nodes:
             node.group.leadership = self.leadership_of(node.group.node_id)
-        self.lose()
+        self.drop_pending()
         for node in self.nodes:
-            node.door.leadership_changed(node.group.leadership)
+            node.frontend.on_leadership_change(node.group.leadership)
 
-    def hand_over(self, leader: int) -> None:
-        """Make this node the leader while nothing is under way: what waits is for it, unless it names a generation."""
-        waiting = self._take()
-        self.lead(leader)
-        for submitted in waiting:
-            if submitted.generation is None:
-                self.log.append(submitted)
+    def transfer_leadership(self, leader: int) -> None:
+        """Transfer leadership gracefully. Pending submissions go to the new leader, unless they are tied to a term."""
+        pending = self._take_pending()
+        self.set_leader(leader)
+        for submission in pending:
+            if submission.term is None:
+                self.log.append(submission)
             else:
-                self.nodes[submitted.node].door.refused(submitted.waiters, Refused.NO_LEADER)
+                self.nodes[submission.node].frontend.on_rejected(submission.waiters, RejectReason.NO_LEADER)
 
-    def hold(self) -> None:
-        """Apply nothing, and answer no barrier, until `release`."""
-        self.held = True
+    def pause(self) -> None:
+        """Stop applying commands and completing read index requests until `resume` is called."""
+        self.is_paused = True
 
-    def release(self) -> None:
-        self.held = False
+    def resume(self) -> None:
+        self.is_paused = False
         self.schedule()
 
-    def lose(self) -> None:
-        """Everything that waits gets no answer, though it may have been applied: here, it is not."""
-        for submitted in self._take():
-            self.nodes[submitted.node].door.lost(submitted.waiters)
+    def drop_pending(self) -> None:
+        """Drop the pending submissions and report their outcome as unknown."""
+        for submission in self._take_pending():
+            self.nodes[submission.node].frontend.on_outcome_unknown(submission.waiters)
 
-    def refuse(self, why: Refused) -> None:
-        for submitted in self._take():
-            self.nodes[submitted.node].door.refused(submitted.waiters, why)
+    def reject_pending(self, reason: RejectReason) -> None:
+        for submission in self._take_pending():
+            self.nodes[submission.node].frontend.on_rejected(submission.waiters, reason)
 
-    def fail_barriers(self) -> None:
-        asked, self.asked = self.asked, []
-        for done in asked:
-            done(False)
+    def fail_read_indexes(self) -> None:
+        pending_read_indexes, self.pending_read_indexes = self.pending_read_indexes, []
+        for callback in pending_read_indexes:
+            callback(False)
 
-    def congest(self, node: int, congested: bool) -> None:
-        self.nodes[node].group.is_congested = congested
-        if not congested:
-            self.nodes[node].door.relieved()
+    def set_overloaded(self, node: int, overloaded: bool) -> None:
+        self.nodes[node].group.overloaded = overloaded
+        if not overloaded:
+            self.nodes[node].frontend.on_drain()
 
-    # --- the group's side ----------------------------------------------------------------------
+    # --- Group implementation ------------------------------------------------------------------
 
     def leadership_of(self, node: int) -> Leadership:
-        leads = node == self.leader
-        return Leadership(Role.LEADER if leads else Role.FOLLOWER, self.leader, self.generation, leads)
+        is_leader = node == self.leader
+        return Leadership(Role.LEADER if is_leader else Role.FOLLOWER, self.leader, self.term, is_leader)
 
-    def tell(self, sender: int, receiver: int, note: bytes) -> None:
-        if sender not in self.cut and receiver not in self.cut and receiver < len(self.nodes):
-            asyncio.get_running_loop().call_soon(self.nodes[receiver].door.told, sender, note)
+    def deliver(self, sender: int, receiver: int, message: bytes) -> None:
+        if sender not in self.isolated_nodes and receiver not in self.isolated_nodes and receiver < len(self.nodes):
+            asyncio.get_running_loop().call_soon(self.nodes[receiver].frontend.on_message, sender, message)
 
     def schedule(self) -> None:
-        if not self._due:
-            self._due = True
+        if not self._is_scheduled:
+            self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._apply)
 
-    def _take(self) -> list[Submitted]:
+    def _take_pending(self) -> list[Submission]:
         log, self.log = self.log, []
         return log
 
     def _apply(self) -> None:
-        self._due = False
-        if self.held:
+        self._is_scheduled = False
+        if self.is_paused:
             return
-        for submitter, commands, waiters, _ in self._take():
-            self.position += 1
-            time_ms = self.nodes[0].group.wall_ms()  # the entry's: a real leader writes it there
+        for submitter, commands, waiters, _ in self._take_pending():
+            self.applied_index += 1
+            time_ms = self.nodes[0].group.wall_ms()  # A real leader stores this time in the entry.
             for node in self.nodes:
-                own = waiters if node.group.node_id == submitter else None
-                place = 0
-                while place < len(commands):
-                    results = node.store.apply(commands[place:], time_ms)
+                local_waiters = waiters if node.group.node_id == submitter else None
+                offset = 0
+                while offset < len(commands):
+                    results = node.store.apply(commands[offset:], time_ms)
                     if results:
-                        node.door.applied(results, own and own[place : place + len(results)])
-                    place += len(results)
-        asked, self.asked = self.asked, []
-        for done in asked:
-            done(self.leader is not None)
+                        node.frontend.on_applied(
+                            results, local_waiters and local_waiters[offset : offset + len(results)]
+                        )
+                    offset += len(results)
+        pending_read_indexes, self.pending_read_indexes = self.pending_read_indexes, []
+        for callback in pending_read_indexes:
+            callback(self.leader is not None)
 
     def _tick(self) -> None:
         self._ticker = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         for node in self.nodes:
-            node.door.tick(node.group.now_ms())
+            node.frontend.tick(node.group.now_ms())
 
-    def _note_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _record_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.errors.append(context.get("exception") or RuntimeError(context["message"]))
 
 
-class Doors:
-    """A cluster on a loop in a thread of its own, and clients of it."""
+class ClusterHarness:
+    """A `FrontendCluster` that runs on an event loop in its own thread, with gRPC channels to its nodes."""
 
-    def __init__(self, cluster: DoorCluster, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, cluster: FrontendCluster, loop: asyncio.AbstractEventLoop) -> None:
         self.cluster = cluster
         self._loop = loop
         self._channels: dict[int, grpc.Channel] = {}
@@ -308,35 +317,35 @@ class Doors:
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
 
-    def pull(self, lever: Callable[..., T], *values: Any) -> T:
-        """Call it on the cluster's own thread."""
+    def run_on_loop(self, function: Callable[..., T], *values: Any) -> T:
+        """Call `function` on the cluster's thread and return its result."""
 
         async def work() -> T:
-            return lever(*values)
+            return function(*values)
 
         return self.run(work())
 
-    def wait_for(self, what: Callable[[DoorCluster], bool], meaning: str) -> None:
-        eventually(lambda: self.pull(what, self.cluster), meaning)
+    def wait_for(self, condition: Callable[[FrontendCluster], bool], description: str) -> None:
+        eventually(lambda: self.run_on_loop(condition, self.cluster), description)
 
     def channel(self, node: int = 0) -> grpc.Channel:
         if node not in self._channels:
-            self._channels[node] = grpc.insecure_channel(f"127.0.0.1:{self.cluster.nodes[node].door.port}")
+            self._channels[node] = grpc.insecure_channel(f"127.0.0.1:{self.cluster.nodes[node].frontend.port}")
         return self._channels[node]
 
-    def begin(
-        self, method: str, request: Message | bytes, kind: type[M], node: int = 0, **metadata: str
+    def start_call(
+        self, method: str, request: Message | bytes, response_type: type[M], node: int = 0, **metadata: str
     ) -> grpc.Future[M]:
-        """Begin a unary call."""
+        """Start a unary call and return its future."""
         message = request if isinstance(request, bytes) else request.SerializeToString()
-        ask: grpc.UnaryUnaryMultiCallable[bytes, M] = self.channel(node).unary_unary(
-            method, response_deserializer=kind.FromString
+        stub: grpc.UnaryUnaryMultiCallable[bytes, M] = self.channel(node).unary_unary(
+            method, response_deserializer=response_type.FromString
         )
-        return ask.future(message, timeout=20, metadata=tuple(metadata.items()))
+        return stub.future(message, timeout=20, metadata=tuple(metadata.items()))
 
-    def ask(self, method: str, request: Message | bytes, kind: type[M], node: int = 0, **metadata: str) -> M:
-        """Make a unary call.  Raises grpc.RpcError."""
-        return self.begin(method, request, kind, node, **metadata).result()
+    def call(self, method: str, request: Message | bytes, response_type: type[M], node: int = 0, **metadata: str) -> M:
+        """Make a unary call and return the response. Raises `grpc.RpcError` if the call fails."""
+        return self.start_call(method, request, response_type, node, **metadata).result()
 
     def close(self) -> None:
         for channel in self._channels.values():
@@ -344,24 +353,24 @@ class Doors:
 
 
 @contextmanager
-def serving(size: int = 1, options: EtcdOptions | None = None, **config: Any) -> Iterator[Doors]:
-    """Start doors, stop them in the end, and check that none of them raised anything."""
+def running_frontends(size: int = 1, options: EtcdOptions | None = None, **config: Any) -> Iterator[ClusterHarness]:
+    """Run a cluster of frontends for the duration of the block, and then assert that none raised an exception."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
 
-    async def start() -> DoorCluster:
-        cluster = DoorCluster(size, options or EtcdOptions(), **config)
+    async def start() -> FrontendCluster:
+        cluster = FrontendCluster(size, options or EtcdOptions(), **config)
         await cluster.start()
         return cluster
 
-    doors = Doors(asyncio.run_coroutine_threadsafe(start(), loop).result(30), loop)
+    frontends = ClusterHarness(asyncio.run_coroutine_threadsafe(start(), loop).result(30), loop)
     try:
-        yield doors
+        yield frontends
     finally:
-        doors.close()
-        doors.run(doors.cluster.stop())
+        frontends.close()
+        frontends.run(frontends.cluster.stop())
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
-    assert not doors.cluster.errors, doors.cluster.errors
+    assert not frontends.cluster.errors, frontends.cluster.errors

@@ -1,4 +1,4 @@
-"""The group and the clients around parts of the etcd door, for their tests."""
+"""A fake group and fake calls for unit tests of the etcd frontend's components."""
 
 from __future__ import annotations
 
@@ -12,197 +12,200 @@ from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.steps import Steps
-from quorate.security.principal import ANYBODY, Principal, Proof
+from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.proposer import Proposal
-from quorate.services.etcd.pipeline.read_queue import Reads
-from quorate.services.etcd.pipeline.write_queue import Submissions
+from quorate.services.etcd.pipeline.read_queue import ReadQueue
+from quorate.services.etcd.pipeline.write_queue import WriteQueue
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.etcd.store_helpers import callers_of
+from tests.support.etcd.store_helpers import make_authenticator
 from tests.support.fake_groups import NoFreshReads
 
 TIMEOUT_MS = 5_000
 
 
-class Client:
-    """A unary call, and what its client was told."""
+class FakeUnaryCall:
+    """A fake unary call that records the responses sent to its client."""
 
     path = "/test"
     metadata: Mapping[str, str] = {}
     deadline_s: float | None = None
-    principal = ANYBODY
+    principal = ANONYMOUS
 
     def __init__(self) -> None:
-        self.told: list[str] = []
+        self.responses: list[str] = []
         self.peer = f"client {id(self)}"
-        self.principal = ANYBODY
-        self.is_over = False
-        self.reads = True
-        """False: it has much to read before the next answer."""
+        self.principal = ANONYMOUS
+        self.is_done = False
+        self.is_reading = True
+        """Set it to false to simulate a client with a large backlog of unread responses."""
         self.resume: Callable[[Call], None] | None = None
 
     def reply(self, message: bytes) -> None:
-        if not self.is_over:
-            self.told.append(f"revision {pb.PutResponse.FromString(message).header.revision}")
-            self.is_over = True
+        if not self.is_done:
+            self.responses.append(f"revision {pb.PutResponse.FromString(message).header.revision}")
+            self.is_done = True
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
+    def reply_chunked(self, message: ChunkedMessage) -> None:
         self.reply(message.read_all())
 
     def fail(self, code: Code, message: str) -> None:
-        if not self.is_over:
-            self.told.append(message)
-            self.is_over = True
+        if not self.is_done:
+            self.responses.append(message)
+            self.is_done = True
 
     def send(self, message: bytes) -> None:
-        raise AssertionError("not of a unary call")
+        raise AssertionError("a unary call does not support streaming")
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
-        raise AssertionError("not of a unary call")
+    def send_chunked(self, message: ChunkedMessage) -> None:
+        raise AssertionError("a unary call does not support streaming")
 
     def finish(self) -> None:
-        raise AssertionError("not of a unary call")
+        raise AssertionError("a unary call does not support streaming")
 
     def unsent_bytes(self) -> int:
         return 0
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
-        if self.reads:
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
+        if self.is_reading:
             return False
         self.resume = resume
         return True
 
 
-class Expiry(Proposal):
-    """A waiter that is no call."""
+class FakeProposal(Proposal):
+    """An internal proposal without a client call, such as a lease expiry, that records its outcomes."""
 
     def __init__(self) -> None:
         self.outcomes: list[Result | EtcdError] = []
 
-    def applied(self, result: Result) -> None:
+    def on_applied(self, result: Result) -> None:
         self.outcomes.append(result)
 
-    def failed(self, error: EtcdError) -> None:
+    def on_failed(self, error: EtcdError) -> None:
         self.outcomes.append(error)
 
 
-class Stage(NoFreshReads):
-    """The group around the part under test, and its turns."""
+class PipelineHarness(NoFreshReads):
+    """A fake group and event loop that drive a `ReadQueue` and a `WriteQueue`."""
 
     node_id = 0
 
     def __init__(self, max_command_bytes: int = 100, quota_bytes: int = 2 << 30) -> None:
         self.random: RandomSource = random.Random(1)
         self.leadership = Leadership(Role.LEADER, 0, 1, True)
-        self.is_congested = False
-        self.congested_above_bytes: int | None = None
-        """Of what was submitted."""
+        self.overloaded = False
+        self.overload_threshold_bytes: int | None = None
+        """The group becomes overloaded once more than this many bytes have been submitted in total."""
         self.time_ms = 1_000
         self.submitted: list[tuple[Sequence[bytes], Sequence[Any]]] = []
-        self.barriers: list[Callable[[bool], None]] = []
-        self.turns = 0
+        self.read_index_callbacks: list[Callable[[bool], None]] = []
+        self.scheduled_flushes = 0
         header, store = HeaderWriter(1, 2), Store(quota_bytes)
         self.store = store
-        self.accounts = store.accounts
-        callers = callers_of(store)
-        self.reads = Reads(store, self, header, callers, TIMEOUT_MS, self._schedule)
-        self.submissions = Submissions(
-            self, header, callers, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete
-        )
+        self.auth_store = store.auth_store
+        callers = make_authenticator(store)
+        self.reads = ReadQueue(store, self, header, callers, TIMEOUT_MS, self._schedule)
+        self.writes = WriteQueue(self, header, callers, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete)
 
     def _schedule(self) -> None:
-        self.turns += 1
+        self.scheduled_flushes += 1
 
     def _complete(self, call: Call, result: Result) -> None:
-        raise AssertionError("no result here has its answer still to be read")
+        raise AssertionError("these tests produce no result with a deferred read")
 
-    def turn(self) -> None:
-        """The loop comes round, if somebody has asked for it."""
-        turns, self.turns = self.turns, 0
-        if turns:
-            self.submissions.submit()
-            self.reads.submit()
+    def run_iteration(self) -> None:
+        """Simulate one event loop iteration: flush the queues if a flush has been scheduled."""
+        scheduled_flushes, self.scheduled_flushes = self.scheduled_flushes, 0
+        if scheduled_flushes:
+            self.writes.flush()
+            self.reads.flush()
 
-    def relieve(self) -> None:
-        self.is_congested = False
-        self.submissions.relieved()
-        self.turn()
+    def drain(self) -> None:
+        self.overloaded = False
+        self.writes.on_drain()
+        self.run_iteration()
 
     def tick(self, after_ms: int) -> None:
         self.time_ms += after_ms
-        self.submissions.tick(self.time_ms)
+        self.writes.tick(self.time_ms)
         self.reads.tick(self.time_ms)
 
-    def propose(self, command: bytes = b"p") -> Client:
-        client = Client()
-        self.submissions.propose(command, client)
+    def propose(self, command: bytes = b"p") -> FakeUnaryCall:
+        client = FakeUnaryCall()
+        self.writes.propose(command, client)
         return client
 
-    def read_short(self, size_bytes: int = 1, answer_bytes: int = 0) -> Client:
-        client = Client()
-        body = _filling(answer_bytes) if answer_bytes else b""
-        self.reads.add(client, b"key", lambda _: Result(7, body), size_bytes)
+    def read_short(self, size_bytes: int = 1, response_bytes: int = 0) -> FakeUnaryCall:
+        client = FakeUnaryCall()
+        body = _padding(response_bytes) if response_bytes else b""
+        self.reads.add_linearizable(client, b"key", lambda _: Result(7, body), size_bytes)
         return client
 
     def read_long(
-        self, cost: int, serializable: bool = False, held_bytes: int = 0, size_bytes: int = 1, who: str = ""
-    ) -> Client:
-        """What costs so much, and holds so much from its first step on."""
-        client = Client()
-        client.principal = Principal(who, Proof.CERTIFICATE)
+        self,
+        cost: int,
+        serializable: bool = False,
+        buffered_bytes: int = 0,
+        size_bytes: int = 1,
+        principal_name: str = "",
+    ) -> FakeUnaryCall:
+        """Start an incremental read that costs `cost` and buffers `buffered_bytes` from its first step on."""
+        client = FakeUnaryCall()
+        client.principal = Principal(principal_name, AuthMethod.CERTIFICATE)
 
-        def steps(held: Parts) -> Steps[Result]:
+        def steps(parts: ResponseParts) -> Steps[Result]:
             for _ in range(cost // 100):
-                if held_bytes and not held:
-                    held.append(_filling(held_bytes))
+                if buffered_bytes and not parts:
+                    parts.append(_padding(buffered_bytes))
                 yield 100
             return Result(7, b"")
 
-        add = self.reads.add_serializable if serializable else self.reads.add
-        add(client, b"key", lambda _: Reading(steps), size_bytes)
+        add = self.reads.add_serializable if serializable else self.reads.add_linearizable
+        add(client, b"key", lambda _: PinnedRead(steps), size_bytes)
         return client
 
-    def held_bytes(self) -> int:
-        """By answers that are half made."""
-        return self.reads._long._held_bytes
+    def buffered_bytes(self) -> int:
+        """Return the number of bytes buffered by partially built responses."""
+        return self.reads._scheduler._buffered_bytes
 
-    def read_range(self, keys: int) -> Client:
-        """A range of so many keys."""
+    def read_range(self, keys: int) -> FakeUnaryCall:
+        """Start a linearizable read of a range that has `keys` keys."""
         store = Store()
         store.apply(
             [commands.PUT + pb.PutRequest(key=b"k%d" % number).SerializeToString() for number in range(keys)], 1
         )
-        client, request = Client(), pb.RangeRequest(key=b"k", range_end=b"l")
-        self.reads.add(client, request, store.read, 1)
+        client, request = FakeUnaryCall(), pb.RangeRequest(key=b"k", range_end=b"l")
+        self.reads.add_linearizable(client, request, store.read, 1)
         return client
 
     def apply(self, *submissions: int, revision: int = 9) -> None:
-        """The group applies these submissions, as one batch."""
-        waiters = [waiter for at in submissions for waiter in self.submitted[at][1]]
-        self.submissions.applied([Result(revision, b"")] * len(waiters), waiters)
+        """Apply the submissions with the given indexes as one batch."""
+        waiters = [waiter for index in submissions for waiter in self.submitted[index][1]]
+        self.writes.on_applied([Result(revision, b"")] * len(waiters), waiters)
 
-    # --- services.interface.Group ---
+    # --- services.api.Group -------------
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], generation: int | None = None) -> None:
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
         self.submitted.append((list(commands), list(waiters)))
-        if self.congested_above_bytes is not None:
+        if self.overload_threshold_bytes is not None:
             submitted_bytes = sum(len(command) for batch, _ in self.submitted for command in batch)
-            self.is_congested = submitted_bytes > self.congested_above_bytes
+            self.overloaded = submitted_bytes > self.overload_threshold_bytes
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
-        self.barriers.append(done)
+    def read_index(self, callback: Callable[[bool], None]) -> None:
+        self.read_index_callbacks.append(callback)
 
-    def congested(self) -> bool:
-        return self.is_congested
+    def is_overloaded(self) -> bool:
+        return self.overloaded
 
-    def tell(self, node: int, note: bytes) -> None:
-        raise AssertionError("no part under test here sends notes")
+    def send_message(self, node: int, message: bytes) -> None:
+        raise AssertionError("the components under test must not send messages")
 
     def quorum_contact_ms(self) -> int | None:
         return None
@@ -217,8 +220,8 @@ class Stage(NoFreshReads):
         return {}
 
 
-def _filling(size_bytes: int) -> bytes:
-    """Field 15, which no message has."""
+def _padding(size_bytes: int) -> bytes:
+    """Return `size_bytes` of padding, encoded as field 15, which no message defines."""
     return b"\x7a" + _varint(size_bytes) + bytes(size_bytes)
 
 

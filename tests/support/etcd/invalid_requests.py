@@ -1,6 +1,6 @@
-"""Requests that etcd refuses, or that look as if it should: the code and the words, for tests of checks and doors.
+"""Invalid and borderline etcd requests with their expected errors, for tests of validation and of the frontend.
 
-Each is sent to a real etcd by test_validation.py, so this table cannot say what etcd does not.
+test_validation.py sends each request to a real etcd, which verifies that these tables match etcd's behavior.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from quorate.wire.etcd.fast_encode import bytes_field
 
 
 class Case(NamedTuple):
-    situation: str
+    """A request and the error that etcd returns for it."""
+
+    description: str
     method: str
     request: Message
     error: EtcdError | None
-    """None: it is done."""
+    """`None` if the request succeeds."""
 
 
 def put(key: bytes, **fields: Any) -> pb.RequestOp:
@@ -44,7 +46,7 @@ def _txn(*success: pb.RequestOp, failure: Sequence[pb.RequestOp] = ()) -> pb.Txn
 
 
 def nested_deeply(levels: int) -> bytes:
-    """A transaction with one read, inside of so many others; Python's protobuf takes only 49 of them."""
+    """Encode a single-read transaction nested in `levels` others. Python's protobuf supports only 49 levels."""
     encoded = _txn(read()).SerializeToString()
     for _ in range(levels):
         encoded = bytes_field(2, bytes_field(4, encoded))
@@ -58,51 +60,58 @@ _PUT, _RANGE, _DELETE, _TXN, _COMPACT, _GRANT = (
 _LARGE: Final = b"x" * (3 << 19)
 _CONDITION: Final = pb.Compare(key=b"c", version=0)
 
-REQUESTS: Final = (
+VALIDATION_CASES: Final = (
     Case("a put without a key", _PUT, pb.PutRequest(value=b"v"), EtcdError.EMPTY_KEY),
     Case("a range without a key", _RANGE, pb.RangeRequest(), EtcdError.EMPTY_KEY),
-    Case("a range without a key, with an end", _RANGE, pb.RangeRequest(range_end=b"z"), EtcdError.EMPTY_KEY),
+    Case("a range with a range end but no key", _RANGE, pb.RangeRequest(range_end=b"z"), EtcdError.EMPTY_KEY),
     Case("a deletion without a key", _DELETE, pb.DeleteRangeRequest(range_end=b"z"), EtcdError.EMPTY_KEY),
     Case(
-        "a value for a put that should keep it",
+        "a put with both a value and ignore_value",
         _PUT,
         pb.PutRequest(key=b"k", value=b"v", ignore_value=True),
         EtcdError.VALUE_PROVIDED,
     ),
     Case(
-        "a lease for a put that should keep it",
+        "a put with both a lease and ignore_lease",
         _PUT,
         pb.PutRequest(key=b"k", lease=1, ignore_lease=True),
         EtcdError.LEASE_PROVIDED,
     ),
     Case(
-        "both at once: the value is looked at first",
+        "the value is validated before the lease",
         _PUT,
         pb.PutRequest(key=b"k", value=b"v", lease=1, ignore_value=True, ignore_lease=True),
         EtcdError.VALUE_PROVIDED,
     ),
-    Case("an operation that is none", _TXN, _txn(pb.RequestOp()), EtcdError.KEY_NOT_FOUND),
+    Case("an empty operation", _TXN, _txn(pb.RequestOp()), EtcdError.KEY_NOT_FOUND),
     Case("a comparison without a key", _TXN, pb.TxnRequest(compare=[pb.Compare()]), EtcdError.EMPTY_KEY),
     Case(
-        "a comparison without a key beside an operation that is none",
+        "a comparison without a key and an empty operation",
         _TXN,
         pb.TxnRequest(compare=[pb.Compare()], success=[pb.RequestOp()]),
         EtcdError.EMPTY_KEY,
     ),
     Case("a put without a key in a transaction", _TXN, _txn(put(b"")), EtcdError.EMPTY_KEY),
-    Case("a bad operation in the other branch", _TXN, _txn(failure=[delete(b"")]), EtcdError.EMPTY_KEY),
-    Case("a bad operation in a nested transaction", _TXN, _txn(nested([read(b"")])), EtcdError.EMPTY_KEY),
-    Case("as many operations as may be", _TXN, _txn(*[read()] * 128), None),
-    Case("one more", _TXN, _txn(*[read()] * 129), EtcdError.TOO_MANY_OPS),
-    Case("as many in either branch", _TXN, _txn(*[read()] * 128, failure=[read()] * 128), None),
-    Case("one comparison more", _TXN, pb.TxnRequest(compare=[_CONDITION] * 129), EtcdError.TOO_MANY_OPS),
-    Case("too many operations, one of them bad", _TXN, _txn(*[read(b"")] * 129), EtcdError.TOO_MANY_OPS),
-    Case("as many as may be, nested", _TXN, _txn(nested([read()] * 127)), None),
-    Case("one more, nested", _TXN, _txn(nested([read()] * 128)), EtcdError.TOO_MANY_OPS),
-    Case("nested ones beside one another", _TXN, _txn(nested([read()] * 64), nested([read()] * 64)), None),
+    Case("an invalid operation in the failure branch", _TXN, _txn(failure=[delete(b"")]), EtcdError.EMPTY_KEY),
+    Case("an invalid operation in a nested transaction", _TXN, _txn(nested([read(b"")])), EtcdError.EMPTY_KEY),
+    Case("the maximum number of operations", _TXN, _txn(*[read()] * 128), None),
+    Case("one operation too many", _TXN, _txn(*[read()] * 129), EtcdError.TOO_MANY_OPS),
+    Case(
+        "the maximum number of operations in both branches", _TXN, _txn(*[read()] * 128, failure=[read()] * 128), None
+    ),
+    Case("one comparison too many", _TXN, pb.TxnRequest(compare=[_CONDITION] * 129), EtcdError.TOO_MANY_OPS),
+    Case("too many operations that are also invalid", _TXN, _txn(*[read(b"")] * 129), EtcdError.TOO_MANY_OPS),
+    Case("the maximum number of nested operations", _TXN, _txn(nested([read()] * 127)), None),
+    Case("one nested operation too many", _TXN, _txn(nested([read()] * 128)), EtcdError.TOO_MANY_OPS),
+    Case(
+        "sibling transactions have separate operation limits",
+        _TXN,
+        _txn(nested([read()] * 64), nested([read()] * 64)),
+        None,
+    ),
     Case("a key put twice", _TXN, _txn(put(b"a"), put(b"a")), EtcdError.DUPLICATE_KEY),
-    Case("a key put in either branch", _TXN, _txn(put(b"a"), failure=[put(b"a")]), None),
-    Case("a key put twice in the other branch", _TXN, _txn(failure=[put(b"a"), put(b"a")]), EtcdError.DUPLICATE_KEY),
+    Case("a key put in both branches", _TXN, _txn(put(b"a"), failure=[put(b"a")]), None),
+    Case("a key put twice in the failure branch", _TXN, _txn(failure=[put(b"a"), put(b"a")]), EtcdError.DUPLICATE_KEY),
     Case("a key put and deleted", _TXN, _txn(put(b"a"), delete(b"a")), EtcdError.DUPLICATE_KEY),
     Case("a key put in a deleted range", _TXN, _txn(put(b"b"), delete(b"a", b"c")), EtcdError.DUPLICATE_KEY),
     Case(
@@ -110,72 +119,94 @@ REQUESTS: Final = (
     ),
     Case("a key put at the end of a deleted range", _TXN, _txn(put(b"c"), delete(b"a", b"c")), None),
     Case("a key put before a deleted range", _TXN, _txn(put(b"Z"), delete(b"a", b"c")), None),
-    Case("a key put beside the one deleted", _TXN, _txn(put(b"a\0"), delete(b"a")), None),
-    Case("a key put in a range that ends before it begins", _TXN, _txn(put(b"b"), delete(b"c", b"a")), None),
-    Case("a key put in a range without an end", _TXN, _txn(put(b"b"), delete(b"a", b"\0")), None),
+    Case("a key put next to a deleted key", _TXN, _txn(put(b"a\0"), delete(b"a")), None),
+    Case("a key put in an inverted deleted range", _TXN, _txn(put(b"b"), delete(b"c", b"a")), None),
+    Case("a key put in an unbounded deleted range", _TXN, _txn(put(b"b"), delete(b"a", b"\0")), None),
     Case(
-        "one of several deleted ranges",
+        "a key put in one of several deleted ranges",
         _TXN,
         _txn(delete(b"k", b"m"), delete(b"a", b"c"), delete(b"x"), delete(b"b", b"d"), put(b"cc")),
         EtcdError.DUPLICATE_KEY,
     ),
     Case(
-        "between several deleted ranges",
+        "keys put between several deleted ranges",
         _TXN,
         _txn(delete(b"k", b"m"), delete(b"a", b"c"), delete(b"x"), delete(b"b", b"d"), put(b"e"), put(b"d")),
         None,
     ),
     Case("a key deleted twice", _TXN, _txn(delete(b"a"), delete(b"a")), None),
     Case("a key put in both branches of a nested transaction", _TXN, _txn(nested([put(b"a")], [put(b"a")])), None),
-    Case("a key put inside and outside", _TXN, _txn(put(b"a"), nested([put(b"a")])), EtcdError.DUPLICATE_KEY),
     Case(
-        "a key put outside and in the other branch",
+        "a key put inside and outside a nested transaction",
+        _TXN,
+        _txn(put(b"a"), nested([put(b"a")])),
+        EtcdError.DUPLICATE_KEY,
+    ),
+    Case(
+        "a key put outside and in a nested failure branch",
         _TXN,
         _txn(put(b"a"), nested((), [put(b"a")])),
         EtcdError.DUPLICATE_KEY,
     ),
     Case(
-        "two nested ones with one key",
+        "a key put in two nested transactions",
         _TXN,
         _txn(nested([put(b"a")]), nested((), [put(b"a")])),
         EtcdError.DUPLICATE_KEY,
     ),
-    Case("put inside, deleted outside", _TXN, _txn(nested([put(b"b")]), delete(b"a", b"c")), EtcdError.DUPLICATE_KEY),
     Case(
-        "deleted inside, put outside", _TXN, _txn(put(b"b"), nested((), [delete(b"a", b"c")])), EtcdError.DUPLICATE_KEY
+        "a key put in a nested transaction and deleted outside",
+        _TXN,
+        _txn(nested([put(b"b")]), delete(b"a", b"c")),
+        EtcdError.DUPLICATE_KEY,
     ),
-    Case("put in a nested one, deleted in a later one", _TXN, _txn(nested([put(b"a")]), nested([delete(b"a")])), None),
     Case(
-        "deleted in a nested one, put in a later one",
+        "a key deleted in a nested transaction and put outside",
+        _TXN,
+        _txn(put(b"b"), nested((), [delete(b"a", b"c")])),
+        EtcdError.DUPLICATE_KEY,
+    ),
+    Case(
+        "a key put, then deleted, in sibling transactions",
+        _TXN,
+        _txn(nested([put(b"a")]), nested([delete(b"a")])),
+        None,
+    ),
+    Case(
+        "a key deleted, then put, in sibling transactions",
         _TXN,
         _txn(nested([delete(b"a")]), nested([put(b"a")])),
         EtcdError.DUPLICATE_KEY,
     ),
 )
-"""What is decided before consensus, by the request alone."""
+"""Cases whose outcome depends only on the request and is decided before consensus."""
 
-ANSWERS: Final = (
+EXECUTION_CASES: Final = (
     Case(
-        "a put that keeps the value of no key",
+        "ignore_value on a missing key",
         _PUT,
         pb.PutRequest(key=b"no", ignore_value=True),
         EtcdError.KEY_NOT_FOUND,
     ),
     Case(
-        "a put that keeps the lease of no key",
+        "ignore_lease on a missing key",
         _PUT,
         pb.PutRequest(key=b"no", ignore_lease=True),
         EtcdError.KEY_NOT_FOUND,
     ),
-    Case("a put under no lease", _PUT, pb.PutRequest(key=b"k", lease=7), EtcdError.LEASE_NOT_FOUND),
-    Case("a read of the future", _RANGE, pb.RangeRequest(key=b"k", revision=1 << 40), EtcdError.FUTURE_REVISION),
-    Case("a read of the future in a transaction", _TXN, _txn(read(revision=1 << 40)), EtcdError.FUTURE_REVISION),
-    Case("a compaction in the future", _COMPACT, pb.CompactionRequest(revision=1 << 40), EtcdError.FUTURE_REVISION),
-    Case("a compaction before the beginning", _COMPACT, pb.CompactionRequest(revision=-5), EtcdError.COMPACTED),
-    Case("a lease for ever", _GRANT, pb.LeaseGrantRequest(TTL=9_000_000_001), EtcdError.LEASE_TTL_TOO_LARGE),
-    Case("a large put", _PUT, pb.PutRequest(key=b"k", value=_LARGE[:-64]), None),
-    Case("a larger put", _PUT, pb.PutRequest(key=b"k", value=_LARGE), EtcdError.REQUEST_TOO_LARGE),
-    Case("a larger transaction", _TXN, _txn(put(b"k", value=_LARGE)), EtcdError.REQUEST_TOO_LARGE),
-    Case("a larger read", _RANGE, pb.RangeRequest(key=_LARGE), None),
+    Case("a put with an unknown lease", _PUT, pb.PutRequest(key=b"k", lease=7), EtcdError.LEASE_NOT_FOUND),
+    Case("a read at a future revision", _RANGE, pb.RangeRequest(key=b"k", revision=1 << 40), EtcdError.FUTURE_REVISION),
+    Case("a read at a future revision in a transaction", _TXN, _txn(read(revision=1 << 40)), EtcdError.FUTURE_REVISION),
+    Case(
+        "a compaction at a future revision", _COMPACT, pb.CompactionRequest(revision=1 << 40), EtcdError.FUTURE_REVISION
+    ),
+    Case("a compaction at a negative revision", _COMPACT, pb.CompactionRequest(revision=-5), EtcdError.COMPACTED),
+    Case(
+        "a lease TTL above the maximum", _GRANT, pb.LeaseGrantRequest(TTL=9_000_000_001), EtcdError.LEASE_TTL_TOO_LARGE
+    ),
+    Case("a put just below the size limit", _PUT, pb.PutRequest(key=b"k", value=_LARGE[:-64]), None),
+    Case("a put above the size limit", _PUT, pb.PutRequest(key=b"k", value=_LARGE), EtcdError.REQUEST_TOO_LARGE),
+    Case("a transaction above the size limit", _TXN, _txn(put(b"k", value=_LARGE)), EtcdError.REQUEST_TOO_LARGE),
+    Case("a read above the size limit", _RANGE, pb.RangeRequest(key=_LARGE), None),
 )
-"""What is decided by size or by the store."""
+"""Cases whose outcome depends on the size of the request or on the store."""

@@ -1,12 +1,13 @@
-"""python-etcd3's own test suite, unmodified, against a real etcd and against Quorate, three nodes each.
+"""Runs python-etcd3's unmodified test suite against three-node clusters of etcd and of Quorate.
 
-    python -m tests.support.etcd.python_etcd3            run both (some minutes) and write docs/compatibility.md
+    python -m tests.support.etcd.python_etcd3            run both (takes minutes) and update docs/compatibility.md
     python -m tests.support.etcd.python_etcd3 --print    only print the table
 
-The suite is that of the source distribution on PyPI, which `pip` fetches into a cache folder; nothing of it is
-committed.  It runs in an environment of its own, as it needs old releases of what it uses (PINS).  It wants three
-things of its cluster, all of which pifpaf would give it: a node at 127.0.0.1:2379; members that it finds by
-`--name pifpaf1` and `--name pifpaf2` in their command lines, which it stops and continues; and etcdctl.
+The suite comes from the source distribution on PyPI, which `pip` downloads into a cache directory, so none of it is
+committed. It runs in its own virtual environment because it needs old versions of its dependencies (`PINS`).
+
+The suite has three requirements that pifpaf normally meets: a node at 127.0.0.1:2379, members with `--name pifpaf1` and
+`--name pifpaf2` in their command lines, which it suspends and resumes, and etcdctl.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pathlib import Path
 
 from quorate.node.config.address import Address
 from quorate.node.config.config import render_config
-from tests.support.etcd.servers import Etcd, Peer, Quorate, environment
+from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment
 from tests.support.paths import DOCS
 
 DOCUMENT = DOCS / "compatibility.md"
@@ -31,14 +32,16 @@ BEGIN, END = "<!-- python-etcd3: generated -->\n", "<!-- /python-etcd3 -->\n"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-python-etcd3"
 RELEASE = "0.12.0"
 PINS = ("protobuf<3.21", "hypothesis<5", "pytest<8", "pytest-timeout", "tenacity<7", "grpcio", "mock", "six")
-"""The generated messages want protobuf 3; the tests' fixtures under `given` an old hypothesis; Lock an old tenacity."""
+"""The generated messages need protobuf 3, fixtures used with `given` need an old hypothesis, and `Lock` needs an old
+tenacity.
+"""
 CLIENT_PORT = 2379
-EACH_TEST_S = 120
-SUITE_S = 1200
+TEST_TIMEOUT_S = 120
+SUITE_TIMEOUT_S = 1200
 
 
 def prepare() -> tuple[Path, Path]:
-    """Fetch the suite and make its environment, once; (the suite's folder, its Python)."""
+    """Download the suite and create its environment, unless cached. Return its directory and its interpreter."""
     suite, python = CACHE / f"etcd3-{RELEASE}", CACHE / "environment" / "bin" / "python"
     if not python.exists():
         subprocess.run([sys.executable, "-m", "venv", CACHE / "environment"], check=True)
@@ -50,12 +53,20 @@ def prepare() -> tuple[Path, Path]:
     return suite, python
 
 
-def run_suite(peer: Peer, only: Sequence[str] = ()) -> dict[str, str]:
-    """Name of a test -> "passed", "failed" or "skipped"."""
+def run_suite(peer: EtcdApiCluster, only: Sequence[str] = ()) -> dict[str, str]:
+    """Run the suite against `peer`, and map each test name to "passed", "failed" or "skipped"."""
     suite, python = prepare()
-    with tempfile.TemporaryDirectory() as folder:
-        report = Path(folder) / "report.xml"
-        command: list[str | Path] = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--timeout={EACH_TEST_S}"]
+    with tempfile.TemporaryDirectory() as directory:
+        report = Path(directory) / "report.xml"
+        command: list[str | Path] = [
+            python,
+            "-m",
+            "pytest",
+            "-q",
+            "-p",
+            "no:cacheprovider",
+            f"--timeout={TEST_TIMEOUT_S}",
+        ]
         variables = {"PYTHON_ETCD_HTTP_URL": f"http://{peer.endpoints[0]}", "TEST_ETCD_VERSION": "v3.4"}
         finished = subprocess.run(
             [*command, f"--junitxml={report}", *(only or ["tests"])],
@@ -64,35 +75,35 @@ def run_suite(peer: Peer, only: Sequence[str] = ()) -> dict[str, str]:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=SUITE_S,
+            timeout=SUITE_TIMEOUT_S,
             check=False,
         )
         (CACHE / f"{peer.name}.log").write_text(finished.stdout)
-        return outcomes(report.read_text())
+        return parse_outcomes(report.read_text())
 
 
-def outcomes(report: str) -> dict[str, str]:
-    """From JUnit's XML.  A test whose fixture failed, before or behind it, has failed."""
-    found: dict[str, str] = {}
+def parse_outcomes(report: str) -> dict[str, str]:
+    """Parse a JUnit XML report. A test counts as failed if its setup or teardown failed."""
+    results: dict[str, str] = {}
     for case in ElementTree.fromstring(report).iter("testcase"):
         name = f"{case.get('classname', '').rpartition('.')[2]}.{case.get('name')}"
-        kinds = {child.tag for child in case}
-        outcome = "failed" if kinds & {"failure", "error"} else "skipped" if "skipped" in kinds else "passed"
-        found[name] = "failed" if "failed" in (outcome, found.get(name)) else outcome
-    return found
+        tags = {child.tag for child in case}
+        outcome = "failed" if tags & {"failure", "error"} else "skipped" if "skipped" in tags else "passed"
+        results[name] = "failed" if "failed" in (outcome, results.get(name)) else outcome
+    return results
 
 
-def etcd_for_the_suite(folder: Path) -> Etcd:
-    return Etcd(folder, 3, node_name="pifpaf", first_client_port=CLIENT_PORT)
+def make_etcd_cluster(directory: Path) -> Etcd:
+    return Etcd(directory, 3, node_name="pifpaf", first_client_port=CLIENT_PORT)
 
 
-def quorate_for_the_suite(folder: Path) -> Quorate:
-    """Its nodes read their settings by paths in which the suite finds the names that it looks for."""
-    peer = Quorate(folder, 3)
+def make_quorate_cluster(directory: Path) -> Quorate:
+    """Create a Quorate cluster whose configuration paths contain the `--name` arguments that the suite looks for."""
+    peer = Quorate(directory, 3)
     for node in peer.cluster.nodes:
-        by_name = folder / f"--name pifpaf{node.node}"
-        by_name.symlink_to(node.folder)
-        node.config_path = by_name / node.config_path.name
+        named_link = directory / f"--name pifpaf{node.node}"
+        named_link.symlink_to(node.folder)
+        node.config_path = named_link / node.config_path.name
         node.config = dataclasses.replace(node.config, name=f"pifpaf{node.node}")
         node.config_path.write_text(render_config(node.config))
     first = peer.cluster.nodes[0]
@@ -103,16 +114,20 @@ def quorate_for_the_suite(folder: Path) -> Quorate:
 
 
 def render(etcd: Mapping[str, str], quorate: Mapping[str, str]) -> str:
-    """The section of the document."""
+    """Render the generated section of the compatibility document."""
     rows = []
-    for name, theirs in etcd.items():
-        ours = quorate.get(name, "missing")
-        rows.append(f"| `{name}` | {theirs} | {ours} | {'' if ours in (theirs, 'passed') else '**differs**'} |")
-    both = sum(etcd[name] == quorate.get(name) == "passed" for name in etcd)
+    for name, etcd_result in etcd.items():
+        quorate_result = quorate.get(name, "missing")
+        rows.append(
+            f"| `{name}` | {etcd_result} | {quorate_result} | "
+            f"{'' if quorate_result in (etcd_result, 'passed') else '**differs**'} |"
+        )
+    passed_on_both = sum(etcd[name] == quorate.get(name) == "passed" for name in etcd)
     passed = sum(outcome == "passed" for outcome in etcd.values())
     return "\n".join(
         [
-            f"Of {len(etcd)} tests of python-etcd3 {RELEASE}, {passed} pass against etcd 3.4, and {both} of these "
+            f"Of {len(etcd)} tests of python-etcd3 {RELEASE}, {passed} pass against etcd 3.4, and {passed_on_both} of "
+            "these "
             "against Quorate.",
             "",
             "| test | etcd 3.4 | Quorate | why |",
@@ -124,7 +139,7 @@ def render(etcd: Mapping[str, str], quorate: Mapping[str, str]) -> str:
 
 
 def listed_as_passing(document: str) -> set[str]:
-    """The tests that the document says pass against Quorate."""
+    """Return the tests that the document lists as passing against Quorate."""
     cells = [line.split("|") for line in document.splitlines() if line.startswith("| `Test")]
     return {row[1].strip().strip("`") for row in cells if row[3].strip() == "passed"}
 
@@ -140,12 +155,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--print", action="store_true", help="only print the table")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="python-etcd3-") as folder:
-        with etcd_for_the_suite(Path(folder) / "etcd") as etcd:
-            theirs = run_suite(etcd)
-        with quorate_for_the_suite(Path(folder) / "quorate") as quorate:
-            ours = run_suite(quorate)
-    section = render(theirs, ours)
+    with tempfile.TemporaryDirectory(prefix="python-etcd3-") as directory:
+        with make_etcd_cluster(Path(directory) / "etcd") as etcd:
+            etcd_result = run_suite(etcd)
+        with make_quorate_cluster(Path(directory) / "quorate") as quorate:
+            quorate_result = run_suite(quorate)
+    section = render(etcd_result, quorate_result)
     if arguments.print:
         print(section)
     else:

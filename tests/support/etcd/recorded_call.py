@@ -1,4 +1,4 @@
-"""Calls that record what they are answered, for the parts of the door that need no server."""
+"""A fake call that records its responses, for testing frontend components without a server."""
 
 from __future__ import annotations
 
@@ -10,55 +10,55 @@ from google.protobuf.message import Message
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.security.principal import ANYBODY
+from quorate.security.principal import ANONYMOUS
 
 M = TypeVar("M", bound=Message)
 
 
 class RecordedCall:
-    """`quorate.net.grpc.api.Call`: the client's side says when it reads."""
+    """A fake `quorate.net.grpc.api.Call` that lets the test decide when the client reads."""
 
     def __init__(self) -> None:
         self.path = ""
         self.metadata: Mapping[str, str] = {}
         self.peer = "test"
-        self.principal = ANYBODY
+        self.principal = ANONYMOUS
         self.deadline_s: float | None = None
         self.sent: list[bytes] = []
         self.failure: tuple[Code, str] | None = None
         self.finished = False
-        self.reads = True
-        """False: what is sent waits."""
+        self.is_reading = True
+        """If false, sent messages accumulate as unsent bytes."""
         self.unsent = 0
-        self.most_unsent = 0
+        self.peak_unsent = 0
         self.handler: StreamHandler | None = None
-        """Told when the client reads again, or where the call fails."""
+        """Notified when the client reads again or the call fails."""
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return self.finished or self.failure is not None
 
     def reply(self, message: bytes) -> None:
         self.send(message)
         self.finish()
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
+    def reply_chunked(self, message: ChunkedMessage) -> None:
         self.reply(message.read_all())
 
     def fail(self, code: Code, message: str) -> None:
-        if not self.is_over:
+        if not self.is_done:
             self.failure = (code, message)
             if self.handler is not None:
-                self.handler.closed()
+                self.handler.on_close()
 
     def send(self, message: bytes) -> None:
-        if not self.is_over:
+        if not self.is_done:
             self.sent.append(message)
-            if not self.reads:
+            if not self.is_reading:
                 self.unsent += len(message)
-                self.most_unsent = max(self.most_unsent, self.unsent)
+                self.peak_unsent = max(self.peak_unsent, self.unsent)
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
+    def send_chunked(self, message: ChunkedMessage) -> None:
         self.send(message.read_all())
 
     def finish(self) -> None:
@@ -67,16 +67,16 @@ class RecordedCall:
     def unsent_bytes(self) -> int:
         return self.unsent
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
         return False
 
     def read_all(self) -> None:
-        """The client has read what was sent; it does not read on where `reads` is False."""
+        """Simulate the client reading everything sent so far. This does not change `is_reading`."""
         self.unsent = 0
         if self.handler is not None:
-            self.handler.writable()
+            self.handler.on_writable()
 
-    def take(self, kind: type[M]) -> list[M]:
-        """What was sent since the last time."""
+    def take(self, response_type: type[M]) -> list[M]:
+        """Parse and return the messages sent since the previous call."""
         sent, self.sent = self.sent, []
-        return [kind.FromString(message) for message in sent]
+        return [response_type.FromString(message) for message in sent]

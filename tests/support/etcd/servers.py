@@ -1,9 +1,9 @@
-"""Servers that speak etcd's API, as real processes: etcd itself (Debian's `etcd-server`), and Quorate beside it.
+"""Runs etcd (Debian's `etcd-server`) and Quorate as real processes that serve etcd's API.
 
-    with Etcd(folder, nodes=3) as etcd, Quorate(folder, nodes=3) as quorate:
+    with Etcd(directory, nodes=3) as etcd, Quorate(directory, nodes=3) as quorate:
         etcd.endpoints, quorate.endpoints   # ["127.0.0.1:23791", ...]
 
-Tests that compare ask for etcd by `require_etcd`, which skips them and says so where it is not installed.
+Tests that compare Quorate with etcd call `require_etcd`, which skips them if etcd is not installed.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ LOG_TAIL_CHARACTERS = 4000
 
 
 def require_etcd(*programs: str) -> None:
-    """Skip the test, loudly, where one of the programs is missing."""
+    """Skip the test with a conspicuous reason if one of `programs` is not installed."""
     for program in programs or ("etcd", "etcdctl"):
         if shutil.which(program) is None:
             pytest.skip(f"NOT COMPARED WITH ETCD: no {program}; install Debian's packages etcd-server and etcd-client")
 
 
-class Peer(Protocol):
-    """A cluster that serves etcd's API."""
+class EtcdApiCluster(Protocol):
+    """A cluster that serves etcd's API, either etcd itself or Quorate."""
 
     name: str
 
     @property
     def endpoints(self) -> list[str]:
-        """host:port of each node, in the order of the nodes."""
+        """The host:port address of each node, in node order."""
         ...
 
 
 class Etcd:
-    """A cluster of the real etcd on loopback.  It does not sync its log: nothing here pulls the plug.
+    """A real etcd cluster on the loopback interface, with fsync disabled because no test simulates a power failure.
 
-    Nodes get a signal when the thread that started them ends, so none outlives it.
+    The nodes are killed when the thread that started them exits, so they cannot outlive it.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: int = 1,
         *,
         node_name: str = "etcd",
@@ -62,29 +62,29 @@ class Etcd:
     ) -> None:
         self.name = "etcd"
         self._ports = PortReservation()
-        client, peer = self._ports.take(nodes), self._ports.take(nodes)
+        client_ports, peer_ports = self._ports.take(nodes), self._ports.take(nodes)
         if first_client_port is not None:
-            client[0] = first_client_port
-        self.endpoints = [f"127.0.0.1:{port}" for port in client]
-        self._logs = [folder / f"{node_name}{node}.log" for node in range(nodes)]
+            client_ports[0] = first_client_port
+        self.endpoints = [f"127.0.0.1:{port}" for port in client_ports]
+        self._logs = [directory / f"{node_name}{node}.log" for node in range(nodes)]
         names = [f"{node_name}{node}" for node in range(nodes)]
-        members = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peer, strict=True))
-        bound_to_us = [] if shutil.which("setpriv") is None else ["setpriv", "--pdeathsig", "KILL"]
+        members = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peer_ports, strict=True))
+        kill_with_parent = [] if shutil.which("setpriv") is None else ["setpriv", "--pdeathsig", "KILL"]
         self._commands = [
             [
-                *(*bound_to_us, program, "--name", names[node], "--data-dir", str(folder / names[node])),
+                *(*kill_with_parent, program, "--name", names[node], "--data-dir", str(directory / names[node])),
                 *("--listen-client-urls", f"http://{self.endpoints[node]}"),
                 *("--advertise-client-urls", f"http://{self.endpoints[node]}"),
-                *("--listen-peer-urls", f"http://127.0.0.1:{peer[node]}"),
-                *("--initial-advertise-peer-urls", f"http://127.0.0.1:{peer[node]}"),
-                *("--initial-cluster", members, "--initial-cluster-token", str(folder)),
+                *("--listen-peer-urls", f"http://127.0.0.1:{peer_ports[node]}"),
+                *("--initial-advertise-peer-urls", f"http://127.0.0.1:{peer_ports[node]}"),
+                *("--initial-cluster", members, "--initial-cluster-token", str(directory)),
                 "--unsafe-no-fsync",
                 *options,
             ]
             for node in range(nodes)
         ]
         self.processes: list[subprocess.Popen[bytes]] = []
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
 
     def __enter__(self) -> Etcd:
         try:
@@ -93,7 +93,7 @@ class Etcd:
                     self.processes.append(
                         subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment())
                     )
-            eventually(self._is_ready, "every node of etcd serves")
+            eventually(self._is_ready, "every etcd node is healthy")
         except BaseException:
             self.__exit__()
             raise
@@ -101,8 +101,8 @@ class Etcd:
 
     def _is_ready(self) -> bool:
         for process, path in zip(self.processes, self._logs, strict=True):
-            assert process.poll() is None, f"etcd ended:\n{path.read_text(errors='replace')[-LOG_TAIL_CHARACTERS:]}"
-        return all(map(health, self.endpoints))
+            assert process.poll() is None, f"etcd exited:\n{path.read_text(errors='replace')[-LOG_TAIL_CHARACTERS:]}"
+        return all(map(is_healthy, self.endpoints))
 
     def __exit__(self, *reason: object) -> None:
         for process in self.processes:
@@ -113,11 +113,13 @@ class Etcd:
 
 
 class Quorate:
-    """Nodes of Quorate as their users run them, with the etcd service."""
+    """A cluster of Quorate processes with the etcd service enabled."""
 
-    def __init__(self, folder: Path, nodes: int = 1, settings: Mapping[str, Mapping[str, int]] | None = None) -> None:
+    def __init__(
+        self, directory: Path, nodes: int = 1, settings: Mapping[str, Mapping[str, int]] | None = None
+    ) -> None:
         self.name = "Quorate"
-        self.cluster = Cluster(folder, nodes, settings, services=["etcd"])
+        self.cluster = Cluster(directory, nodes, settings, services=["etcd"])
 
     @property
     def endpoints(self) -> list[str]:
@@ -135,34 +137,34 @@ class Quorate:
         self.cluster.close()
 
 
-def health(endpoint: str) -> bool:
-    """Whether a node of etcd can read linearizably."""
+def is_healthy(endpoint: str) -> bool:
+    """Return whether an etcd node can serve linearizable reads."""
     try:
-        with urllib.request.urlopen(f"http://{endpoint}/health", timeout=5) as answer:
-            return bool(json.load(answer)["health"] == "true")
+        with urllib.request.urlopen(f"http://{endpoint}/health", timeout=5) as response:
+            return bool(json.load(response)["health"] == "true")
     except (OSError, HTTPException, ValueError):
         return False
 
 
 def environment() -> dict[str, str]:
-    """Ours, without the variables that etcd and etcdctl take for options."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}
-    return {**kept, "ETCDCTL_API": "3"}
+    """Return this process's environment without the variables that etcd and etcdctl read as options."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}
+    return {**inherited, "ETCDCTL_API": "3"}
 
 
 def etcdctl(
-    endpoints: Sequence[str], *arguments: str, stdin: str = "", within_s: float = 60.0, program: str = "etcdctl"
+    endpoints: Sequence[str], *arguments: str, stdin: str = "", timeout_s: float = 60.0, program: str = "etcdctl"
 ) -> subprocess.CompletedProcess[str]:
-    """Run etcdctl to its end."""
+    """Run etcdctl to completion."""
     command = [program, "--endpoints", ",".join(endpoints), *arguments]
     return subprocess.run(
-        command, input=stdin, capture_output=True, text=True, timeout=within_s, env=environment(), check=False
+        command, input=stdin, capture_output=True, text=True, timeout=timeout_s, env=environment(), check=False
     )
 
 
 @contextlib.contextmanager
 def running_etcdctl(endpoints: Sequence[str], *arguments: str) -> Iterator[subprocess.Popen[Any]]:
-    """etcdctl with pipes for its input and output, unbuffered; killed at the end if it runs still."""
+    """Start etcdctl with pipes for its input and output, and kill it on exit if it is still running."""
     command = ["etcdctl", "--endpoints", ",".join(endpoints), *arguments]
     process = subprocess.Popen(
         command,

@@ -1,6 +1,7 @@
-"""The store as it would be if memory and time did not matter: a whole copy of all keys for every revision.
+"""A reference model of the store that keeps a full copy of all keys for every revision.
 
-Written from etcd's documentation and its observed answers, to be obviously right; it shares no code with the store.
+It is based on etcd's documentation and observed responses, and favors obvious correctness over efficiency. It shares no
+code with the store.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ Response = (
 
 
 class KeyValue(NamedTuple):
+    """One version of a key."""
+
     key: bytes
     value: bytes
     create_revision: int
@@ -37,18 +40,22 @@ class KeyValue(NamedTuple):
 
 
 class Lease(NamedTuple):
+    """A granted lease. The epoch distinguishes grants that reuse an ID."""
+
     ttl_s: int
-    generation: int
+    epoch: int
 
 
 State = dict[bytes, KeyValue]
-NOTHING = KeyValue(b"", b"", 0, 0, 0, 0)
+MISSING_KEY = KeyValue(b"", b"", 0, 0, 0, 0)
 SORT_FIELDS = ["key", "version", "create_revision", "mod_revision", "value"]
 COMPARE_FIELDS = ["version", "create_revision", "mod_revision", "value", "lease"]
 COMPARE_RESULTS = [operator.eq, operator.gt, operator.lt, operator.ne]
 
 
-class Refusal(Exception):
+class ModelError(Exception):
+    """The model rejected a request with an etcd error."""
+
     def __init__(self, error: EtcdError) -> None:
         super().__init__(error.message)
         self.error = error
@@ -60,34 +67,38 @@ def in_range(key: bytes, request_key: bytes, range_end: bytes) -> bool:
     return request_key <= key and (range_end == b"\0" or key < range_end)
 
 
-class Model:
+class StoreModel:
+    """A simple, inefficient implementation of etcd's key-value and lease operations."""
+
     def __init__(self) -> None:
         self.states: list[State] = [{}, {}]
-        """By revision."""
+        """All keys, indexed by revision."""
         self.changes: list[list[KeyValue]] = [[], []]
-        """By revision; a deletion has version 0."""
+        """The changes, indexed by revision. A deletion has version 0."""
         self.compacted = -1
         self.leases: dict[int, Lease] = {}
         self.grants = 0
-        self.now: State = {}
-        """At the next revision, while a command is done."""
-        self.new: list[KeyValue] = []
+        self.pending_state: State = {}
+        """The state at the next revision, while a command is being applied."""
+        self.pending_changes: list[KeyValue] = []
 
     @property
     def revision(self) -> int:
         return len(self.states) - 1
 
-    # --- what is asked ---
+    # --- Queries -------------
 
     def all_changes(self, from_revision: int) -> Iterator[KeyValue]:
         for revision in range(max(from_revision, 0), self.revision + 1):
             for change in self.changes[revision]:
-                # What compaction forgets, it forgets of the revisions before its own.
+                # Compaction only discards changes that are older than the compaction revision.
                 if revision >= self.compacted or self.states[self.compacted].get(change.key) is change:
                     yield change
 
     def size_bytes(self) -> int:
-        """What the compacted revision did and is not there any more at it is remembered, and counts for nothing."""
+        """Return the store's size. Changes that the compaction revision both made and removed are kept but not
+        counted.
+        """
         at_compaction = self.states[self.compacted] if self.compacted > 0 else {}
         counted = (
             kv for kv in self.all_changes(0) if kv.mod_revision > self.compacted or at_compaction.get(kv.key) is kv
@@ -98,85 +109,85 @@ class Model:
         return {kv.key for kv in self.states[-1].values() if kv.lease == lease}
 
     def range(self, request: pb.RangeRequest) -> pb.RangeResponse:
-        self.now, self.new = self.states[-1], []
+        self.pending_state, self.pending_changes = self.states[-1], []
         return self._range(request)
 
     def _range(self, request: pb.RangeRequest) -> pb.RangeResponse:
-        current = self.revision + bool(self.new)
+        current = self.revision + bool(self.pending_changes)
         if request.revision > current:
-            raise Refusal(EtcdError.FUTURE_REVISION)
+            raise ModelError(EtcdError.FUTURE_REVISION)
         if 0 < request.revision < self.compacted:
-            raise Refusal(EtcdError.COMPACTED)
-        is_present = request.revision <= 0 or request.revision == current
-        state = self.now if is_present else self.states[request.revision]
-        found = sorted(kv for kv in state.values() if in_range(kv.key, request.key, request.range_end))
-        response = pb.RangeResponse(header=pb.ResponseHeader(revision=current), count=len(found))
+            raise ModelError(EtcdError.COMPACTED)
+        is_current = request.revision <= 0 or request.revision == current
+        state = self.pending_state if is_current else self.states[request.revision]
+        matches = sorted(kv for kv in state.values() if in_range(kv.key, request.key, request.range_end))
+        response = pb.RangeResponse(header=pb.ResponseHeader(revision=current), count=len(matches))
         if request.count_only:
             return response
         if request.max_mod_revision:
-            found = [kv for kv in found if kv.mod_revision <= request.max_mod_revision]
+            matches = [kv for kv in matches if kv.mod_revision <= request.max_mod_revision]
         if request.min_mod_revision:
-            found = [kv for kv in found if kv.mod_revision >= request.min_mod_revision]
+            matches = [kv for kv in matches if kv.mod_revision >= request.min_mod_revision]
         if request.max_create_revision:
-            found = [kv for kv in found if kv.create_revision <= request.max_create_revision]
+            matches = [kv for kv in matches if kv.create_revision <= request.max_create_revision]
         if request.min_create_revision:
-            found = [kv for kv in found if kv.create_revision >= request.min_create_revision]
+            matches = [kv for kv in matches if kv.create_revision >= request.min_create_revision]
         field = operator.attrgetter(SORT_FIELDS[request.sort_target])
-        found.sort(key=field, reverse=request.sort_order == pb.RangeRequest.DESCEND)
-        if 0 < request.limit < len(found):
-            found, response.more = found[: request.limit], True
+        matches.sort(key=field, reverse=request.sort_order == pb.RangeRequest.DESCEND)
+        if 0 < request.limit < len(matches):
+            matches, response.more = matches[: request.limit], True
         if request.keys_only:
-            found = [kv._replace(value=b"") for kv in found]
-        response.kvs.extend(kv.message() for kv in found)
+            matches = [kv._replace(value=b"") for kv in matches]
+        response.kvs.extend(kv.message() for kv in matches)
         return response
 
-    # --- what is done ---
+    # --- Commands -------------
 
     def put(self, request: pb.PutRequest) -> pb.PutResponse:
         self._begin()
         if request.lease and request.lease not in self.leases:
-            raise Refusal(EtcdError.LEASE_NOT_FOUND)
+            raise ModelError(EtcdError.LEASE_NOT_FOUND)
         self._check_put(request)
         response = self._put(request)
-        self._end()
+        self._commit()
         return response
 
     def delete_range(self, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
         self._begin()
         response = self._delete_range(request)
-        self._end()
+        self._commit()
         return response
 
     def txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
         self._begin()
-        ways: list[bool] = []
-        for put in self._choose(request, ways):
+        branches: list[bool] = []
+        for put in self._select_branches(request, branches):
             if isinstance(put, pb.PutRequest):
                 self._check_put(put)
                 if put.lease and put.lease not in self.leases:
-                    raise Refusal(EtcdError.LEASE_NOT_FOUND)
-        for range_ in self._choose(request, []):
+                    raise ModelError(EtcdError.LEASE_NOT_FOUND)
+        for range_ in self._select_branches(request, []):
             if isinstance(range_, pb.RangeRequest) and range_.revision:
                 if range_.revision > self.revision:
-                    raise Refusal(EtcdError.FUTURE_REVISION)
+                    raise ModelError(EtcdError.FUTURE_REVISION)
                 if range_.revision < self.compacted:
-                    raise Refusal(EtcdError.COMPACTED)
-        response = self._run(request, ways)
-        self._end()
+                    raise ModelError(EtcdError.COMPACTED)
+        response = self._run(request, branches)
+        self._commit()
         response.header.revision = self.revision
         return response
 
     def compact(self, request: pb.CompactionRequest) -> pb.CompactionResponse:
         if request.revision <= self.compacted:
-            raise Refusal(EtcdError.COMPACTED)
+            raise ModelError(EtcdError.COMPACTED)
         if request.revision > self.revision:
-            raise Refusal(EtcdError.FUTURE_REVISION)
+            raise ModelError(EtcdError.FUTURE_REVISION)
         self.compacted = request.revision
         return pb.CompactionResponse(header=pb.ResponseHeader(revision=self.revision))
 
     def grant(self, lease: int, ttl_s: int) -> pb.LeaseGrantResponse:
         if lease in self.leases:
-            raise Refusal(EtcdError.LEASE_EXISTS)
+            raise ModelError(EtcdError.LEASE_EXISTS)
         self.grants += 1
         self.leases[lease] = Lease(max(2, ttl_s), self.grants)
         header = pb.ResponseHeader(revision=self.revision)
@@ -184,86 +195,90 @@ class Model:
 
     def revoke(self, lease: int) -> pb.LeaseRevokeResponse:
         if lease not in self.leases:
-            raise Refusal(EtcdError.LEASE_NOT_FOUND)
+            raise ModelError(EtcdError.LEASE_NOT_FOUND)
         self._begin()
         for key in sorted(self.keys_of(lease)):
             self._delete_range(pb.DeleteRangeRequest(key=key))
-        self._end()
+        self._commit()
         del self.leases[lease]
         return pb.LeaseRevokeResponse(header=pb.ResponseHeader(revision=self.revision))
 
-    def expire(self, lease: int, generation: int) -> pb.LeaseRevokeResponse:
-        if lease in self.leases and self.leases[lease].generation == generation:
+    def expire(self, lease: int, epoch: int) -> pb.LeaseRevokeResponse:
+        if lease in self.leases and self.leases[lease].epoch == epoch:
             return self.revoke(lease)
         return pb.LeaseRevokeResponse(header=pb.ResponseHeader(revision=self.revision))
 
-    # --- steps of it ---
+    # --- Command internals -------------
 
     def _begin(self) -> None:
-        self.now, self.new = dict(self.states[-1]), []
+        self.pending_state, self.pending_changes = dict(self.states[-1]), []
 
-    def _end(self) -> None:
-        if self.new:
-            self.states.append(self.now)
-            self.changes.append(self.new)
-        self.new = []
+    def _commit(self) -> None:
+        if self.pending_changes:
+            self.states.append(self.pending_state)
+            self.changes.append(self.pending_changes)
+        self.pending_changes = []
 
     def _check_put(self, request: pb.PutRequest) -> None:
         if (request.ignore_value or request.ignore_lease) and request.key not in self.states[-1]:
-            raise Refusal(EtcdError.KEY_NOT_FOUND)
+            raise ModelError(EtcdError.KEY_NOT_FOUND)
 
     def _put(self, request: pb.PutRequest) -> pb.PutResponse:
         revision = self.revision + 1
-        before = self.now.get(request.key)
-        value = before.value if before and request.ignore_value else request.value
-        lease = before.lease if before and request.ignore_lease else request.lease
-        create_revision, version = (before.create_revision, before.version + 1) if before else (revision, 1)
-        made = KeyValue(request.key, value, create_revision, revision, version, lease)
-        self.now[request.key] = made
-        self.new.append(made)
-        prev_kv = before.message() if before and request.prev_kv else None
+        previous = self.pending_state.get(request.key)
+        value = previous.value if previous and request.ignore_value else request.value
+        lease = previous.lease if previous and request.ignore_lease else request.lease
+        create_revision, version = (previous.create_revision, previous.version + 1) if previous else (revision, 1)
+        kv = KeyValue(request.key, value, create_revision, revision, version, lease)
+        self.pending_state[request.key] = kv
+        self.pending_changes.append(kv)
+        prev_kv = previous.message() if previous and request.prev_kv else None
         return pb.PutResponse(header=pb.ResponseHeader(revision=revision), prev_kv=prev_kv)
 
     def _delete_range(self, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-        deleted = sorted(kv for kv in self.now.values() if in_range(kv.key, request.key, request.range_end))
+        deleted = sorted(kv for kv in self.pending_state.values() if in_range(kv.key, request.key, request.range_end))
         for kv in deleted:
-            del self.now[kv.key]
-            self.new.append(KeyValue(kv.key, b"", 0, self.revision + 1, 0, 0))
+            del self.pending_state[kv.key]
+            self.pending_changes.append(KeyValue(kv.key, b"", 0, self.revision + 1, 0, 0))
         response = pb.DeleteRangeResponse(deleted=len(deleted))
-        response.header.revision = self.revision + bool(self.new)
+        response.header.revision = self.revision + bool(self.pending_changes)
         if request.prev_kv:
             response.prev_kvs.extend(kv.message() for kv in deleted)
         return response
 
-    def _holds(self, compare: pb.Compare) -> bool:
-        found = [kv for kv in self.states[-1].values() if in_range(kv.key, compare.key, compare.range_end)]
-        if not found and compare.target == pb.Compare.VALUE:
+    def _evaluate_compare(self, compare: pb.Compare) -> bool:
+        matches = [kv for kv in self.states[-1].values() if in_range(kv.key, compare.key, compare.range_end)]
+        if not matches and compare.target == pb.Compare.VALUE:
             return False
         field = COMPARE_FIELDS[compare.target]
-        holds = COMPARE_RESULTS[compare.result]
-        return all(holds(getattr(kv, field), getattr(compare, field)) for kv in found or [NOTHING])
+        comparator = COMPARE_RESULTS[compare.result]
+        return all(comparator(getattr(kv, field), getattr(compare, field)) for kv in matches or [MISSING_KEY])
 
-    def _choose(self, request: pb.TxnRequest, ways: list[bool]) -> Iterator[pb.PutRequest | pb.RangeRequest]:
-        """Puts and ranges on the way; `ways` gets the outcomes of all compares, from outside to inside."""
-        ways.append(all(self._holds(compare) for compare in request.compare))
-        for operation in request.success if ways[-1] else request.failure:
+    def _select_branches(
+        self, request: pb.TxnRequest, branches: list[bool]
+    ) -> Iterator[pb.PutRequest | pb.RangeRequest]:
+        """Yield the puts and ranges that will run, and append each comparison outcome to `branches`, outermost
+        first.
+        """
+        branches.append(all(self._evaluate_compare(compare) for compare in request.compare))
+        for operation in request.success if branches[-1] else request.failure:
             if operation.HasField("request_txn"):
-                yield from self._choose(operation.request_txn, ways)
+                yield from self._select_branches(operation.request_txn, branches)
             elif operation.HasField("request_put"):
                 yield operation.request_put
             elif operation.HasField("request_range"):
                 yield operation.request_range
 
-    def _run(self, request: pb.TxnRequest, ways: list[bool]) -> pb.TxnResponse:
-        response = pb.TxnResponse(header=pb.ResponseHeader(), succeeded=ways.pop(0))
+    def _run(self, request: pb.TxnRequest, branches: list[bool]) -> pb.TxnResponse:
+        response = pb.TxnResponse(header=pb.ResponseHeader(), succeeded=branches.pop(0))
         for operation in request.success if response.succeeded else request.failure:
-            answer = response.responses.add()
+            operation_response = response.responses.add()
             if operation.HasField("request_txn"):
-                answer.response_txn.CopyFrom(self._run(operation.request_txn, ways))
+                operation_response.response_txn.CopyFrom(self._run(operation.request_txn, branches))
             elif operation.HasField("request_put"):
-                answer.response_put.CopyFrom(self._put(operation.request_put))
+                operation_response.response_put.CopyFrom(self._put(operation.request_put))
             elif operation.HasField("request_range"):
-                answer.response_range.CopyFrom(self._range(operation.request_range))
+                operation_response.response_range.CopyFrom(self._range(operation.request_range))
             else:
-                answer.response_delete_range.CopyFrom(self._delete_range(operation.request_delete_range))
+                operation_response.response_delete_range.CopyFrom(self._delete_range(operation.request_delete_range))
         return response

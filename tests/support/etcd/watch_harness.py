@@ -1,6 +1,7 @@
-"""Watches over a real store, without server or cluster: `Bench` applies batches, its `Client`s read when they are told.
+"""A harness for testing watches on a real store, without a server or a cluster.
 
-Watches catch up in turns of the loop, so tests say how many turns there are.
+`WatchHarness` applies batches, and each `WatchClient` reads only when the test says so. Watches catch up over several
+event loop iterations, so tests control the number of iterations.
 """
 
 from __future__ import annotations
@@ -16,30 +17,30 @@ from quorate.services.etcd.mvcc.key_value import Version
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.services.etcd.watch import Watching
+from quorate.services.etcd.watch import WatchManager
 from quorate.services.etcd.watch.stream import WatchStream
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.recorded_call import RecordedCall
-from tests.support.etcd.store_helpers import callers_of
+from tests.support.etcd.store_helpers import make_authenticator
 
-ENOUGH_TURNS = 300
+SETTLE_ITERATIONS = 300
 
 
 class CountingStore(Store):
-    """Counts what is read for watches."""
+    """A store that counts the reads made on behalf of watches."""
 
     def __init__(self) -> None:
         super().__init__()
         self.versions_read = 0
-        self.looked_before = 0
+        self.previous_version_lookups = 0
 
-    def changes(self, from_revision: int) -> Iterator[Version]:
-        for version in super().changes(from_revision):
+    def changes_since(self, from_revision: int) -> Iterator[Version]:
+        for version in super().changes_since(from_revision):
             self.versions_read += 1
             yield version
 
     def version_before(self, version: Version) -> Version | None:
-        self.looked_before += 1
+        self.previous_version_lookups += 1
         return super().version_before(version)
 
 
@@ -60,46 +61,48 @@ def compact(revision: int) -> bytes:
     return commands.COMPACT + pb.CompactionRequest(revision=revision).SerializeToString()
 
 
-def creation(key: bytes, **fields: Any) -> pb.WatchRequest:
+def create_request(key: bytes, **fields: Any) -> pb.WatchRequest:
     return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key, **fields))
 
 
-class Client:
-    """One Watch call."""
+class WatchClient:
+    """The client side of one Watch call."""
 
-    def __init__(self, bench: Bench, peer: str) -> None:
-        self._bench = bench
+    def __init__(self, harness: WatchHarness, peer: str) -> None:
+        self._harness = harness
         self.call = RecordedCall()
         self.call.peer = peer
-        self.stream: WatchStream = bench.watching.open(self.call)
+        self.stream: WatchStream = harness.manager.open(self.call)
         self.call.handler = self.stream
 
     def create(self, key: bytes = b"", **fields: Any) -> None:
-        self._ask(creation(key, **fields))
+        self._send(create_request(key, **fields))
 
     def cancel(self, watch_id: int) -> None:
-        self._ask(pb.WatchRequest(cancel_request=pb.WatchCancelRequest(watch_id=watch_id)))
+        self._send(pb.WatchRequest(cancel_request=pb.WatchCancelRequest(watch_id=watch_id)))
 
-    def ask_for_progress(self) -> None:
-        self._ask(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+    def request_progress(self) -> None:
+        self._send(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
 
-    def _ask(self, request: pb.WatchRequest) -> None:
-        self._bench.do(lambda: self.stream.message(request.SerializeToString()))
+    def _send(self, request: pb.WatchRequest) -> None:
+        self._harness.call_in_loop(lambda: self.stream.on_message(request.SerializeToString()))
 
     def close(self) -> None:
-        self._bench.do(self.stream.closed)
+        self._harness.call_in_loop(self.stream.on_close)
 
     def read(self) -> None:
-        """Read all that was sent."""
-        self._bench.do(self.call.read_all)
+        """Read everything that has been sent."""
+        self._harness.call_in_loop(self.call.read_all)
 
-    def responses(self, turns: int = ENOUGH_TURNS) -> list[pb.WatchResponse]:
-        """What came since the last time."""
-        self._bench.turns(turns)
+    def responses(self, iterations: int = SETTLE_ITERATIONS) -> list[pb.WatchResponse]:
+        """Run the event loop and return the responses received since the previous call."""
+        self._harness.run_iterations(iterations)
         return self.call.take(pb.WatchResponse)
 
     def events(self) -> list[tuple[int, bytes, bytes]]:
-        """(revision, key, value) of each event that came since the last time; the value of a deletion is b"-"."""
+        """Return (revision, key, value) for each event received since the previous call. A deletion has the value
+        b"-".
+        """
         return [event for response in self.responses() for event in events_of(response)]
 
 
@@ -110,69 +113,75 @@ def events_of(response: pb.WatchResponse) -> list[tuple[int, bytes, bytes]]:
     ]
 
 
-class Bench:
+class WatchHarness:
+    """A store and a `WatchManager` on an event loop that runs only on demand."""
+
     def __init__(self, **options: Any) -> None:
         self._loop = asyncio.new_event_loop()
         self.errors: list[dict[str, Any]] = []
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
         self.store = CountingStore()
-        self.watching = Watching(self.store, HeaderWriter(1, 2), callers_of(self.store), EtcdOptions(**options))
+        self.manager = WatchManager(
+            self.store, HeaderWriter(1, 2), make_authenticator(self.store), EtcdOptions(**options)
+        )
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         self._loop.run_until_complete(asyncio.wait_for(work, 5))
 
-    def do(self, act: Callable[[], object]) -> None:
-        """In the loop, without a turn."""
+    def call_in_loop(self, action: Callable[[], object]) -> None:
+        """Call `action` inside the event loop, without running additional iterations."""
 
         async def work() -> None:
-            act()
+            action()
 
         self._loop.run_until_complete(work())
 
-    def turns(self, count: int, measure: Callable[[], int] | None = None) -> list[int]:
-        """What each added to the measure: how many versions were read, where nothing else is asked for."""
-        added: list[int] = []
+    def run_iterations(self, count: int, measure: Callable[[], int] | None = None) -> list[int]:
+        """Run `count` iterations and return how much each increased `measure`, by default the number of versions
+        read.
+        """
+        deltas: list[int] = []
 
         async def work() -> None:
-            before = now()
+            latest = sample()
             for _ in range(count):
                 await asyncio.sleep(0)
-                before, after = now(), before
-                added.append(before - after)
+                latest, previous = sample(), latest
+                deltas.append(latest - previous)
 
-        now = measure or (lambda: self.store.versions_read)
+        sample = measure or (lambda: self.store.versions_read)
         self._loop.run_until_complete(work())
-        return added
+        return deltas
 
-    def open(self, peer: str = "test") -> Client:
-        return Client(self, peer)
+    def open(self, peer: str = "test") -> WatchClient:
+        return WatchClient(self, peer)
 
     def apply(self, *batch: bytes) -> Sequence[Result]:
         results: list[Result] = []
 
         def apply() -> None:
             while len(results) < len(batch):
-                done = self.store.apply(batch[len(results) :], 0)
-                results.extend(done)
-                if done:
-                    self.watching.advance()
+                applied = self.store.apply(batch[len(results) :], 0)
+                results.extend(applied)
+                if applied:
+                    self.manager.on_applied()
 
-        self.do(apply)
+        self.call_in_loop(apply)
         return results
 
-    def replace_by(self, other: Bench) -> None:
-        """Another replica's snapshot takes the place of the store."""
+    def restore_from(self, other: WatchHarness) -> None:
+        """Replace the store's contents with a snapshot of another replica."""
         loader = self.store.restore()
         snapshot = other.store.snapshot()
-        for slice_ in snapshot:
-            loader.feed(slice_)
+        for chunk in snapshot:
+            loader.feed(chunk)
         snapshot.close()
 
         def finish() -> None:
             loader.finish()
-            self.watching.restored()
+            self.manager.on_restored()
 
-        self.do(finish)
+        self.call_in_loop(finish)
 
     def close(self) -> None:
         self._loop.close()
@@ -180,9 +189,9 @@ class Bench:
 
 
 @contextmanager
-def bench(**options: Any) -> Iterator[Bench]:
-    it = Bench(**options)
+def watch_harness(**options: Any) -> Iterator[WatchHarness]:
+    harness = WatchHarness(**options)
     try:
-        yield it
+        yield harness
     finally:
-        it.close()
+        harness.close()

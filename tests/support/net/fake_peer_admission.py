@@ -1,4 +1,4 @@
-"""A node's gate for tests of what stands before it: it remembers data folders, and what it was told."""
+"""A fake of a node's peer admission check, for handshake and transport tests."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from random import Random
 from typing import Any
 
 from quorate.net.peer.handshake import Handshake, LocalIdentity, NodeTls, PeerIdentity
-from quorate.net.peer.handshake_messages import HandshakeRefused, RefusalCode
-from quorate.net.peer.shared_secret_auth import Secret
+from quorate.net.peer.handshake_messages import HandshakeError, RejectionCode
+from quorate.net.peer.shared_secret_auth import SharedSecret
 
 
 def incarnation(node: int) -> str:
@@ -16,15 +16,17 @@ def incarnation(node: int) -> str:
 
 
 def identity(node: int, /, **changes: Any) -> LocalIdentity:
-    """Of a member of the cluster "orders", but for `changes`."""
-    proper = LocalIdentity(
+    """Return the identity of a member of the cluster "orders", with `changes` applied."""
+    default = LocalIdentity(
         "orders", "raft", node, incarnation(node), f"10.0.0.{node + 1}:7400", f"10.0.0.{node + 1}:80"
     )
-    return dataclasses.replace(proper, **changes)
+    return dataclasses.replace(default, **changes)
 
 
-class RememberingGate:
-    """Lets `members` in, each under the incarnation that it came with first, or all where None."""
+class FakePeerAdmission:
+    """Admits `members` (any node if `None`), pins each to its first incarnation, and records admissions and
+    rejections.
+    """
 
     def __init__(
         self,
@@ -35,29 +37,29 @@ class RememberingGate:
         tls: NodeTls | None = None,
     ) -> None:
         self.identity = local
-        self.secret = Secret(secret, Random(local.node)) if secret is not None else None
+        self.secret = SharedSecret(secret, Random(local.node)) if secret is not None else None
         self.tls = tls
         self.members = members
-        self.folders: dict[int, str] = {}
+        self.incarnations: dict[int, str] = {}
         self.admitted: list[PeerIdentity] = []
-        self.refusals: list[tuple[int, RefusalCode, str, str]] = []
+        self.rejections: list[tuple[int, RejectionCode, str, str]] = []
 
     @property
     def handshake(self) -> Handshake:
         return Handshake(self, self.secret, self.tls)
 
-    def local(self) -> LocalIdentity:
+    def local_identity(self) -> LocalIdentity:
         return self.identity
 
     def admit(self, peer: PeerIdentity) -> None:
         if self.members is not None and peer.node not in self.members:
-            raise HandshakeRefused(f"node {peer.node} is no member", RefusalCode.UNKNOWN)
-        if self.folders.setdefault(peer.node, peer.incarnation) != peer.incarnation:
-            raise HandshakeRefused(f"node {peer.node} came with another data folder", RefusalCode.OTHER_FOLDER)
+            raise HandshakeError(f"node {peer.node} is not a member", RejectionCode.UNKNOWN)
+        if self.incarnations.setdefault(peer.node, peer.incarnation) != peer.incarnation:
+            raise HandshakeError(f"node {peer.node} has a different data directory", RejectionCode.OTHER_INCARNATION)
         self.admitted.append(peer)
 
-    def knows(self, node: int) -> bool:
+    def is_member(self, node: int) -> bool:
         return self.members is None or node in self.members
 
-    def refused_by(self, peer: int, code: RefusalCode, cluster_id: str, reason: str) -> None:
-        self.refusals.append((peer, code, cluster_id, reason))
+    def on_rejected_by(self, peer: int, code: RejectionCode, cluster_id: str, reason: str) -> None:
+        self.rejections.append((peer, code, cluster_id, reason))

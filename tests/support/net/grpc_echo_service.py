@@ -1,4 +1,4 @@
-"""A service that answers what it is asked, in every kind of call, and a server of it in a thread of its own."""
+"""A gRPC echo service with unary and streaming methods, and a server that runs it in a thread."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from quorate.net.grpc.status import Code
 
 T = TypeVar("T")
 HOST = "127.0.0.1"
-LIMIT_S = 30.0
-"""Of any wait: a test that reaches it has failed."""
+TIMEOUT_S = 30.0
+"""Timeout for every wait. A test that reaches it has failed."""
 
 
 class EchoService:
-    """Methods of `test.Echo`; `told` has what its handlers were told, for tests to wait for."""
+    """Implements the methods of `test.Echo`. Handlers record callbacks in `events`, so that tests can wait for them."""
 
     def __init__(self) -> None:
-        self.told: queue.Queue[tuple[str, bytes]] = queue.Queue()
-        self.kept: list[Call] = []
-        """Calls of Keep, not answered yet."""
+        self.events: queue.Queue[tuple[str, bytes]] = queue.Queue()
+        self.held_calls: list[Call] = []
+        """Calls to `Keep`, which stay open until the test replies."""
 
     def methods(self) -> dict[str, Method]:
         unary = {"Echo": self.echo, "Later": self.later, "Metadata": self.metadata, "Fail": self.fail}
@@ -42,8 +42,8 @@ class EchoService:
         }
         methods: dict[str, Method] = {f"/test.Echo/{name}": Unary(handle) for name, handle in unary.items()}
         methods["/test.Echo/Keep"] = Unary(self.keep)
-        for name, make in streaming.items():
-            methods[f"/test.Echo/{name}"] = Streaming(lambda call, make=make: make(call, self))  # type: ignore[misc]
+        for name, factory in streaming.items():
+            methods[f"/test.Echo/{name}"] = Streaming(lambda call, factory=factory: factory(call, self))  # type: ignore[misc]
         return methods
 
     def echo(self, call: Call, message: bytes) -> None:
@@ -63,74 +63,76 @@ class EchoService:
         call.reply(call.principal.name.encode())
 
     def large(self, call: Call, message: bytes) -> None:
-        """Answered a turn later, by a million bytes, and no sooner than the client has read others."""
-        asyncio.get_running_loop().call_soon(self._answer_large, call)
+        """Reply with 1 MB in the next event loop iteration, or later if the client has a backlog of unread
+        responses.
+        """
+        asyncio.get_running_loop().call_soon(self._reply_large, call)
 
-    def _answer_large(self, call: Call) -> None:
-        if not call.must_wait(self._answer_large):
+    def _reply_large(self, call: Call) -> None:
+        if not call.defer_if_backlogged(self._reply_large):
             call.reply(bytes(1_000_000))
 
     def keep(self, call: Call, message: bytes) -> None:
-        self.kept.append(call)
-        self.told.put(("kept", message))
-        self._look_at(call)
+        self.held_calls.append(call)
+        self.events.put(("kept", message))
+        self._poll_until_done(call)
 
-    def _look_at(self, call: Call) -> None:
-        """A unary method is not told of the end of a call; it looks when it wants to know."""
-        if call.is_over:
-            self.told.put(("over", b""))
+    def _poll_until_done(self, call: Call) -> None:
+        """Poll for the end of the call, because unary methods get no callback for it."""
+        if call.is_done:
+            self.events.put(("over", b""))
         else:
-            asyncio.get_running_loop().call_later(0.01, self._look_at, call)
+            asyncio.get_running_loop().call_later(0.01, self._poll_until_done, call)
 
-    def wait_for(self, what: str) -> bytes:
-        """Skip what was told until this; raises queue.Empty where it does not come."""
+    def wait_for(self, event_name: str) -> bytes:
+        """Discard events up to the named one and return its message. Raise `queue.Empty` on timeout."""
         while True:
-            name, message = self.told.get(timeout=LIMIT_S)
-            if name == what:
+            name, message = self.events.get(timeout=TIMEOUT_S)
+            if name == event_name:
                 return message
 
 
 class _Stream:
-    """Ends its answer when the client has ended the request."""
+    """Base stream handler that finishes the call when the client half-closes it."""
 
     def __init__(self, call: Call, service: EchoService) -> None:
         self.call = call
         self.service = service
-        self.closings = 0
-        service.told.put(("opened", b""))
+        self.close_count = 0
+        service.events.put(("opened", b""))
 
-    def message(self, message: bytes) -> None:
-        assert not self.closings, "nothing is told of a call that is over"
-        self.take(message)
+    def on_message(self, message: bytes) -> None:
+        assert not self.close_count, "a closed call must not receive callbacks"
+        self.handle_message(message)
 
-    def take(self, message: bytes) -> None:
-        raise AssertionError("each method says what it does with a message")
+    def handle_message(self, message: bytes) -> None:
+        raise AssertionError("subclasses must override this method")
 
-    def half_closed(self) -> None:
-        assert not self.closings, "nothing is told of a call that is over"
+    def on_half_close(self) -> None:
+        assert not self.close_count, "a closed call must not receive callbacks"
         self.end()
 
     def end(self) -> None:
         self.call.finish()
 
-    def writable(self) -> None:
-        self.service.told.put(("writable", b""))
+    def on_writable(self) -> None:
+        self.service.events.put(("writable", b""))
 
-    def closed(self) -> None:
-        self.closings += 1
-        assert self.closings == 1
-        assert self.call.is_over
-        self.service.told.put(("closed", type(self).__name__.encode()))
+    def on_close(self) -> None:
+        self.close_count += 1
+        assert self.close_count == 1
+        assert self.call.is_done
+        self.service.events.put(("closed", type(self).__name__.encode()))
 
 
 class _Join(_Stream):
-    """One answer of all messages."""
+    """Replies once with the concatenation of all request messages."""
 
     def __init__(self, call: Call, service: EchoService) -> None:
         super().__init__(call, service)
         self.messages: list[bytes] = []
 
-    def take(self, message: bytes) -> None:
+    def handle_message(self, message: bytes) -> None:
         self.messages.append(message)
 
     def end(self) -> None:
@@ -138,19 +140,21 @@ class _Join(_Stream):
 
 
 class _Repeat(_Stream):
-    """`b"3 x"` is answered by three messages of x."""
+    """Responds to `b"3 x"` with three messages `b"x"`."""
 
-    def take(self, message: bytes) -> None:
-        count, _, what = message.partition(b" ")
+    def handle_message(self, message: bytes) -> None:
+        count, _, payload = message.partition(b" ")
         if count.isdigit():
             for _ in range(int(count)):
-                self.call.send(what)
+                self.call.send(payload)
         else:
-            self.call.fail(Code.INVALID_ARGUMENT, "how often?")
+            self.call.fail(Code.INVALID_ARGUMENT, "expected a repeat count")
 
 
 class _Bidi(_Stream):
-    def take(self, message: bytes) -> None:
+    """Echoes each message, and aborts the call on `b"fail"`."""
+
+    def handle_message(self, message: bytes) -> None:
         if message == b"fail":
             self.call.fail(Code.ABORTED, "as you say")
         else:
@@ -158,47 +162,47 @@ class _Bidi(_Stream):
 
 
 class _Flood(_Stream):
-    """Any number of messages of 10,000 bytes, as long as the client reads them."""
+    """Sends the requested number of 10,000-byte messages and respects backpressure."""
 
     def __init__(self, call: Call, service: EchoService) -> None:
         super().__init__(call, service)
-        self.left = 0
-        self.most_unsent_bytes = 0
+        self.remaining = 0
+        self.max_unsent_bytes = 0
 
-    def take(self, message: bytes) -> None:
+    def handle_message(self, message: bytes) -> None:
         if message.isdigit():
-            self.left = int(message)
-            self._go_on()
+            self.remaining = int(message)
+            self._send_more()
         else:
-            self.call.fail(Code.INVALID_ARGUMENT, "how many?")
+            self.call.fail(Code.INVALID_ARGUMENT, "expected a message count")
 
     def end(self) -> None:
-        """It ends when all is sent."""
+        """Ignore the half-close. The call finishes when all messages have been sent."""
 
-    def writable(self) -> None:
-        super().writable()
-        self._go_on()
+    def on_writable(self) -> None:
+        super().on_writable()
+        self._send_more()
 
-    def _go_on(self) -> None:
-        while self.left and not self.call.is_over:
+    def _send_more(self) -> None:
+        while self.remaining and not self.call.is_done:
             if self.call.unsent_bytes() > ServerOptions().low_water_bytes:
-                self.service.told.put(("full", str(self.call.unsent_bytes()).encode()))
+                self.service.events.put(("full", str(self.call.unsent_bytes()).encode()))
                 return
-            self.left -= 1
+            self.remaining -= 1
             self.call.send(bytes(10_000))
-        if not self.call.is_over:
+        if not self.call.is_done:
             self.call.finish()
 
 
 class _Heedless(_Stream):
-    """Answers each message by one of 100,000 bytes, whether the client reads them or not."""
+    """Responds to each message with 100,000 bytes and ignores backpressure."""
 
-    def take(self, message: bytes) -> None:
+    def handle_message(self, message: bytes) -> None:
         self.call.send(bytes(100_000))
 
 
 class ServerThread:
-    """A server of the echo service on a loop in a thread: blocking clients need one."""
+    """Runs the echo server on an event loop in a separate thread, for tests with blocking clients."""
 
     def __init__(
         self,
@@ -212,7 +216,7 @@ class ServerThread:
         self.port = 0
         self.loop: asyncio.AbstractEventLoop = uvloop.new_event_loop() if on_uvloop else asyncio.new_event_loop()
         self.errors: list[str] = []
-        """What went wrong on the loop."""
+        """Errors reported to the event loop's exception handler."""
         self._options = options or ServerOptions()
         self._tls = tls
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -220,13 +224,13 @@ class ServerThread:
     def __enter__(self) -> ServerThread:
         self.loop.set_exception_handler(lambda _, context: self.errors.append(str(context)))
         self._thread.start()
-        self.do(self._start())
+        self.run_coroutine(self._start())
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.do(self.server.stop())
+        self.run_coroutine(self.server.stop())
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(LIMIT_S)
+        self._thread.join(TIMEOUT_S)
         self.loop.close()
         assert not self.errors
 
@@ -239,17 +243,17 @@ class ServerThread:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
 
-    def do(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run it on the server's loop."""
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(LIMIT_S)
+    def run_coroutine(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the server's event loop and return its result."""
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(TIMEOUT_S)
 
     def call(self, function: Callable[[], T]) -> T:
-        """Call it on the server's loop."""
+        """Call `function` on the server's event loop and return its result."""
 
         async def work() -> T:
             return function()
 
-        return self.do(work())
+        return self.run_coroutine(work())
 
     @property
     def target(self) -> str:

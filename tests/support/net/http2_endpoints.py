@@ -1,4 +1,6 @@
-"""Two ends on one line, and a peer by hand that may break every rule."""
+"""HTTP/2 test helpers: frame builders, a connected client and server, and a manual peer that can violate the
+protocol.
+"""
 
 from __future__ import annotations
 
@@ -7,46 +9,48 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from quorate.net.http2 import frames
-from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ConnectionFailed, DataReceived, Event, RequestReceived
-from quorate.net.http2.flow_control import ResponseForm
-from quorate.net.http2.headers import encode
+from quorate.net.http2.flow_control import ResponseTemplate
+from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Limits
 
 REQUEST_PAIRS = (
     *((":method", "POST"), (":scheme", "http"), (":path", "/etcdserverpb.KV/Range"), (":authority", "localhost")),
     *(("content-type", "application/grpc"), ("te", "trailers")),
 )
-REQUEST = encode(REQUEST_PAIRS)
-RESPONSE = encode([(":status", "200"), ("content-type", "application/grpc")])
-TRAILERS = encode([("grpc-status", "0")])
-WHOLE = ResponseForm(RESPONSE, TRAILERS)
+REQUEST = encode_headers(REQUEST_PAIRS)
+RESPONSE = encode_headers([(":status", "200"), ("content-type", "application/grpc")])
+TRAILERS = encode_headers([("grpc-status", "0")])
+RESPONSE_TEMPLATE = ResponseTemplate(RESPONSE, TRAILERS)
 
 E = TypeVar("E")
 
 
 @dataclass(frozen=True)
 class Frame:
+    """A raw HTTP/2 frame."""
+
     kind: int
     flags: int
     stream_id: int
     payload: bytes = b""
 
     def __bytes__(self) -> bytes:
-        return frames.HEAD.pack(len(self.payload) << 8 | self.kind, self.flags, self.stream_id) + self.payload
+        return frames.FRAME_HEADER.pack(len(self.payload) << 8 | self.kind, self.flags, self.stream_id) + self.payload
 
 
 def parse(output: bytes) -> list[Frame]:
-    """All frames of one end's output, after its preface if it is a client's."""
+    """Parse one endpoint's output into frames, skipping the client preface if present."""
     output = output.removeprefix(frames.PREFACE)
-    found, position = [], 0
-    while position < len(output):
-        head, flags, stream_id = frames.HEAD.unpack_from(output, position)
-        position += 9 + (head >> 8)
-        assert position <= len(output), "output ends within a frame"
-        found.append(Frame(head & 0xFF, flags, stream_id, output[position - (head >> 8) : position]))
-    return found
+    parsed, offset = [], 0
+    while offset < len(output):
+        head, flags, stream_id = frames.FRAME_HEADER.unpack_from(output, offset)
+        offset += 9 + (head >> 8)
+        assert offset <= len(output), "the output ends in the middle of a frame"
+        parsed.append(Frame(head & 0xFF, flags, stream_id, output[offset - (head >> 8) : offset]))
+    return parsed
 
 
 def headers(stream_id: int, block: bytes = REQUEST, flags: int = frames.END_HEADERS) -> Frame:
@@ -77,15 +81,15 @@ def ping(payload: bytes = b"12345678", flags: int = 0) -> Frame:
     return Frame(frames.PING, flags, 0, payload)
 
 
-class Bench:
-    """One Connection, shaken hands with, and we are its peer by hand."""
+class ManualPeer:
+    """Sends hand-built frames to an `Http2Connection` that has completed its handshake."""
 
     def __init__(
         self, role: Role = Role.SERVER, limits: Limits | None = None, peer_settings: Iterable[tuple[int, int]] = ()
     ) -> None:
-        self.connection = Connection(role, limits or Limits())
+        self.connection = Http2Connection(role, limits or Limits())
         self.now_s = 0.0
-        self.opening = parse(self.connection.take_output())
+        self.initial_frames = parse(self.connection.take_output())
         preface = frames.PREFACE if role is Role.SERVER else b""
         self.connection.receive(preface + bytes(settings(*peer_settings)), self.now_s)
         self.connection.take_output()
@@ -93,15 +97,15 @@ class Bench:
     def send(self, *sent: Frame) -> list[Event]:
         return self.connection.receive(b"".join(map(bytes, sent)), self.now_s)
 
-    def answers(self) -> list[Frame]:
+    def take_frames(self) -> list[Frame]:
         return parse(self.connection.take_output())
 
     def resets(self) -> list[tuple[int, int]]:
-        """(stream, code) of RST_STREAM in the output."""
+        """Consume the output and return the stream ID and error code of each RST_STREAM frame."""
         return [
-            (answer.stream_id, int.from_bytes(answer.payload, "big"))
-            for answer in self.answers()
-            if answer.kind == frames.RST_STREAM
+            (frame.stream_id, int.from_bytes(frame.payload, "big"))
+            for frame in self.take_frames()
+            if frame.kind == frames.RST_STREAM
         ]
 
 
@@ -114,30 +118,32 @@ def of_type(kind: type[E], events: Iterable[object]) -> list[E]:
 
 
 class Pair:
-    """A client and a server; `run` carries bytes until both are silent, and consumes all data."""
+    """A connected client and server. `run` exchanges bytes until both are idle, and by default acknowledges all
+    data.
+    """
 
-    def __init__(self, client: Limits | None = None, server: Limits | None = None, piece_bytes: int = 1 << 30) -> None:
-        self.client = Connection(Role.CLIENT, client or Limits())
-        self.server = Connection(Role.SERVER, server or Limits())
+    def __init__(self, client: Limits | None = None, server: Limits | None = None, chunk_bytes: int = 1 << 30) -> None:
+        self.client = Http2Connection(Role.CLIENT, client or Limits())
+        self.server = Http2Connection(Role.SERVER, server or Limits())
         self.client_events: list[Event] = []
         self.server_events: list[Event] = []
-        self.consumes = True
-        self.piece_bytes = piece_bytes
+        self.auto_acknowledge = True
+        self.chunk_bytes = chunk_bytes
         self.now_s = 0.0
 
     def run(self) -> None:
-        while self._carry(self.client, self.server, self.server_events) + self._carry(
+        while self._deliver(self.client, self.server, self.server_events) + self._deliver(
             self.server, self.client, self.client_events
         ):
             pass
 
-    def _carry(self, source: Connection, target: Connection, heard: list[Event]) -> int:
+    def _deliver(self, source: Http2Connection, target: Http2Connection, events: list[Event]) -> int:
         output = source.take_output()
-        for start in range(0, len(output), self.piece_bytes):
-            for event in target.receive(output[start : start + self.piece_bytes], self.now_s):
-                heard.append(event)
-                if self.consumes and isinstance(event, DataReceived | RequestReceived):
-                    target.consumed(event.stream_id, len(event.data))
+        for start in range(0, len(output), self.chunk_bytes):
+            for event in target.receive(output[start : start + self.chunk_bytes], self.now_s):
+                events.append(event)
+                if self.auto_acknowledge and isinstance(event, DataReceived | RequestReceived):
+                    target.acknowledge_data(event.stream_id, len(event.data))
         return len(output)
 
 

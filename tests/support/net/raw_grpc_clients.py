@@ -1,4 +1,4 @@
-"""Clients made of HTTP/2 by hand, so that they can leave out what a good one does, and the world that they live in."""
+"""Raw HTTP/2 clients that can misbehave, and a simulated gRPC server to run them against."""
 
 from __future__ import annotations
 
@@ -13,79 +13,81 @@ from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpServer
-from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.events import DataReceived, Event, ResponseReceived, TrailersReceived
-from quorate.net.http2.headers import encode
+from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Limits
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.grpc_echo_service import EchoService
 
-SERVER, GOOD, BAD = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+SERVER, GOOD_HOST, BAD_HOST = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 PORT = 2379
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 EMPTY_SETTINGS = bytes(3) + b"\x04" + bytes(5)
 
 
-def head(method: str, *more: tuple[str, str]) -> bytes:
+def request_headers(method: str, *extra_fields: tuple[str, str]) -> bytes:
     fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/test.Echo/{method}"), (":authority", "a")]
-    return encode([*fields, ("te", "trailers"), ("content-type", "application/grpc"), *more])
+    return encode_headers([*fields, ("te", "trailers"), ("content-type", "application/grpc"), *extra_fields])
 
 
-class World:
-    """A server on a machine of its own."""
+class SimulatedServer:
+    """A gRPC echo server on a simulated machine, with separate machines for a well-behaved and a misbehaving client."""
 
     def __init__(self, options: ServerOptions | None = None, http: HttpServer | None = None) -> None:
         self.simulation = Simulation(0)
         self.service = EchoService()
         self.server = GrpcServer(self.service.methods(), options or ServerOptions(), http=http)
         self.simulation.run(self.simulation.boot(SERVER), self.server.start(SERVER, PORT))
-        self.good = self.simulation.boot(GOOD)
-        self.bad = self.simulation.boot(BAD)
+        self.good = self.simulation.boot(GOOD_HOST)
+        self.bad = self.simulation.boot(BAD_HOST)
 
-    def misbehave(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run this on the bad client's machine, and see that a good one is served before, behind and meanwhile."""
+    def run_bad_client(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` on the bad client's machine, and check that a well-behaved client is served during and after
+        it.
+        """
 
-        async def all_of_it() -> None:
+        async def run_work() -> None:
             await work()
 
-        good = self.simulation.start(self.good, self._ask_politely())
-        self.simulation.run(self.bad, all_of_it())
-        self.simulation.run(self.good, self._ask())
+        good = self.simulation.start(self.good, self._check_echo_forever())
+        self.simulation.run(self.bad, run_work())
+        self.simulation.run(self.good, self._check_echo())
         assert not good.done()
 
-    async def _ask(self) -> None:
+    async def _check_echo(self) -> None:
         client = Channel(SERVER, PORT)
         await client.connect()
         assert await client.unary("/test.Echo/Echo", b"still there?", timeout_s=1) == b"still there?"
         await client.close()
 
-    async def _ask_politely(self) -> None:
-        """A call every second, and no answer later than another."""
+    async def _check_echo_forever(self) -> None:
+        """Make one call per second, each of which must complete within its timeout."""
         while True:
-            await self._ask()
+            await self._check_echo()
             await asyncio.sleep(1)
 
     @property
     def connection(self) -> ServerConnection:
-        """The server's end of the bad client's connection."""
-        (found,) = (one for one in self.server._open if one.peer.startswith(BAD))
-        return found
+        """The server side of the bad client's connection."""
+        (connection,) = (candidate for candidate in self.server._connections if candidate.peer.startswith(BAD_HOST))
+        return connection
 
-    def is_cut_off(self) -> bool:
-        return not any(one.peer.startswith(BAD) for one in self.server._open)
+    def is_disconnected(self) -> bool:
+        return not any(candidate.peer.startswith(BAD_HOST) for candidate in self.server._connections)
 
-    def told(self) -> list[str]:
-        return [self.service.told.get()[0] for _ in range(self.service.told.qsize())]
+    def drain_events(self) -> list[str]:
+        return [self.service.events.get()[0] for _ in range(self.service.events.qsize())]
 
 
 class BadClient(asyncio.Protocol):
-    """HTTP/2 without manners: it gives no credit for what it receives, unless `is_consuming`."""
+    """A raw HTTP/2 client that returns no flow-control credit unless `is_consuming` is set."""
 
     def __init__(self, limits: Limits | None = None) -> None:
-        self.http2 = Connection(Role.CLIENT, limits or Limits())
+        self.http2 = Http2Connection(Role.CLIENT, limits or Limits())
         self.events: list[Event] = []
         self.received_bytes = 0
-        self.not_consumed: list[tuple[int, int]] = []
+        self.unacknowledged: list[tuple[int, int]] = []
         self.is_consuming = False
         self.lost = asyncio.Event()
         self.transport: Any = None
@@ -97,7 +99,7 @@ class BadClient(asyncio.Protocol):
         for event in self.http2.receive(data, asyncio.get_running_loop().time()):
             if isinstance(event, DataReceived):
                 self.received_bytes += len(event.data)
-                self.not_consumed.append((event.stream_id, len(event.data)))
+                self.unacknowledged.append((event.stream_id, len(event.data)))
             else:
                 self.events.append(event)
         if self.is_consuming:
@@ -105,11 +107,11 @@ class BadClient(asyncio.Protocol):
         self.write()
 
     def consume(self) -> None:
-        """Give the credit for all that has come, and from now on."""
+        """Return flow-control credit for all data received so far, and keep doing so for new data."""
         self.is_consuming = True
-        for stream_id, count in self.not_consumed:
-            self.http2.consumed(stream_id, count)
-        self.not_consumed.clear()
+        for stream_id, count in self.unacknowledged:
+            self.http2.acknowledge_data(stream_id, count)
+        self.unacknowledged.clear()
         self.write()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -119,7 +121,7 @@ class BadClient(asyncio.Protocol):
         self.transport.write(self.http2.take_output())
 
     def call(self, method: str, *messages: bytes, half_close: bool = True) -> int:
-        stream_id = self.http2.open_stream(head(method), False)
+        stream_id = self.http2.open_stream(request_headers(method), False)
         data = b"".join(map(encode_message, messages))
         self.http2.send_data(stream_id, data, half_close)
         return stream_id
@@ -142,12 +144,12 @@ async def bad_client(limits: Limits | None = None) -> AsyncIterator[BadClient]:
     client.transport.abort()
 
 
-async def until(condition: Callable[[], bool], limit_s: float = 300.0) -> None:
-    async with asyncio.timeout(limit_s):
-        while not condition():  # noqa: ASYNC110 (it is no event's)
+async def until(condition: Callable[[], bool], timeout_s: float = 300.0) -> None:
+    async with asyncio.timeout(timeout_s):
+        while not condition():  # noqa: ASYNC110 (there is no event to wait for)
             await asyncio.sleep(0.01)
 
 
 async def settle() -> None:
-    """Long enough for whatever is under way to arrive and be answered."""
+    """Wait long enough for all in-flight requests to arrive and be handled."""
     await asyncio.sleep(1)

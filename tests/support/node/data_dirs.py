@@ -1,4 +1,4 @@
-"""Data folders as nodes of a cluster of three leave them behind, made with the real log, snapshots and store."""
+"""Builders for the data directories and backups of a three-node cluster, using the real WAL, snapshots and stores."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import msgspec
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.config.protocols import protocols_in, without_sizes
+from quorate.node.config.protocols import parse_stored_protocols, strip_quorum_sizes
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
-from quorate.node.replication.snapshot_header import GroupSlice
-from quorate.services.membership.commands import Add, AnyCommand, Form, Member, Reached, encode
+from quorate.node.replication.snapshot_header import SnapshotHeader
+from quorate.services.membership.commands import Add, AnyCommand, FormCluster, Member, VersionReached, encode
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.commands import create_session
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
-from quorate.storage.snapshots import SnapshotInfo, Snapshots
-from quorate.storage.wal.log import Log
+from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
+from quorate.storage.wal.log import WriteAheadLog
 from tests.support.zookeeper.store_helpers import Writer
 
 CLUSTER_ID = "c" * 32
@@ -30,20 +30,20 @@ MEMBERS = [
     Member(node, f"10.0.0.{node + 1}:3181", f"10.0.0.{node + 1}:4181", INCARNATIONS[node], voter=True)
     for node in range(3)
 ]
-FORM = Form(CLUSTER_ID, MEMBERS, [0, 1])
-ADD = Add(0, 3, "10.0.0.4:3181")
+FORM_CLUSTER = FormCluster(CLUSTER_ID, MEMBERS, [0, 1])
+ADD_LEARNER = Add(0, 3, "10.0.0.4:3181")
 
 
 def payload(*commands: bytes) -> bytes:
     return PayloadCodec().encode(Payload(1_000, [Batch(0, 7, 1, list(commands))]))
 
 
-def cluster_entry(position: int, generation: int, command: AnyCommand) -> Entry:
-    return Entry(position, generation, payload(encode(command)))
+def cluster_entry(index: int, term: int, command: AnyCommand) -> Entry:
+    return Entry(index, term, payload(encode(command)))
 
 
-CLUSTER_LOG = (Entry(1, 1, b""), cluster_entry(2, 1, FORM), cluster_entry(3, 2, ADD))
-"""Group 0: formed, and a learner added; the members are at version 2."""
+CLUSTER_LOG = (Entry(1, 1, b""), cluster_entry(2, 1, FORM_CLUSTER), cluster_entry(3, 2, ADD_LEARNER))
+"""The log of group 0: the cluster is formed and a learner is added, which brings the membership to version 2."""
 
 
 def configuration(version: int) -> Configuration:
@@ -51,7 +51,7 @@ def configuration(version: int) -> Configuration:
 
 
 def open_session(session_id: int) -> bytes:
-    """Return a payload with one ZooKeeper command that depends on no other."""
+    """Return a payload with one ZooKeeper command that does not depend on any other command."""
     return payload(create_session(session_id, 4000, bytes(16), 1))
 
 
@@ -61,19 +61,19 @@ SERVICE_LOG = (
     Entry(3, 2, configuration(4).encode()),
     Entry(4, 2, open_session(2)),
 )
-"""Group 1 knows of version 4, which group 0 on this node has not heard of yet."""
+"""The log of group 1. It contains membership version 4, which this node's group 0 has not received yet."""
 
 
 def write_log(
     disk: Disk,
     group: int,
     entries: Sequence[Entry],
-    generation: int,
+    term: int,
     compacted: CompactedThrough | None = None,
     protocol: str = "raft",
 ) -> None:
-    log, _ = Log.open(disk, segment_bytes=1 << 16)
-    records: list[Record] = [SaveState(PROTOCOLS[protocol].state_at(generation))]
+    log, _ = WriteAheadLog.open(disk, segment_bytes=1 << 16)
+    records: list[Record] = [SaveState(PROTOCOLS[protocol].hard_state_for_term(term))]
     records += [SaveEntry(entry) for entry in entries]
     if compacted is not None:
         records.append(compacted)
@@ -81,7 +81,7 @@ def write_log(
     log.close()
 
 
-def leave(
+def write_data_dir(
     disk: Disk,
     node: int = 1,
     *,
@@ -89,8 +89,8 @@ def leave(
     protocol: str = "raft",
     service_log: Sequence[Entry] = SERVICE_LOG,
 ) -> None:
-    """The folder of a node that ran and stopped; with `snapshot_at`, group 0 was compacted through that position."""
-    Identity.create(disk, "lab", node, INCARNATIONS[node], protocol, cluster_id=CLUSTER_ID, formation=INCARNATIONS)
+    """Write the data directory of a stopped node. With `snapshot_at`, group 0 is compacted through that index."""
+    Identity.create(disk, "lab", node, INCARNATIONS[node], protocol, cluster_id=CLUSTER_ID, founders=INCARNATIONS)
     compacted = None
     if snapshot_at:
         store = ClusterStore()
@@ -98,49 +98,47 @@ def leave(
             if entry.payload:
                 for batch in PayloadCodec().decode(entry.payload).batches:
                     store.apply(batch.commands, 0)
-        at = CLUSTER_LOG[snapshot_at - 1]
-        asyncio.run(take_snapshot(disk, 0, at.position, at.generation, "cluster", store.content()))
-        compacted = CompactedThrough(at.position, at.generation)
-    runs_on = protocols_in(without_sizes(protocol), ["cluster", "zookeeper"])
-    write_log(disk, 0, CLUSTER_LOG, 2, compacted, runs_on["cluster"])
-    write_log(disk, 1, service_log, 3, protocol=runs_on["zookeeper"])
+        last_entry = CLUSTER_LOG[snapshot_at - 1]
+        asyncio.run(take_snapshot(disk, 0, last_entry.index, last_entry.term, "cluster", store.serialize()))
+        compacted = CompactedThrough(last_entry.index, last_entry.term)
+    protocols = parse_stored_protocols(strip_quorum_sizes(protocol), ["cluster", "zookeeper"])
+    write_log(disk, 0, CLUSTER_LOG, 2, compacted, protocols["cluster"])
+    write_log(disk, 1, service_log, 3, protocol=protocols["zookeeper"])
 
 
-async def take_snapshot(
-    disk: Disk, group: int, position: int, generation: int, service: str, *slices: bytes
-) -> SnapshotInfo:
-    writer = Snapshots(disk).create(group, position, generation, service)
-    for slice_ in (msgspec.msgpack.encode(GroupSlice(1_000, configuration(1).encode())), *slices):
-        await writer.write(slice_)
+async def take_snapshot(disk: Disk, group: int, index: int, term: int, service: str, *chunks: bytes) -> SnapshotInfo:
+    writer = SnapshotStore(disk).create(group, index, term, service)
+    for chunk in (msgspec.msgpack.encode(SnapshotHeader(1_000, configuration(1).encode())), *chunks):
+        await writer.write(chunk)
     return await writer.finish()
 
 
-def backup(
+def make_backup(
     disk: Disk,
     *,
     protocol: str = "raft",
     groups: Sequence[int] = (1, 0),
-    generation: int = 6,
+    term: int = 6,
     znodes: Sequence[bytes] = (),
 ) -> bytes:
-    """A backup of a cluster whose members are at version 3, made with snapshots on `disk`.
+    """Return a backup of a cluster at membership version 3, built from snapshots that are written to `disk`.
 
-    `znodes` replaces the slices of ZooKeeper's snapshot, which by default holds the znode /precious.
+    `znodes` replaces the chunks of the ZooKeeper snapshot, which by default contains the znode /precious.
     """
     writer = Writer()
     writer.create(b"/precious")
     znodes = znodes or [*writer.store.snapshot()]
     store = ClusterStore()
-    for command in (FORM, ADD, Reached(0, 2), Reached(1, 2)):
+    for command in (FORM_CLUSTER, ADD_LEARNER, VersionReached(0, 2), VersionReached(1, 2)):
         assert store.execute(command).problem is None
     infos = {
-        0: asyncio.run(take_snapshot(disk, 0, 30, 5, "cluster", store.content())),
-        1: asyncio.run(take_snapshot(disk, 1, 400, generation, "zookeeper", *znodes)),
+        0: asyncio.run(take_snapshot(disk, 0, 30, 5, "cluster", store.serialize())),
+        1: asyncio.run(take_snapshot(disk, 1, 400, term, "zookeeper", *znodes)),
     }
     encoder = BackupEncoder()
-    pieces = [encoder.begin(BackupHeader(1_700_000_000_000, "0.1.0", "lab", CLUSTER_ID, protocol, store.content()))]
+    chunks = [encoder.begin(BackupHeader(1_700_000_000_000, "0.1.0", "lab", CLUSTER_ID, protocol, store.serialize()))]
     for group in groups:
-        file = Snapshots(disk).open_file(infos[group])
+        file = SnapshotStore(disk).open_file(infos[group])
         with closing(file):
-            pieces += encoder.snapshot(infos[group], file)
-    return b"".join([*pieces, encoder.finish()])
+            chunks += encoder.snapshot(infos[group], file)
+    return b"".join([*chunks, encoder.finish()])

@@ -1,4 +1,4 @@
-"""A simulated cluster, with the short words in which the tests of this folder tell their stories."""
+"""A simulated cluster of complete nodes, with helpers to inject faults, change the membership and advance time."""
 
 from __future__ import annotations
 
@@ -10,29 +10,31 @@ from random import Random
 from typing import Any, TypeVar
 
 from quorate.node.config.config import LimitsConfig
-from quorate.node.config.protocols import CLUSTER_GROUP, protocol_text, protocols_of
-from quorate.node.membership.peer_admission import RemovedFromCluster
+from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols
+from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.node import Node
 from quorate.services.api import Service
 from quorate.services.membership.commands import Add, Promote, Remove
-from quorate.services.membership.frontend import ChangeRefused, OutcomeUnknown
-from quorate.services.membership.safety_check import judge
+from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.safety_check import assess_change
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.store import Store
-from quorate.simulation.harness.cluster import CLIENT_PORT, ClusterSettings, SimulatedCluster, client_host, host_of
+from quorate.simulation.harness.cluster import CLIENT_PORT, ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
-PROTOCOL = os.environ.get("QUORATE_PROTOCOL") or protocol_text(protocols_of(None, [ZOOKEEPER.name]))
-"""What the clusters of this folder's tests run on: the defaults, or all of it on what the environment says."""
+PROTOCOL = os.environ.get("QUORATE_PROTOCOL") or format_protocols(parse_protocols(None, [ZOOKEEPER.name]))
+"""The consensus protocols of the test clusters: the value of `QUORATE_PROTOCOL` if it is set, otherwise the
+defaults.
+"""
 
 
 def endpoint_of(node: int) -> str:
-    return f"{host_of(node)}:{CLIENT_PORT}"
+    return f"{node_host(node)}:{CLIENT_PORT}"
 
 
-class WholeNodes(SimulatedCluster):
-    """Nodes with ZooKeeper, and one machine for all their clients."""
+class ZooKeeperCluster(SimulatedCluster):
+    """A simulated cluster that runs the ZooKeeper service, plus one machine for all of its clients."""
 
     def __init__(
         self,
@@ -44,132 +46,135 @@ class WholeNodes(SimulatedCluster):
         protocol: str = PROTOCOL,
     ) -> None:
         settings = ClusterSettings(count, ZOOKEEPER, protocol, spares, limits or LimitsConfig())
-        super().__init__(Simulation(seed), settings, service=self._with_store_at_hand)
+        super().__init__(Simulation(seed), settings, service=self._create_service)
         self.random = Random(seed)
         self.stores: dict[int, Store] = {}
-        self.ended: dict[int, BaseException] = {}
-        """Why a node's process ended by itself; only what was removed may."""
-        self.on_end = self._ended
+        self.exit_errors: dict[int, BaseException] = {}
+        """The error with which each node exited on its own. Only removal from the cluster is an expected reason."""
+        self.on_exit = self._record_exit
         self._clients = self.simulation.boot(client_host(0), "client-0")
 
-    def _with_store_at_hand(self, node: int) -> Service:
+    def _create_service(self, node: int) -> Service:
         store = self.stores[node] = Store()
-        return Service(ZOOKEEPER.name, lambda: store, ZOOKEEPER.create_door)
+        return Service(ZOOKEEPER.name, lambda: store, ZOOKEEPER.create_frontend)
 
-    def _ended(self, node: int, error: BaseException, served: bool) -> None:
-        if not isinstance(error, RemovedFromCluster):
+    def _record_exit(self, node: int, error: BaseException, served: bool) -> None:
+        if not isinstance(error, RemovedFromClusterError):
             raise error
-        self.ended[node] = error
+        self.exit_errors[node] = error
 
     # --- nodes -------------------------------------------------------------------------------
 
     def start_and_wait(self, node: int) -> Node:
-        """Start a node and wait until it has its groups."""
+        """Start a node and wait until it has created its groups."""
         self.start(node)
         self.wait_for(lambda: node not in self.starting or None)
         return self.nodes[node]
 
-    def start_all(self, limit_s: float = 30.0) -> int:
-        """Start every node, wait until all serve clients and return the leader."""
-        for node in self.members:
+    def start_all(self, timeout_s: float = 30.0) -> int:
+        """Start all initial members, wait until they serve clients, and return the leader."""
+        for node in self.initial_members:
             self.start(node)
-        self.wait_for(lambda: all(self.serves(node) for node in self.members) or None, limit_s)
-        return self.wait_for_leader(limit_s)
+        self.wait_for(lambda: all(self.is_serving(node) for node in self.initial_members) or None, timeout_s)
+        return self.wait_for_leader(timeout_s)
 
-    def serves(self, node: int) -> bool:
-        """Clients can connect to the node."""
+    def is_serving(self, node: int) -> bool:
+        """Return whether clients can connect to the node."""
         group = self.group(node)
         return group is not None and group.opened.is_set()
 
     def lose_power(self, node: int) -> None:
         self.kill(node, power_loss=True)
 
-    def part(self, one: int, other: int) -> None:
-        """Hold back what two nodes send to each other, until `mend`."""
-        self.simulation.network.cut(host_of(one), host_of(other))
-        self.simulation.network.cut(host_of(other), host_of(one))
+    def partition(self, node: int, peer: int) -> None:
+        """Block the traffic between two nodes in both directions until `heal` is called."""
+        self.simulation.network.cut(node_host(node), node_host(peer))
+        self.simulation.network.cut(node_host(peer), node_host(node))
 
-    def mend(self, one: int, other: int) -> None:
-        self.simulation.network.mend(host_of(one), host_of(other))
-        self.simulation.network.mend(host_of(other), host_of(one))
+    def heal(self, node: int, peer: int) -> None:
+        self.simulation.network.heal(node_host(node), node_host(peer))
+        self.simulation.network.heal(node_host(peer), node_host(node))
 
     def close(self) -> None:
-        """Stop what still runs; it must be able to."""
+        """Stop all running nodes, and fail if any of them does not shut down."""
         for node in list(self.nodes):
             self.stop(node, lambda: None)
         self.wait_for(lambda: not self.nodes or None)
 
-    # --- members -----------------------------------------------------------------------------
+    # --- membership ------------------------------------------------------------------------------------------
 
-    def change(self, change: Add | Promote | Remove, *, limit_s: float = 30.0) -> None:
-        """Have a change decided, as `quorate member` asks for it, and wait until every group has followed."""
-        decided = self.wait_for(lambda: self._try(change), limit_s)
-        self.wait_for(lambda: self.settled(decided) or None, limit_s)
+    def change_membership(self, change: Add | Promote | Remove, *, timeout_s: float = 30.0) -> None:
+        """Commit a membership change as `quorate member` does, and wait until every group has applied it."""
+        version = self.wait_for(lambda: self._try_change(change), timeout_s)
+        self.wait_for(lambda: self.is_settled(version) or None, timeout_s)
 
-    def _try(self, change: Add | Promote | Remove) -> int | None:
-        """The version that it led to; None where it has to be asked for again."""
+    def _try_change(self, change: Add | Promote | Remove) -> int | None:
+        """Submit a change once. Return the new membership version, or `None` if the change must be retried."""
         leader = self.leader(CLUSTER_GROUP)
         if leader is None:
             return None
-        node, answers = self.nodes[leader], list[int]()
+        node, versions = self.nodes[leader], list[int]()
 
-        async def ask() -> None:
-            verdict = judge(node.members, change, node.neighbours.alive(), node.neighbours.lags())
-            if verdict.refusal(forced=True) is None and node.cluster_door is not None:
-                with contextlib.suppress(ChangeRefused, OutcomeUnknown):
-                    outcome = await node.cluster_door.submit(change)
+        async def submit() -> None:
+            assessment = assess_change(
+                node.members, change, node.peer_status.connected_nodes(), node.peer_status.lags()
+            )
+            if assessment.rejection_reason(forced=True) is None and node.cluster_frontend is not None:
+                with contextlib.suppress(ChangeRejectedError, OutcomeUnknownError):
+                    outcome = await node.cluster_frontend.submit(change)
                     if outcome.problem is None:
-                        answers.append(outcome.version)
+                        versions.append(outcome.version)
 
-        self.simulation.start(self.machine(leader), ask())
+        self.simulation.start(self.machine(leader), submit())
         self.pass_time(0.1)
-        return answers[0] if answers else None
+        return versions[0] if versions else None
 
-    def settled(self, version: int = 0) -> bool:
-        """All members serve, know the same members, and every group goes by them."""
+    def is_settled(self, version: int = 0) -> bool:
+        """Return whether all members are running and all of their groups have committed the latest membership."""
         newest = max((node.members for node in self.nodes.values()), key=lambda store: store.version)
-        if newest.version < version or newest.under_way() or any(m.refilling for m in newest.members.values()):
+        if newest.version < version or newest.pending_groups() or any(m.auto_promote for m in newest.members.values()):
             return False
         serving = [node for node in newest.members if self.group(node) is not None]
         return len(serving) == len(newest.members) and all(
-            group.replica.configuration() == newest.goal() and group.replica.settled_version() == newest.version
+            group.replica.configuration() == newest.target_configuration()
+            and group.replica.committed_config_version() == newest.version
             for node in serving
             for group in self.nodes[node].groups()
         )
 
     def voters(self) -> list[int]:
-        """Of the service's group, as its leader has them."""
+        """Return the voters of the service's group according to its leader."""
         return list(self.nodes[self.wait_for_leader()].groups()[0].replica.configuration().voters)
 
     # --- time --------------------------------------------------------------------------------
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """A client's work, to its end."""
+        """Run a coroutine on the client machine and return its result."""
         return self.simulation.run(self._clients, work)
 
     def pass_time(self, duration_s: float) -> None:
-        self.simulation.pass_until(self.simulation.now_s + duration_s)
+        self.simulation.run_until(self.simulation.now_s + duration_s)
 
-    def wait_for(self, what: Callable[[], T | None], limit_s: float = 30.0) -> T:
-        """Let time pass until `what` gives something."""
-        deadline_s = self.simulation.now_s + limit_s
-        while (found := what()) is None:
-            assert self.simulation.now_s < deadline_s, f"still waiting after {limit_s} s: {self.describe()}"
+    def wait_for(self, condition: Callable[[], T | None], timeout_s: float = 30.0) -> T:
+        """Advance simulated time until `condition` returns a value other than `None`, and return that value."""
+        deadline_s = self.simulation.now_s + timeout_s
+        while (result := condition()) is None:
+            assert self.simulation.now_s < deadline_s, f"still waiting after {timeout_s} s: {self.describe()}"
             self.pass_time(0.01)
-        return found
+        return result
 
-    def wait_for_leader(self, limit_s: float = 30.0) -> int:
-        return self.wait_for(self.leader, limit_s)
+    def wait_for_leader(self, timeout_s: float = 30.0) -> int:
+        return self.wait_for(self.leader, timeout_s)
 
-    # --- looking -----------------------------------------------------------------------------
+    # --- inspection ------------------------------------------------------------------------------------------
 
     def store_digests(self) -> set[object]:
-        """One where the stores of all running nodes are equal."""
+        """Return the distinct store digests of the running nodes. There is exactly one if the stores are equal."""
         return {self.stores[node].digest() for node in self.nodes}
 
 
 async def retry(attempt: Callable[[], Awaitable[T]], *errors: type[Exception], pause_s: float = 0.05) -> T:
-    """Try until it succeeds; for what may be done twice."""
+    """Call `attempt` until it raises none of `errors`. The operation must be safe to repeat."""
     while True:
         with contextlib.suppress(*errors):
             return await attempt()

@@ -1,4 +1,4 @@
-"""Status documents as a node's `GET /status` gives them, for the tests of what is made of them."""
+"""Builders for the status documents that `GET /status` returns, for tests of the code that consumes them."""
 
 from __future__ import annotations
 
@@ -76,4 +76,4 @@ FORMING = {
     "groups": [],
     "cluster_id": "",
 }
-"""What is different on a node that belongs to no cluster yet."""
+"""The status fields that differ on a node that does not belong to a cluster yet."""

@@ -1,6 +1,6 @@
-"""Runs that simulate nothing: what comes of a plan is planted, and known beforehand.
+"""Fake simulation runs with predetermined results, for testing campaigns, reports and shrinking.
 
-Functions of a module, because processes call them.
+They are module-level functions so that worker processes can import them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from random import Random
 
-from quorate.simulation.runtime.plan import Injection, Outcome, Plan
+from quorate.simulation.runtime.plan import Injection, Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.trace import Trace
 
@@ -26,115 +26,115 @@ def harmless_injections(number: int, duration_s: float = 60.0) -> tuple[Injectio
     )
 
 
-def run_well(plan: Plan, *, record: bool = False) -> Outcome:
-    """Nothing goes wrong."""
+def run_passing(plan: Plan, *, record: bool = False) -> RunResult:
+    """Return a run that passes."""
     coverage = Counter({"operations": 100, "elections": 2, "watches fired": 0})
     coverage.update(injection.fault for injection in plan.injections)
-    outcome = Outcome(plan, coverage=coverage, digest=f"digest of {plan.seed}", simulated_s=plan.duration_s)
+    result = RunResult(plan, coverage=coverage, digest=f"digest of {plan.seed}", simulated_s=plan.duration_s)
     if record:
-        outcome.trace = _trace(outcome)
-    return outcome
+        result.trace = _trace(result)
+    return result
 
 
-def run_badly_with_13_and_15(plan: Plan, *, record: bool = False) -> Outcome:
-    """Seeds 13 and 15 violate different promises, and 17 the same as 13."""
-    outcome = run_well(plan)
+def run_failing_some_seeds(plan: Plan, *, record: bool = False) -> RunResult:
+    """Fail seeds 13 and 17 with one check, and seed 15 with another."""
+    result = run_passing(plan)
     if plan.seed in (13, 17):
-        outcome.violation = Violation("unlucky", f"it is {plan.seed}")
+        result.violation = Violation("unlucky", f"it is {plan.seed}")
     if plan.seed == 15:
-        outcome.violation = Violation("fifteen", "it is what it is")
-    outcome.violated_at_s = 12.5 if outcome.violation else 0.0
+        result.violation = Violation("fifteen", "it is what it is")
+    result.violated_at_s = 12.5 if result.violation else 0.0
     if record:
-        outcome.trace = _trace(outcome)
-    return outcome
+        result.trace = _trace(result)
+    return result
 
 
-def run_poisoned(plan: Plan, *, record: bool = False) -> Outcome:
-    """The injection of poison is what does it, if client 3 takes part and does five operations."""
-    outcome = run_well(plan)
+def run_poisoned(plan: Plan, *, record: bool = False) -> RunResult:
+    """Fail if the poison fault is injected and client 3 takes part with at least five operations."""
+    result = run_passing(plan)
     poisons = [injection for injection in plan.injections if injection.fault == POISON]
     clients = range(plan.clients) if plan.client_numbers is None else plan.client_numbers
     operations = 1000 if plan.max_operations is None else plan.max_operations
     if poisons and poisons[0].at_s < plan.duration_s and 3 in clients and operations >= 5:
-        outcome.violation = Violation("poisoned", "somebody drank it")
-        outcome.violated_at_s = poisons[0].at_s + 1.0
+        result.violation = Violation("poisoned", "somebody drank it")
+        result.violated_at_s = poisons[0].at_s + 1.0
     elif not plan.injections:
-        outcome.violation = Violation("another check", "which is not what is looked for")
+        result.violation = Violation("another check", "which is not what is looked for")
     if record:
-        outcome.trace = _trace(outcome)
-    return outcome
+        result.trace = _trace(result)
+    return result
 
 
-def run_found_in_the_end(plan: Plan, *, record: bool = False) -> Outcome:
-    """What a client had seen turns out to be wrong."""
-    outcome = run_well(plan, record=record)
+def run_failing_final_check(plan: Plan, *, record: bool = False) -> RunResult:
+    """Fail with a violation that is detected only after the run, in a client's history."""
+    result = run_passing(plan, record=record)
     text = "invalid as a lock:\nclient-0/1 acquire from 1.0 on: nobody knows the outcome"
-    outcome.violation = Violation("linearizability", text, "client-0", 1.8)
-    return outcome
+    result.violation = Violation("linearizability", text, "client-0", 1.8)
+    return result
 
 
-def run_when_crash_of_0_precedes_poison(plan: Plan, *, record: bool = False) -> Outcome:
-    """Two injections together do it."""
-    outcome = run_well(plan, record=record)
+def run_failing_on_crash_then_poison(plan: Plan, *, record: bool = False) -> RunResult:
+    """Fail only if an instantaneous crash is injected before the poison fault."""
+    result = run_passing(plan, record=record)
     crashes = [injection.at_s for injection in plan.injections if injection.fault == "crash" and injection.for_s == 0]
     poisons = [injection.at_s for injection in plan.injections if injection.fault == POISON]
     if crashes and poisons and crashes[0] < poisons[0] <= plan.duration_s:
-        outcome.violation = Violation("both", "neither would do it alone")
-        outcome.violated_at_s = poisons[0]
-    return outcome
+        result.violation = Violation("both", "neither would do it alone")
+        result.violated_at_s = poisons[0]
+    return result
 
 
-def run_raising(plan: Plan, *, record: bool = False) -> Outcome:
-    """Seed 2 finds a bug in the simulator, and seed 4 a violation that nobody caught."""
+def run_raising(plan: Plan, *, record: bool = False) -> RunResult:
+    """Raise an unexpected exception for seed 2, and an uncaught `Violation` for seed 4."""
     if plan.seed == 2:
         raise LookupError("there is no such thing")
     if plan.seed == 4:
         raise Violation("raised", "all the way")
-    return run_well(plan, record=record)
+    return run_passing(plan, record=record)
 
 
-def run_that_sleeps(plan: Plan, *, record: bool = False) -> Outcome:
-    """Seed 1 waits for nothing."""
+def run_blocking(plan: Plan, *, record: bool = False) -> RunResult:
+    """Block forever for seed 1, without using the CPU."""
     if plan.seed == 1:
         threading.Event().wait()
-    return run_well(plan, record=record)
+    return run_passing(plan, record=record)
 
 
-def run_without_end(plan: Plan, *, record: bool = False) -> Outcome:
-    """Seed 1 turns in circles."""
+def run_spinning(plan: Plan, *, record: bool = False) -> RunResult:
+    """Spin forever for seed 1."""
     while plan.seed == 1:
         pass
-    return run_well(plan, record=record)
+    return run_passing(plan, record=record)
 
 
-def run_into_death(plan: Plan, *, record: bool = False) -> Outcome:
-    """Seed 1 takes its process along."""
+def run_exiting(plan: Plan, *, record: bool = False) -> RunResult:
+    """Exit the worker process for seed 1."""
     if plan.seed == 1:
         os._exit(9)
-    return run_well(plan, record=record)
+    return run_passing(plan, record=record)
 
 
-def run_by_process(plan: Plan, *, record: bool = False) -> Outcome:
-    """What comes of seed 3 depends on the process."""
-    outcome = run_well(plan, record=record)
+def run_nondeterministic(plan: Plan, *, record: bool = False) -> RunResult:
+    """Return a digest that depends on the process ID for seed 3."""
+    result = run_passing(plan, record=record)
     if plan.seed == 3:
-        outcome.digest = f"process {os.getpid()}"
-    return outcome
+        result.digest = f"process {os.getpid()}"
+    return result
 
 
-def run_badly_by_process(plan: Plan, *, record: bool = False) -> Outcome:
-    """A violation, in a run that depends on the process."""
-    outcome = run_well(plan, record=record)
-    outcome.violation = Violation("fickle", "it is never the same")
-    outcome.digest = f"process {os.getpid()}"
-    return outcome
+def run_failing_nondeterministic(plan: Plan, *, record: bool = False) -> RunResult:
+    """Fail with a digest that depends on the process ID."""
+    result = run_passing(plan, record=record)
+    result.violation = Violation("fickle", "it is never the same")
+    result.digest = f"process {os.getpid()}"
+    return result
 
 
-def _trace(outcome: Outcome) -> Trace:
+def _trace(result: RunResult) -> Trace:
     trace = Trace()
     number = trace.send("node-0", 1.0, "node-1", "append, term 2")
     trace.receive("node-1", 1.5, number)
     trace.note("client-0", 1.75, "invoke", "write x")
-    if outcome.violation is not None:
-        trace.note("node-1", outcome.violated_at_s, "violation", str(outcome.violation))
+    if result.violation is not None:
+        trace.note("node-1", result.violated_at_s, "violation", str(result.violation))
     return trace

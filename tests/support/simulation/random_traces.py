@@ -1,4 +1,4 @@
-"""Random traces, for properties that hold for every run."""
+"""Hypothesis strategies that generate random traces for property tests."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ steps = st.lists(
 
 @st.composite
 def runs(draw: st.DrawFn, keep: st.SearchStrategy[int | None] | None = None) -> Trace:
-    """Random runs.  Messages are lost, late, doubled and crossing."""
+    """Generate a random trace in which messages may be lost, delayed, duplicated or reordered."""
     return play(Trace(draw(keep) if keep is not None else None), draw(steps))
 
 
 def play(trace: Trace, script: list[tuple[str, str, str, int]]) -> Trace:
     targets: dict[int, str] = {}
-    for moment, (kind, place, peer, back) in enumerate(script):
+    for step, (kind, place, peer, back) in enumerate(script):
         if kind == "send" and "faults" not in (place, peer):
-            targets[trace.send(place, moment / 10, peer, f"text {moment}")] = peer
+            targets[trace.send(place, step / 10, peer, f"text {step}")] = peer
         elif kind == "receive" and targets:
             message = sorted(targets)[-1 - back % len(targets)]
-            trace.receive(targets[message], moment / 10, message)
+            trace.receive(targets[message], step / 10, message)
         else:
-            trace.note(place, moment / 10, "note" if kind in ("send", "receive") else kind, f"text {moment}")
+            trace.note(place, step / 10, "note" if kind in ("send", "receive") else kind, f"text {step}")
     return trace

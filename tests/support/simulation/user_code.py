@@ -1,4 +1,4 @@
-"""What users write: state machines and clients, right ones and wrong ones."""
+"""Examples of user-written state machines and clients, both correct and deliberately buggy."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from quorate.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simula
 
 
 class Failed(Exception):
-    """What a test is told."""
+    """Raised in place of `pytest.fail` when a simulation reports a failure."""
 
 
 def simulate() -> Simulate:
-    """As the fixture, but it can be seen to fail."""
+    """Return the equivalent of the `simulate` fixture, but with failures that a test can catch."""
 
     def fail(text: str) -> NoReturn:
         raise Failed(text)
@@ -30,7 +30,7 @@ def simulate() -> Simulate:
 
 
 class Register:
-    """`write x` and `read`; also `cas old new`."""
+    """A register that supports the commands `write x`, `read` and `cas old new`."""
 
     def __init__(self) -> None:
         self.value = "null"
@@ -54,16 +54,20 @@ class Register:
         self.value = data.decode()
 
 
-class OwnRandomness(Counter):
-    """Still answers with a number: a client that cannot read its answer may fail before another replica applies."""
+class RandomResultCounter(Counter):
+    """A buggy counter that returns random results.
+
+    The result is still a number, because a client that cannot parse it could fail before a second replica applies the
+    command.
+    """
 
     def apply(self, command: bytes, time_ms: int) -> bytes:
         super().apply(command, time_ms)
         return str(random.getrandbits(64)).encode()
 
 
-class OwnClock(Counter):
-    """The difference shows in no result, only in the state."""
+class LocalClockCounter(Counter):
+    """A buggy counter that reads the local clock, which affects its state but not its results."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,8 +85,8 @@ class OwnClock(Counter):
         self.value, self.changed_at_s = int(value), float(changed_at_s)
 
 
-class ForgetsInSnapshot(Counter):
-    """Its snapshot is not the whole state: what a restored one does is another thing."""
+class IncompleteSnapshotCounter(Counter):
+    """A buggy counter whose snapshot omits part of the state, so it behaves differently after a restore."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,15 +98,15 @@ class ForgetsInSnapshot(Counter):
         return str(self.calls).encode()
 
 
-class RestoresOnTop(Counter):
-    """Takes the snapshot for something to be added to what is there."""
+class AdditiveRestoreCounter(Counter):
+    """A buggy counter that adds the snapshot to its current value instead of replacing it."""
 
     def restore(self, data: bytes) -> None:
         self.value += int(data) + 1
 
 
-class KeepsWhatWasThere(Counter):
-    """Right for a new one, wrong for one that was something else before."""
+class StaleStateCounter(Counter):
+    """A buggy counter whose `restore` works on a new instance but keeps stale state on a used one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -122,14 +126,18 @@ class KeepsWhatWasThere(Counter):
         self.odd += odd
 
 
-class Breaks(Counter):
+class RaisingCounter(Counter):
+    """A buggy counter that raises an exception once its value is 7."""
+
     def apply(self, command: bytes, time_ms: int) -> bytes:
         if self.value == 7:
             raise ZeroDivisionError("seven")
         return super().apply(command, time_ms)
 
 
-class Text(Counter):
+class StrResultCounter(Counter):
+    """A buggy counter that returns `str` instead of `bytes`."""
+
     def apply(self, command: bytes, time_ms: int) -> bytes:
         return "no bytes"  # type: ignore[return-value]
 
@@ -137,8 +145,8 @@ class Text(Counter):
 # --- clients -----------------------------------------------------------------------------------
 
 
-async def increment_again_and_again(world: ClientWorld) -> None:
-    """Wrong: an increment of which nobody knows whether it was done is done again."""
+async def increment_with_blind_retries(world: ClientWorld) -> None:
+    """Buggy client that retries an increment whose outcome is unknown."""
     async with StateMachineClient(world.servers, world.random, timeout_s=0.5) as counter:
         while not world.stopping:
             with world.history.operation("increment") as operation:
@@ -153,7 +161,7 @@ async def increment_again_and_again(world: ClientWorld) -> None:
 
 
 async def use_register(world: ClientWorld) -> None:
-    """Reads, writes, compares and sets one register, as the model of that name wants to hear of it."""
+    """Read, write and compare-and-set one register, recording the history for the `register` model."""
     async with StateMachineClient(world.servers, world.random) as register:
         while not world.stopping:
             old, new = world.random.randrange(5), world.random.randrange(5)
@@ -177,7 +185,7 @@ async def _use_register(world: ClientWorld, register: StateMachineClient, kind: 
 
 
 async def read_from_cache(world: ClientWorld) -> None:
-    """Wrong: believes that nobody else writes."""
+    """Buggy client that serves reads from a cache, as if it were the only writer."""
     async with StateMachineClient(world.servers, world.random) as register:
         cached: int | None = None
         while not world.stopping:
@@ -197,7 +205,7 @@ async def read_from_cache(world: ClientWorld) -> None:
             await asyncio.sleep(world.random.uniform(0.0, 0.2))
 
 
-# --- clients of ZooKeeper ----------------------------------------------------------------------
+# --- ZooKeeper clients -----------------------------------------------------------------------------------
 
 AnyClient = Callable[[ClientWorld], Coroutine[Any, Any, None]]
 Acquire = Callable[[ZooKeeperClient], Coroutine[Any, Any, bool]]
@@ -211,8 +219,8 @@ async def acquire(client: ZooKeeperClient) -> bool:
     return True
 
 
-async def acquire_after_a_look(client: ZooKeeperClient) -> bool:
-    """Wrong: between the look and the creation another client does the same."""
+async def acquire_check_then_create(client: ZooKeeperClient) -> bool:
+    """Buggy lock: another client can create the znode between the check and the creation."""
     if await client.exists("/lock") is not None:
         return False
     with suppress(NodeExists):
@@ -220,8 +228,8 @@ async def acquire_after_a_look(client: ZooKeeperClient) -> bool:
     return True
 
 
-def count_under(lock: Acquire) -> Callable[[ClientWorld], Coroutine[Any, Any, None]]:
-    """A client that increments /counter while it holds the lock."""
+def counting_client(lock: Acquire) -> Callable[[ClientWorld], Coroutine[Any, Any, None]]:
+    """Return a client that increments /counter while it holds the lock."""
 
     async def client(world: ClientWorld) -> None:
         while not world.stopping:
@@ -240,7 +248,7 @@ async def _count_once(world: ClientWorld, zookeeper: ZooKeeperClient, lock: Acqu
     with suppress(NodeExists):
         await zookeeper.create("/counter", b"0")
     if not await lock(zookeeper):
-        # Where all goes well, another one has it.
+        # Normally this means that another client holds the lock.
         world.coverage["lock was taken"] += 1
         return
     with world.history.operation("increment") as operation:

@@ -71,7 +71,7 @@ class AcceptsBelowItsPromise(Acceptor):
     """A promise keeps it from other promises, not from accepting."""
 
     def receive(self, sender: NodeId, message: ToAcceptor) -> Effects:
-        return self._accept(message) if isinstance(message, Accept) else super().receive(sender, message)
+        return self._handle_accept(message) if isinstance(message, Accept) else super().receive(sender, message)
 
 
 class CountsValues(Learner):

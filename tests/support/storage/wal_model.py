@@ -1,4 +1,4 @@
-"""What a log should come to: a plain model of its groups, and records drawn at random."""
+"""A reference model of the WAL's contents, and a generator of random records."""
 
 from __future__ import annotations
 
@@ -8,64 +8,66 @@ from quorate.consensus.api.records import (
     CompactedThrough,
     Entry,
     Record,
-    Recovered,
+    RecoveredState,
     SaveEntry,
     SaveState,
     TruncateFrom,
 )
 
 
-class LogModel:
-    """Applies records the obvious way."""
+class WalModel:
+    """Tracks the state that the WAL should recover for each group, by applying records in memory."""
 
     def __init__(self) -> None:
-        self.groups: dict[int, Recovered] = {}
+        self.groups: dict[int, RecoveredState] = {}
 
     def apply(self, group: int, records: list[Record]) -> None:
         for record in records:
-            before = self.groups.get(group, Recovered())
+            before = self.groups.get(group, RecoveredState())
             state, compacted = before.state, before.compacted
-            entries = {entry.position: entry for entry in before.entries}
+            entries = {entry.index: entry for entry in before.entries}
             if isinstance(record, SaveState):
                 state = record.data
             elif isinstance(record, SaveEntry):
-                entries[record.entry.position] = record.entry
+                entries[record.entry.index] = record.entry
             elif isinstance(record, TruncateFrom):
-                entries = {position: entry for position, entry in entries.items() if position < record.position}
+                entries = {index: entry for index, entry in entries.items() if index < record.index}
             else:
                 compacted = record
-            kept = tuple(entry for position, entry in sorted(entries.items()) if position > compacted.position)
-            self.groups[group] = Recovered(state, compacted, kept)
-        if self.groups[group] == Recovered():
+            retained = tuple(entry for index, entry in sorted(entries.items()) if index > compacted.index)
+            self.groups[group] = RecoveredState(state, compacted, retained)
+        if self.groups[group] == RecoveredState():
             del self.groups[group]
 
-    def copy(self) -> LogModel:
-        copy = LogModel()
+    def copy(self) -> WalModel:
+        copy = WalModel()
         copy.groups = dict(self.groups)
         return copy
 
 
-def random_records(random: Random, group: Recovered) -> list[Record]:
-    """A few records such as a protocol may ask for: out of order, with holes, overwriting, truncating."""
+def random_records(random: Random, group: RecoveredState) -> list[Record]:
+    """Return a few random records that a protocol could write, including reordering, gaps, overwrites and
+    truncations.
+    """
     records: list[Record] = []
-    base = max([group.compacted.position, *(entry.position for entry in group.entries)])
+    base = max([group.compacted.index, *(entry.index for entry in group.entries)])
     for _ in range(random.randrange(1, 4)):
         kind = random.randrange(10)
         if kind == 0:
             records.append(SaveState(random.randbytes(random.randrange(20))))
-        elif kind == 1 and base > group.compacted.position:
-            records.append(TruncateFrom(random.randrange(group.compacted.position + 1, base + 1)))
+        elif kind == 1 and base > group.compacted.index:
+            records.append(TruncateFrom(random.randrange(group.compacted.index + 1, base + 1)))
         elif kind == 2 and group.entries:
-            chosen = random.choice(group.entries)
+            last_compacted = random.choice(group.entries)
             configuration = random.randbytes(random.choice([0, 30]))
-            records.append(CompactedThrough(chosen.position, chosen.generation, configuration))
+            records.append(CompactedThrough(last_compacted.index, last_compacted.term, configuration))
             return records
         else:
-            position = max(group.compacted.position, base - 2) + random.randrange(1, 5)
+            index = max(group.compacted.index, base - 2) + random.randrange(1, 5)
             payload = random.randbytes(random.randrange(200))
-            records.append(SaveEntry(Entry(position, random.randrange(1, 1 << 40), payload)))
+            records.append(SaveEntry(Entry(index, random.randrange(1, 1 << 40), payload)))
     return records
 
 
-def entry(position: int, payload: bytes = b"", generation: int = 1) -> SaveEntry:
-    return SaveEntry(Entry(position, generation, payload))
+def entry(index: int, payload: bytes = b"", term: int = 1) -> SaveEntry:
+    return SaveEntry(Entry(index, term, payload))

@@ -19,7 +19,16 @@ import msgspec
 
 from quorate.simulation.runtime.violation import Violation
 from quorate.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
-from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Refused, Send, Tick
+from quorate.textbook.two_phase_commit.effects import (
+    Begin,
+    BeginRejected,
+    Effects,
+    Event,
+    Persisted,
+    Receive,
+    Send,
+    Tick,
+)
 from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, Message, Outcome
 from quorate.textbook.two_phase_commit.participant import Participant, ParticipantConfig
 from quorate.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
@@ -134,12 +143,12 @@ class World:
             if not self._write(host, record):
                 break
 
-    def step(self, host: Host, life: Life, event: Event) -> Refused | None:
+    def step(self, host: Host, life: Life, event: Event) -> BeginRejected | None:
         effects = life.machine.step(event, self.now_ms)
         self._post(host, effects.messages)
         if effects.ticket:
             life.unsynced.append(effects)
-        return effects.refused
+        return effects.rejected
 
     def sync(self, host: Host, life: Life) -> None:
         """The oldest ticket of a life becomes durable; or is void, which ends the life."""

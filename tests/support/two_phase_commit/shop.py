@@ -7,10 +7,10 @@ from collections import Counter
 from dataclasses import dataclass
 
 from quorate.textbook.two_phase_commit.coordinator import Coordinator
-from quorate.textbook.two_phase_commit.effects import Begin, Refusal
+from quorate.textbook.two_phase_commit.effects import Begin, RejectionReason
 from quorate.textbook.two_phase_commit.messages import Address
 from quorate.textbook.two_phase_commit.participant import Participant
-from quorate.textbook.two_phase_commit.table import Add, Create, Read, decode_result, operation
+from quorate.textbook.two_phase_commit.table import Add, Create, Read, decode_result, encode_operation
 from tests.support.two_phase_commit.checker import Ledger
 from tests.support.two_phase_commit.environment import (
     CLIENT,
@@ -136,8 +136,12 @@ class Shop:
             self.ledger.begun[number] = operations
         else:
             # A deposed leader has not heard of its successor's numbers.
-            expected = {Refusal.NOT_OPEN} if is_new else {Refusal.NOT_NEW, Refusal.NOT_OURS, Refusal.NOT_OPEN}
-            require(refused.refusal in expected, "one name each", f"{number} is refused: {refused.text}")
+            expected = (
+                {RejectionReason.NOT_READY}
+                if is_new
+                else {RejectionReason.STALE_NUMBER, RejectionReason.NUMBER_OUT_OF_RANGE, RejectionReason.NOT_READY}
+            )
+            require(refused.reason in expected, "one name each", f"{number} is refused: {refused.message}")
             self.counts["refused"] += 1
 
     def draw(self) -> dict[Address, bytes]:
@@ -148,9 +152,9 @@ class Shop:
         if kind < 0.75 - self.climate.audits:
             self._orders += 1
             return {
-                ORDERS: operation(Create(f"order-{self._orders}", quantity)),
-                STOCK: operation(Add(f"article-{article}", -quantity)),
-                PAYMENT: operation(
+                ORDERS: encode_operation(Create(f"order-{self._orders}", quantity)),
+                STOCK: encode_operation(Add(f"article-{article}", -quantity)),
+                PAYMENT: encode_operation(
                     Add(f"customer-{customer}", -quantity * PRICE), Add(f"till-{article}", quantity * PRICE)
                 ),
             }
@@ -158,17 +162,17 @@ class Shop:
             # An audit, which must see two articles and what was taken for them at one moment.
             audited = (article, (article + 1) % ARTICLES)
             return {
-                STOCK: operation(*(Read(f"article-{n}") for n in audited)),
-                PAYMENT: operation(*(Read(f"till-{n}") for n in audited)),
+                STOCK: encode_operation(*(Read(f"article-{n}") for n in audited)),
+                PAYMENT: encode_operation(*(Read(f"till-{n}") for n in audited)),
             }
         if kind < 0.9:
             other = (customer + 1) % CUSTOMERS
-            return {PAYMENT: operation(Add(f"customer-{customer}", -5), Add(f"customer-{other}", 5))}
+            return {PAYMENT: encode_operation(Add(f"customer-{customer}", -5), Add(f"customer-{other}", 5))}
         # Some of an order is taken back; there may be no such order, or not so much of it.
         return {
-            ORDERS: operation(Add(f"order-{self.random.randrange(1, self._orders + 2)}", -quantity)),
-            STOCK: operation(Add(f"article-{article}", quantity)),
-            PAYMENT: operation(
+            ORDERS: encode_operation(Add(f"order-{self.random.randrange(1, self._orders + 2)}", -quantity)),
+            STOCK: encode_operation(Add(f"article-{article}", quantity)),
+            PAYMENT: encode_operation(
                 Add(f"customer-{customer}", quantity * PRICE), Add(f"till-{article}", -quantity * PRICE)
             ),
         }

@@ -1,8 +1,8 @@
-"""Doors of several nodes around one log in one process: a group without consensus, network or disk.
+"""An in-process cluster of ZooKeeper frontends that share one log, without consensus, peer connections or disks.
 
-`Cluster` applies whatever any node submits to all stores, in one order, one batch a turn of
-the loop, and gives tests the levers that a real group has no handle for: hold the log, lose
-or refuse what waits, move the leadership, cut a node off from notes.
+`Cluster` applies the commands that any node submits to all stores in the same order, one batch per event loop
+iteration. It also gives tests controls that a real group lacks: they can pause the log, lose or reject pending
+commands, move the leadership, and isolate a node from peer messages.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.random_source import RandomSource
-from quorate.services.api import DoorConfig, Refused
-from quorate.services.zookeeper.frontend import ZooKeeperDoor
-from quorate.services.zookeeper.server.pending_requests import Expiry
+from quorate.services.api import FrontendConfig, RejectReason
+from quorate.services.zookeeper.frontend import ZooKeeperFrontend
+from quorate.services.zookeeper.server.pending_requests import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
@@ -32,36 +32,38 @@ TICK_S = 0.05
 SESSION_TIMEOUTS = SessionTimeouts(min_ms=1_000)
 
 
-class Submitted(NamedTuple):
+class Submission(NamedTuple):
+    """A batch of commands that a node has submitted and that has not been applied yet."""
+
     node_id: int
     commands: list[bytes]
     waiters: list[Any]
-    generation: int | None
+    term: int | None
 
 
 class FakeGroup(NoFreshReads):
-    """One node's `quorate.services.api.Group`."""
+    """One node's implementation of `quorate.services.api.Group`, which delegates to the `Cluster`."""
 
     def __init__(self, cluster: Cluster, node_id: int) -> None:
         self.cluster = cluster
         self.node_id = node_id
         self.random: RandomSource = random.Random(node_id)
         self.leadership = cluster.leadership_of(node_id)
-        self.is_congested = False
+        self.overloaded = False
         self.submissions = 0
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], generation: int | None = None) -> None:
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
         self.submissions += 1
-        self.cluster.submit(self.node_id, list(commands), list(waiters), generation)
+        self.cluster.submit(self.node_id, list(commands), list(waiters), term)
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
-        self.cluster.barrier(done)
+    def read_index(self, callback: Callable[[bool], None]) -> None:
+        self.cluster.read_index(callback)
 
-    def congested(self) -> bool:
-        return self.is_congested
+    def is_overloaded(self) -> bool:
+        return self.overloaded
 
-    def tell(self, node: int, note: bytes) -> None:
-        self.cluster.tell(self.node_id, node, note)
+    def send_message(self, node: int, message: bytes) -> None:
+        self.cluster.send_message(self.node_id, node, message)
 
     def quorum_contact_ms(self) -> int | None:
         if not self.leadership.ready:
@@ -80,15 +82,17 @@ class FakeGroup(NoFreshReads):
 
 
 class Node:
-    def __init__(self, cluster: Cluster, node_id: int, config: DoorConfig) -> None:
+    """The store, group and frontend of one node."""
+
+    def __init__(self, cluster: Cluster, node_id: int, config: FrontendConfig) -> None:
         self.store = Store()
         self.group = FakeGroup(cluster, node_id)
-        self.door = ZooKeeperDoor(self.store, self.group, config, SESSION_TIMEOUTS)
+        self.frontend = ZooKeeperFrontend(self.store, self.group, config, SESSION_TIMEOUTS)
 
     @property
     def port(self) -> int:
-        assert self.door._server is not None
-        port: int = self.door._server.sockets[0].getsockname()[1]
+        assert self.frontend._server is not None
+        port: int = self.frontend._server.sockets[0].getsockname()[1]
         return port
 
     @property
@@ -97,40 +101,43 @@ class Node:
 
 
 class Cluster:
-    """Create it on the loop that runs it; `async with` starts and stops the doors."""
+    """A set of ZooKeeper frontends whose shared log is controlled by the test.
+
+    Create it on the event loop that will run it. `async with` starts and stops the frontends.
+    """
 
     def __init__(self, size: int = 1, **limits: Any) -> None:
         self.loop = asyncio.get_running_loop()
         self.leader: int | None = 1
-        self.generation = 1
+        self.term = 1
         self.contact_age_ms = 0
         self.held = False
-        self.silenced: set[int] = set()
+        self.isolated: set[int] = set()
         self.errors: list[BaseException] = []
-        """What doors raised: always a bug."""
+        """Exceptions raised by the frontends. Each one is a bug."""
         self.batches = 0
-        self._log: list[Submitted] = []
-        self._barriers: list[Callable[[bool], None]] = []
-        self._due = False
-        self._amid: Iterator[None] | None = None
+        self._log: list[Submission] = []
+        self._read_callbacks: list[Callable[[bool], None]] = []
+        self._apply_scheduled = False
+        self._apply_in_progress: Iterator[None] | None = None
         self._hold_when: Callable[[], bool] = lambda: False
         self.nodes: dict[int, Node] = {}
         for node_id in range(1, size + 1):
-            self.nodes[node_id] = Node(self, node_id, DoorConfig("127.0.0.1", 0, "127.0.0.1:9", **limits))
+            self.nodes[node_id] = Node(self, node_id, FrontendConfig("127.0.0.1", 0, "127.0.0.1:9", **limits))
 
     async def __aenter__(self) -> Cluster:
-        self.loop.set_exception_handler(self._note_error)
+        self.loop.set_exception_handler(self._record_error)
         for node in self.nodes.values():
-            await node.door.start()
-            await node.door.open()
-        self.lead(self.leader)
+            await node.frontend.start()
+            await node.frontend.open()
+        self.set_leader(self.leader)
         self._ticker = self.loop.call_later(TICK_S, self._tick)
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         self._ticker.cancel()
         for node in self.nodes.values():
-            await node.door.stop()
+            await node.frontend.stop()
         if exc[0] is None:
             assert not self.errors, self.errors
 
@@ -138,32 +145,36 @@ class Cluster:
     def endpoints(self) -> list[str]:
         return [node.endpoint for node in self.nodes.values()]
 
-    # --- levers ------------------------------------------------------------------------------
+    # --- test controls -----------------------------------------------------------------------
 
-    def lead(self, leader: int | None) -> None:
-        """Make this node the leader, in a new generation."""
+    def set_leader(self, leader: int | None) -> None:
+        """Start a new term with this node as the leader, or with no leader if `leader` is None."""
         self.leader = leader
-        self.generation += 1
+        self.term += 1
         for node_id, node in self.nodes.items():
             node.group.leadership = self.leadership_of(node_id)
-            node.door.leadership_changed(node.group.leadership)
+            node.frontend.on_leadership_change(node.group.leadership)
 
-    def hand_over(self, leader: int) -> None:
-        """Make this node the leader while nothing is under way: what waits is for it, unless it names a generation."""
-        waiting = self._take()
-        self.lead(leader)
-        for submitted in waiting:
-            if submitted.generation is None:
-                self._log.append(submitted)
+    def transfer_leadership(self, leader: int) -> None:
+        """Transfer the leadership to this node. Pending commands go to the new leader, unless they are bound to a
+        term.
+        """
+        pending = self._take_pending()
+        self.set_leader(leader)
+        for submission in pending:
+            if submission.term is None:
+                self._log.append(submission)
             else:
-                self.nodes[submitted.node_id].door.refused(submitted.waiters, Refused.NO_LEADER)
+                self.nodes[submission.node_id].frontend.on_rejected(submission.waiters, RejectReason.NO_LEADER)
 
     def hold(self) -> None:
-        """Apply nothing until `release`."""
+        """Stop applying commands until `release` is called."""
         self.held = True
 
     def hold_when(self, condition: Callable[[], bool]) -> None:
-        """Apply nothing more once this is true after a call of a store, maybe amid a command."""
+        """Stop applying commands once `condition` is true after a call to a store, possibly in the middle of a
+        command.
+        """
         self._hold_when = condition
 
     def release(self) -> None:
@@ -171,108 +182,108 @@ class Cluster:
         self._hold_when = lambda: False
         self._schedule()
 
-    def lose(self) -> None:
-        """Everything that waits gets no answer, though it may have been applied: here, it is not."""
-        for submitted in self._take():
-            self.nodes[submitted.node_id].door.lost(submitted.waiters)
+    def lose_pending(self) -> None:
+        """Discard all pending commands and report their outcome as unknown."""
+        for submission in self._take_pending():
+            self.nodes[submission.node_id].frontend.on_outcome_unknown(submission.waiters)
 
-    def refuse(self, why: Refused) -> None:
-        for submitted in self._take():
-            self.nodes[submitted.node_id].door.refused(submitted.waiters, why)
+    def reject_pending(self, reason: RejectReason) -> None:
+        for submission in self._take_pending():
+            self.nodes[submission.node_id].frontend.on_rejected(submission.waiters, reason)
 
     def expire(self, session: int) -> None:
-        """As if its clock had run out on the leader."""
-        generation = self.nodes[1].store.sessions[session].generation
-        self.submit(1, [expire_session(session, generation)], [Expiry(session)])
+        """Submit the expiry of a session, as if it had timed out on the leader."""
+        epoch = self.nodes[1].store.sessions[session].epoch
+        self.submit(1, [expire_session(session, epoch)], [PendingExpiry(session)])
 
-    def cut_connections(self) -> None:
+    def abort_connections(self) -> None:
         for node in self.nodes.values():
-            for connection in list(node.door.connections):
+            for connection in list(node.frontend.connections):
                 connection.transport.abort()
 
-    def congest(self, node_id: int, congested: bool) -> None:
+    def set_overloaded(self, node_id: int, overloaded: bool) -> None:
         node = self.nodes[node_id]
-        node.group.is_congested = congested
-        if not congested:
-            node.door.relieved()
+        node.group.overloaded = overloaded
+        if not overloaded:
+            node.frontend.on_drain()
 
-    # --- the group's side ----------------------------------------------------------------------
+    # --- called by FakeGroup -------------------------------------------------------------------
 
     def leadership_of(self, node_id: int) -> Leadership:
-        leads = node_id == self.leader
-        return Leadership(Role.LEADER if leads else Role.FOLLOWER, self.leader, self.generation, leads)
+        is_leader = node_id == self.leader
+        return Leadership(Role.LEADER if is_leader else Role.FOLLOWER, self.leader, self.term, is_leader)
 
-    def submit(self, node_id: int, commands: list[bytes], waiters: list[Any], generation: int | None = None) -> None:
-        self._log.append(Submitted(node_id, commands, waiters, generation))
+    def submit(self, node_id: int, commands: list[bytes], waiters: list[Any], term: int | None = None) -> None:
+        self._log.append(Submission(node_id, commands, waiters, term))
         self._schedule()
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
-        self._barriers.append(done)
+    def read_index(self, callback: Callable[[bool], None]) -> None:
+        self._read_callbacks.append(callback)
         self._schedule()
 
-    def tell(self, sender: int, receiver: int, note: bytes) -> None:
-        if sender not in self.silenced and receiver not in self.silenced:
-            self.loop.call_soon(self._guard, self.nodes[receiver].door.told, sender, note)
+    def send_message(self, sender: int, receiver: int, message: bytes) -> None:
+        if sender not in self.isolated and receiver not in self.isolated:
+            self.loop.call_soon(self._call_guarded, self.nodes[receiver].frontend.on_message, sender, message)
 
     def _schedule(self) -> None:
-        if not self._due:
-            self._due = True
+        if not self._apply_scheduled:
+            self._apply_scheduled = True
             self.loop.call_soon(self._apply)
 
-    def _take(self) -> list[Submitted]:
+    def _take_pending(self) -> list[Submission]:
         log, self._log = self._log, []
         return log
 
     def _apply(self) -> None:
-        self._due = False
+        self._apply_scheduled = False
         if self.held:
             return
-        self._amid = self._amid or self._applying()
-        for _ in self._amid:
+        self._apply_in_progress = self._apply_in_progress or self._apply_steps()
+        for _ in self._apply_in_progress:
             self.held = self._hold_when()
-            # As a group does between two calls of a store that is amid a long command.
+            # Yield to the event loop between the steps of a long command, as a real group does.
             self._schedule()
             return
-        self._amid = None
-        if self._log or self._barriers:
+        self._apply_in_progress = None
+        if self._log or self._read_callbacks:
             self._schedule()
 
-    def _applying(self) -> Iterator[None]:
+    def _apply_steps(self) -> Iterator[None]:
         time_ms = next(iter(self.nodes.values())).group.wall_ms()
-        barriers, self._barriers = self._barriers, []
-        for submitter, commands, waiters, _ in self._take():
+        read_callbacks, self._read_callbacks = self._read_callbacks, []
+        for submitter, commands, waiters, _ in self._take_pending():
             self.batches += 1
             for node_id, node in self.nodes.items():
                 start = 0
                 while start < len(commands):
                     results = node.store.apply(commands[start:], time_ms)
-                    answered = waiters[start : start + len(results)] if node_id == submitter else None
+                    local_waiters = waiters[start : start + len(results)] if node_id == submitter else None
                     start += len(results)
                     if results:
-                        self._guard(node.door.applied, results, answered)
+                        self._call_guarded(node.frontend.on_applied, results, local_waiters)
                     if start < len(commands):
                         yield
-        for done in barriers:
-            self._guard(done, self.leader is not None)
+        for callback in read_callbacks:
+            self._call_guarded(callback, self.leader is not None)
 
     def _tick(self) -> None:
         for node in self.nodes.values():
-            self._guard(node.door.tick, node.group.now_ms())
+            self._call_guarded(node.frontend.tick, node.group.now_ms())
         self._ticker = self.loop.call_later(TICK_S, self._tick)
 
-    def _guard(self, call: Callable[..., None], *values: Any) -> None:
+    def _call_guarded(self, call: Callable[..., None], *args: Any) -> None:
         try:
-            call(*values)
+            call(*args)
         except Exception as error:
-            self._note_error(self.loop, {"exception": error, "message": str(error)})
+            self._record_error(self.loop, {"exception": error, "message": str(error)})
 
-    def _note_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def _record_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         LOG.error("%s", context, exc_info=context.get("exception"))
         self.errors.append(context.get("exception") or RuntimeError(context["message"]))
 
 
 class ClusterThread:
-    """A cluster on a loop in a thread of its own, for clients that block (kazoo)."""
+    """Runs a `Cluster` on an event loop in a separate thread, for blocking clients such as kazoo."""
 
     def __init__(self, size: int = 1, **limits: Any) -> None:
         self._size = size
@@ -299,11 +310,11 @@ class ClusterThread:
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
 
-    def call(self, function: Callable[..., T], *values: Any) -> T:
-        """Pull a lever on the cluster's own thread."""
+    def call(self, function: Callable[..., T], *args: Any) -> T:
+        """Call `function` on the cluster's thread and return its result."""
 
         async def work() -> T:
-            return function(*values)
+            return function(*args)
 
         return self.run(work())
 
@@ -312,11 +323,11 @@ class ClusterThread:
 
 
 def on_simulated_loop(work: Callable[[], Coroutine[Any, Any, T]], seed: int = 1) -> T:
-    """Run to the end in simulated time, on one machine."""
+    """Run `work` to completion in simulated time, on a single simulated machine."""
     simulation = Simulation(seed)
     machine = simulation.boot("127.0.0.1")
 
-    async def begin() -> T:
+    async def main() -> T:
         return await work()
 
-    return simulation.run(machine, begin())
+    return simulation.run(machine, main())

@@ -1,4 +1,4 @@
-"""A client that speaks frames and nothing more: for what no proper client would do."""
+"""A frame-level ZooKeeper client, which can send requests that a well-behaved client would not."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from quorate.wire.zookeeper.protocol import (
 )
 
 
-class Raw:
-    """One connection.  Replies come as (xid, zxid, error code, record)."""
+class RawClient:
+    """A single ZooKeeper connection that returns replies as (xid, zxid, error code, record)."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -31,7 +31,7 @@ class Raw:
         self._corked: list[bytes] | None = None
 
     @classmethod
-    async def dial(cls, endpoint: str) -> Raw:
+    async def dial(cls, endpoint: str) -> RawClient:
         host, port = endpoint.split(":")
         return cls(*await asyncio.open_connection(host, int(port)))
 
@@ -43,12 +43,12 @@ class Raw:
         session: int = 0,
         password: bytes = bytes(16),
         seen_zxid: int = 0,
-    ) -> Raw:
+    ) -> RawClient:
         raw = await cls.dial(endpoint)
-        await raw.shake_hands(ConnectRequest(seen_zxid, timeout_ms, session, password))
+        await raw.handshake(ConnectRequest(seen_zxid, timeout_ms, session, password))
         return raw
 
-    async def shake_hands(self, request: ConnectRequest) -> ConnectResponse:
+    async def handshake(self, request: ConnectRequest) -> ConnectResponse:
         self.send_frame(request.encode())
         response = ConnectResponse.decode(Reader(await self.frame()))
         self.session, self.password, self.timeout_ms = response.session_id, response.password, response.timeout_ms
@@ -61,7 +61,7 @@ class Raw:
             self._corked.append(data)
 
     def cork(self) -> None:
-        """Keep what is sent until `uncork`, so that it arrives in one piece."""
+        """Buffer outgoing data until `uncork` is called, so that it is sent in a single write."""
         self._corked = []
 
     def uncork(self) -> None:
@@ -84,7 +84,7 @@ class Raw:
         self.send(xid, Op.GET_DATA, PathAndWatch(path, watch).encode())
 
     async def frame(self) -> bytes:
-        """The next frame; IncompleteReadError where the connection was closed."""
+        """Read the next frame. Raises `IncompleteReadError` if the connection is closed."""
         async with asyncio.timeout(5):
             size = struct.unpack(">i", await self.reader.readexactly(4))[0]
             return await self.reader.readexactly(size)
@@ -95,21 +95,21 @@ class Raw:
         return xid, zxid, code, frame[REPLY_HEADER.size :]
 
     async def call(self, xid: int, op: int, record: bytes = b"") -> tuple[int, bytes]:
-        """(error code, record) of the reply, which must be the next thing that comes."""
+        """Send a request and return the (error code, record) of its reply, which must be the next frame."""
         self.send(xid, op, record)
-        got_xid, _, code, body = await self.reply()
-        assert got_xid == xid
+        reply_xid, _, code, body = await self.reply()
+        assert reply_xid == xid
         return code, body
 
     async def event(self) -> tuple[int, bytes]:
-        """(event type, path); the next frame must be a watch event."""
+        """Read the next frame, which must be a watch event, and return its (event type, path)."""
         xid, zxid, code, body = await self.reply()
         assert (xid, zxid, code) == (-1, -1, 0)
         event = WatcherEvent.decode(Reader(body))
         return event.event_type, event.path
 
     async def event_or_code(self) -> tuple[int, bytes] | int:
-        """What comes next: a watch event as (event type, path), or a reply's error code."""
+        """Read the next frame, and return (event type, path) for a watch event or the error code for a reply."""
         xid, _, code, body = await self.reply()
         if xid != -1:
             return code
@@ -117,7 +117,7 @@ class Raw:
         return event.event_type, event.path
 
     async def is_closed(self, within_seconds: float = 5) -> bool:
-        """True once the server has closed the connection; what is still unread is dropped."""
+        """Return whether the server closes the connection within the timeout. Unread data is discarded."""
         try:
             async with asyncio.timeout(within_seconds):
                 while await self.reader.read(1 << 16):
@@ -129,7 +129,7 @@ class Raw:
         return True
 
     async def is_silent(self, seconds: float = 0.3) -> bool:
-        """True where nothing comes for so long (simulated time, on the simulated loop)."""
+        """Return whether no data arrives for `seconds`. On the simulated loop, this is simulated time."""
         try:
             async with asyncio.timeout(seconds):
                 await self.reader.readexactly(1)
@@ -142,5 +142,5 @@ class Raw:
 
 
 def data_of(record: bytes) -> bytes | None:
-    """The data of a getData reply."""
+    """Return the data field of a getData reply."""
     return Reader(record).buffer("data")

@@ -1,4 +1,4 @@
-"""A store with one session, and a shorter way to talk to it."""
+"""Helpers for applying commands directly to a ZooKeeper store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SESSION = 0x1000
 
 
 def apply_all(store: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-    """As a group does: call again until there is a result for each command."""
+    """Call `store.apply` until every command has a result, as a group does."""
     results: list[Result] = []
     while len(results) < len(commands):
         results += store.apply(commands[len(results) :], time_ms)
@@ -22,20 +22,20 @@ def apply_all(store: Store, commands: Sequence[bytes], time_ms: int) -> list[Res
 
 
 class Writer:
-    """Applies one command after another to a store, in the name of a session; the time grows by 1 ms each."""
+    """Opens a session and applies commands to a store on its behalf, advancing the time by 1 ms per command."""
 
     def __init__(self, store: Store | None = None, session_id: int = SESSION) -> None:
         self.store = store or Store()
         self.session_id = session_id
         result = self.apply(commands.create_session(session_id, 4000, PASSWORD, 1))
         assert result[0] == 0
-        self.generation = result[1]
+        self.epoch = result[1]
 
     def apply(self, command: bytes) -> Result:
         return apply_all(self.store, [command], self.store.time_ms + 1)[0]
 
     def write(self, op: int, body: bytes) -> Result:
-        return self.apply(commands.write(self.session_id, self.generation, op, body))
+        return self.apply(commands.write(self.session_id, self.epoch, op, body))
 
     def create(self, path: bytes, data: bytes | None = b"", flags: int = 0) -> Result:
         return self.write(1, Create(path, data, flags=flags).encode())
@@ -46,7 +46,7 @@ class Writer:
     def set_data(self, path: bytes, data: bytes | None, version: int = -1) -> Result:
         return self.write(5, SetData(path, data, version).encode())
 
-    def do(self, item: Create | Delete | SetData | SetACL | Check) -> Result:
+    def execute(self, item: Create | Delete | SetData | SetACL | Check) -> Result:
         return self.write(item.op, item.encode())
 
     def stat(self, path: bytes) -> Stat:

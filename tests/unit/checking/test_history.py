@@ -1,4 +1,4 @@
-"""JSON lines: what is read and written, and what is said of a line that is wrong."""
+"""Tests for reading and writing JSON Lines histories, including the errors for invalid lines."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_events_become_operations() -> None:
     ]
 
 
-def test_times_are_those_of_the_events() -> None:
+def test_operation_times_come_from_events() -> None:
     assert read(INVOKE, OK) == [Operation(0, "read", None, None, 5, 1, 2, 1)]
 
 
@@ -54,13 +54,17 @@ def test_times_are_those_of_the_events() -> None:
     [
         ([], 1, "no events"),
         (["", "  "], 1, "no events"),
-        ([INVOKE, "{"], 2, "not JSON"),
-        ([INVOKE, '{"type": NaN}'], 2, "not JSON"),
-        (["[" * 100_000], 1, "nested more than 100 deep"),
-        (["[1]"], 1, r"an event is a JSON object, not \[1\]; write one object a line, with no array around them"),
-        (["["], 1, "not JSON: .*; write one object a line, with no array around them"),
-        ([INVOKE, OK.replace("5", "[" * 101 + "]" * 101)], 2, "nested more than 100 deep"),
-        ([INVOKE, OK.replace("5", '{"a":' * 500 + "5" + "}" * 500)], 2, "nested more than 100 deep"),
+        ([INVOKE, "{"], 2, "invalid JSON"),
+        ([INVOKE, '{"type": NaN}'], 2, "invalid JSON"),
+        (["[" * 100_000], 1, "nested more than 100 levels deep"),
+        (
+            ["[1]"],
+            1,
+            r"an event must be a JSON object, not \[1\]; write one object per line, without an enclosing array",
+        ),
+        (["["], 1, "invalid JSON: .*; write one object per line, without an enclosing array"),
+        ([INVOKE, OK.replace("5", "[" * 101 + "]" * 101)], 2, "nested more than 100 levels deep"),
+        ([INVOKE, OK.replace("5", '{"a":' * 500 + "5" + "}" * 500)], 2, "nested more than 100 levels deep"),
         (
             [INVOKE, '{"type": "fail", "process": 0, "time": 1}'],
             1,
@@ -75,37 +79,37 @@ def test_times_are_those_of_the_events() -> None:
             '"type" is "done", not one of invoke, ok, fail',
         ),
         (['{"type": [], "process": 0}'], 1, r'"type" is \[\], not one of'),
-        (['{"type": "invoke", "process": true, "f": "read"}'], 1, '"process" is true, not a whole number or a string'),
+        (['{"type": "invoke", "process": true, "f": "read"}'], 1, '"process" is true, not an integer or a string'),
         (['{"type": "invoke", "process": 1.5, "f": "read"}'], 1, '"process" is 1.5'),
         (['{"type": "invoke", "process": 0, "f": 5}'], 1, '"f" is 5, not a string'),
         (
             ['{"type": "invoke", "process": 0, "f": "get", "key": [1]}'],
             1,
-            "a key is a string or a whole number",
+            "a key must be a string or an integer",
         ),
         (['{"type": "invoke", "process": 0, "f": "get", "time": "9"}'], 1, '"time" is "9", not a number'),
         ([INVOKE, '{"type": "ok", "process": 0, "value": 5}'], 2, '"time" must be in all events or in none'),
-        ([INVOKE, OK.replace("2", "0")], 2, "the time goes back, from 1 to 0"),
-        ([OK], 1, "ok of process 0, which invoked nothing"),
-        ([INVOKE, INVOKE], 2, "process 0 invokes read while its read of line 1 is still running"),
-        ([INVOKE, OK.replace("read", "write")], 2, "ok of write, but line 1 invoked read"),
+        ([INVOKE, OK.replace("2", "0")], 2, "time goes backwards from 1 to 0"),
+        ([OK], 1, "ok event for process 0, which has no pending invocation"),
+        ([INVOKE, INVOKE], 2, "process 0 invokes read while its read on line 1 is still running"),
+        ([INVOKE, OK.replace("read", "write")], 2, "ok event for write, but line 1 invoked read"),
         ([INVOKE, OK.replace('"value"', '"key": "x", "value"')], 2, "ok for key 'x', but line 1 has key None"),
-        ([INVOKE, OK.replace('"value": 5, ', "")], 2, '"value" is missing: what read found'),
+        ([INVOKE, OK.replace('"value": 5, ', "")], 2, '"value" is missing: a successful read must include its result'),
         (
             [INVOKE, '{"type": "info", "process": 0, "time": 1}', INVOKE],
             3,
-            "process 0 goes on although the outcome of its operation is unknown since line 2",
+            "process 0 continues after an unknown outcome on line 2",
         ),
     ],
 )
-def test_what_is_wrong_is_said_with_its_line(events: list[str], line: int, reason: str) -> None:
+def test_invalid_history_error_has_reason_and_line(events: list[str], line: int, reason: str) -> None:
     with pytest.raises(HistoryError, match=reason) as caught:
         read(*events)
     assert caught.value.line == line
     assert str(caught.value).startswith(f"line {line}: ")
 
 
-def test_values_may_be_nested_a_hundred_deep() -> None:
+def test_values_can_be_nested_100_levels_deep() -> None:
     value = "[" * 100 + "]" * 100
     (operation,) = read(INVOKE, OK.replace("5", value))
     assert json.dumps(operation.result) == value
@@ -114,32 +118,32 @@ def test_values_may_be_nested_a_hundred_deep() -> None:
 @pytest.mark.parametrize(
     ("event", "reason"),
     [
-        ('"f": "erase"', '"erase" is no operation of a kv'),
-        ('"f": "cas", "key": "x", "value": 5', "needs a pair"),
+        ('"f": "erase"', '"erase" is not an operation of the kv model'),
+        ('"f": "cas", "key": "x", "value": 5', r"must be an \[old, new\] pair"),
         ('"f": "get"', "get needs a key"),
     ],
 )
-def test_a_failed_operation_that_does_not_exist_is_refused_too(event: str, reason: str) -> None:
+def test_invalid_operation_is_rejected_even_if_it_failed(event: str, reason: str) -> None:
     lines = [f'{{"type": "invoke", "process": 0, {event}}}', '{"type": "fail", "process": 0}']
     with pytest.raises(HistoryError, match=f"line 1: .*{reason}"):
         read_json_lines([line.encode() for line in lines], MODELS["kv"].action)
 
 
-def test_bytes_that_are_no_text() -> None:
-    with pytest.raises(HistoryError, match="line 2: not JSON"):
+def test_invalid_utf8_is_rejected() -> None:
+    with pytest.raises(HistoryError, match="line 2: invalid JSON"):
         read_json_lines([INVOKE.encode(), b'{"type": "\xff"}'])
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_what_is_written_is_read_back(name: str) -> None:
+def test_history_round_trips(name: str) -> None:
     for seed in range(50):
         operations = random_history(random.Random(seed), name, 7)
         file = io.BytesIO()
         write_json_lines(operations, file)
-        again = read_json_lines(file.getvalue().splitlines())
-        unnumbered = [replace(each, line=0) for each in again]
-        assert sorted(unnumbered, key=repr) == sorted((replace(each, line=0) for each in operations), key=repr)
-        assert check(again, MODELS[name]).verdict is check(operations, MODELS[name]).verdict
+        parsed = read_json_lines(file.getvalue().splitlines())
+        unnumbered = [replace(item, line=0) for item in parsed]
+        assert sorted(unnumbered, key=repr) == sorted((replace(item, line=0) for item in operations), key=repr)
+        assert check(parsed, MODELS[name]).verdict is check(operations, MODELS[name]).verdict
 
 
 JSON = st.recursive(
@@ -160,9 +164,9 @@ EVENTS = st.fixed_dictionaries(
 )
 
 
-@settings(deadline=None)  # a busy machine is no defect
+@settings(deadline=None)  # a slow machine must not fail the test
 @given(st.lists(EVENTS, max_size=8), st.sampled_from(sorted(MODELS)))
-def test_any_events_are_checked_or_refused(events: list[dict[str, object]], model: str) -> None:
+def test_arbitrary_events_are_checked_or_rejected(events: list[dict[str, object]], model: str) -> None:
     try:
         operations = read_json_lines(json.dumps(event).encode() for event in events)
         check(operations, MODELS[model], max_steps=10_000)
@@ -170,8 +174,8 @@ def test_any_events_are_checked_or_refused(events: list[dict[str, object]], mode
         assert error.reason
 
 
-@settings(deadline=None)  # a busy machine is no defect
+@settings(deadline=None)  # a slow machine must not fail the test
 @given(st.lists(st.binary(max_size=40), max_size=4))
-def test_any_bytes_are_refused_as_a_history(lines: list[bytes]) -> None:
+def test_arbitrary_bytes_are_rejected(lines: list[bytes]) -> None:
     with pytest.raises(HistoryError):
         read_json_lines(lines)

@@ -1,4 +1,4 @@
-"""Jepsen's history.edn: the forms in which it comes, and what is said of one that is wrong."""
+"""Tests for reading Jepsen's history.edn, including the errors for invalid files."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ OPERATIONS = [
 
 
 @pytest.mark.parametrize("text", [EVENTS, f"[{EVENTS}]", f"({EVENTS})"])
-def test_a_history_in_all_its_forms(text: str) -> None:
+def test_history_can_be_bare_vector_or_list(text: str) -> None:
     assert read_jepsen(text) == OPERATIONS
 
 
-def test_independent_keys() -> None:
+def test_independent_mode_splits_key_and_value() -> None:
     text = """\
 [{:process 0, :type :invoke, :f :read, :value [7 nil]}
  {:process 1, :type :invoke, :f :cas, :value ["k" [1 2]]}
@@ -67,64 +67,64 @@ def test_independent_keys() -> None:
         ("{{:b 1 :a 2} 3} #{{:b 1 :a 2} 3}", [{'#{":a": 2, ":b": 1}': 3}, [3, {":b": 1, ":a": 2}]]),
     ],
 )
-def test_edn_becomes_json(text: str, values: list[JsonValue]) -> None:
+def test_edn_is_converted_to_json_values(text: str, values: list[JsonValue]) -> None:
     assert [form.value for form in read_forms(text)] == values
 
 
 @pytest.mark.parametrize(
     ("text", "line", "reason"),
     [
-        ("#_ " * 5000, 1, "the text ends after #_"),
-        ("#_ #_ [" * 5000, 1, "nested more than 100 deep"),
-        ("", 1, "no events of clients"),
-        ("{:process :nemesis, :type :info}", 1, "no events of clients"),
-        ("\n\n5", 3, "an event is a map, not 5"),
+        ("#_ " * 5000, 1, "unexpected end of input after #_"),
+        ("#_ #_ [" * 5000, 1, "nested more than 100 levels deep"),
+        ("", 1, "no client events"),
+        ("{:process :nemesis, :type :info}", 1, "no client events"),
+        ("\n\n5", 3, "an event must be a map, not 5"),
         ("\n{:process 0, :f :read}", 2, ":type is missing"),
         ("{:type :invoke, :f :read}", 1, ":process is missing"),
         ("{:type :invoke, :process 0}", 1, ":f is missing"),
-        ("{:type :invoke, :process 1.5, :f :read}", 1, ":process is 1.5, not a whole number, a string or a keyword"),
+        ("{:type :invoke, :process 1.5, :f :read}", 1, ":process is 1.5, not an integer, a string or a keyword"),
         ("{:type :begin, :process 0, :f :read}", 1, ':type is ":begin", not one of :invoke, :ok'),
         ("{:type :invoke, :process 0, :f 7}", 1, ":f is 7, not a keyword"),
-        ("\n{:type :ok, :process 0, :f :read}", 2, "ok of process 0, which invoked nothing"),
+        ("\n{:type :ok, :process 0, :f :read}", 2, "ok event for process 0, which has no pending invocation"),
         ("\n{:type :invoke", 2, "{ is never closed"),
-        ("[{:type\n:invoke]", 2, "] closes the { of line 1"),
+        ("[{:type\n:invoke]", 2, "] does not match the { on line 1"),
         ("\n[", 2, r"\[ is never closed"),
-        ("\n}", 2, "} is out of place"),
-        ("{:a}", 1, "a map without a value to its last key"),
-        ("\n{:a 1 :a 2}", 2, "a map has the key :a twice"),
+        ("\n}", 2, "unexpected }"),
+        ("{:a}", 1, "the last key of a map has no value"),
+        ("\n{:a 1 :a 2}", 2, "duplicate map key :a"),
         ("#:a 5", 1, "#:a is not followed by a map"),
-        ("##Foo", 1, "##Foo is out of place"),
-        ("^:m", 1, r"the text ends after \^"),
-        ("\\ud83d", 1, "half of a surrogate pair"),
+        ("##Foo", 1, "unexpected ##Foo"),
+        ("^:m", 1, r"unexpected end of input after \^"),
+        ("\\ud83d", 1, "unpaired surrogate"),
         ("1e99999999999999999999M", 1, "out of range"),
-        ("{:a #tag}", 1, "} is out of place"),
-        ("\n#_", 2, "the text ends after #_"),
-        ('"never closed', 1, "not EDN"),
+        ("{:a #tag}", 1, "unexpected }"),
+        ("\n#_", 2, "unexpected end of input after #_"),
+        ('"never closed', 1, "invalid EDN"),
         ('"\\q"', 1, "unknown escape"),
-        ('"\\ud83d"', 1, "half of a surrogate pair"),
+        ('"\\ud83d"', 1, "unpaired surrogate"),
         ("1e999", 1, "out of range"),
         ("1" * 5000, 1, "more than 1000 digits"),
-        ("{:a " + "[" * 5000, 1, "nested more than 100 deep"),
+        ("{:a " + "[" * 5000, 1, "nested more than 100 levels deep"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_line(text: str, line: int, reason: str) -> None:
+def test_invalid_history_error_has_reason_and_line(text: str, line: int, reason: str) -> None:
     with pytest.raises(HistoryError, match=reason) as caught:
         read_jepsen(text)
     assert caught.value.line == line
 
 
-def test_a_client_may_be_named_by_a_string() -> None:
-    """It must not be taken for the nemesis, whose events are skipped."""
+def test_process_can_be_a_string() -> None:
+    """Such a process must not be mistaken for the nemesis, whose events are skipped."""
     text = '{:type :invoke, :f :read, :process "c1"} {:type :ok, :f :read, :value 2, :process "c1"}'
     assert read_jepsen(text) == [Operation("c1", "read", None, None, 2, 0, 1, 1)]
 
 
-def test_a_value_that_is_no_pair() -> None:
-    with pytest.raises(HistoryError, match="line 1: :value is 5, not a pair of key and value"):
+def test_independent_mode_rejects_non_pair_value() -> None:
+    with pytest.raises(HistoryError, match=r"line 1: :value is 5, not a \[key value\] pair"):
         read_jepsen("{:type :invoke, :process 0, :f :write, :value 5}", independent=True)
 
 
-PIECES = st.sampled_from(
+TOKENS = st.sampled_from(
     [
         *(
             "{",
@@ -152,16 +152,16 @@ PIECES = st.sampled_from(
 )
 
 
-@settings(deadline=None)  # a busy machine is no defect
-@given(st.lists(PIECES | st.text(max_size=3), max_size=30), st.booleans())
-def test_any_text_is_read_or_refused(pieces: list[str], independent: bool) -> None:
+@settings(deadline=None)  # a slow machine must not fail the test
+@given(st.lists(TOKENS | st.text(max_size=3), max_size=30), st.booleans())
+def test_arbitrary_text_is_parsed_or_rejected(tokens: list[str], independent: bool) -> None:
     try:
-        read_jepsen(" ".join(pieces), independent)
+        read_jepsen(" ".join(tokens), independent)
     except HistoryError as error:
         assert error.reason
 
 
-@settings(deadline=None)  # a busy machine is no defect
+@settings(deadline=None)  # a slow machine must not fail the test
 @given(
     st.lists(
         st.fixed_dictionaries(
@@ -178,7 +178,7 @@ def test_any_text_is_read_or_refused(pieces: list[str], independent: bool) -> No
     ),
     st.booleans(),
 )
-def test_any_events_are_read_or_refused(events: list[dict[str, str]], independent: bool) -> None:
+def test_arbitrary_events_are_parsed_or_rejected(events: list[dict[str, str]], independent: bool) -> None:
     text = "\n".join("{" + " ".join(f"{name} {value}" for name, value in event.items()) + "}" for event in events)
     try:
         read_jepsen(text, independent)

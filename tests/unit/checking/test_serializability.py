@@ -1,18 +1,18 @@
-"""Histories that a person can judge."""
+"""Tests for the strict serializability checker, using small handwritten histories."""
 
 from __future__ import annotations
 
 import pytest
 
-from quorate.checking.serializability import RecordedTransaction, TwoMakers, find_cycle
+from quorate.checking.serializability import DuplicateVersionError, RecordedTransaction, find_cycle
 
 
-def test_what_can_be_put_in_one_order_is_right() -> None:
+def test_serializable_history_has_no_cycle() -> None:
     assert not find_cycle(
         [
             RecordedTransaction("a", 0, 1, {"x": 0}, {"x": 1}),
             RecordedTransaction("b", 0, 1, {"x": 1, "y": 0}, {"y": 1}),
-            RecordedTransaction("nobody heard", 0, None, {"x": 1}, {"x": 2}),
+            RecordedTransaction("unknown outcome", 0, None, {"x": 1}, {"x": 2}),
             RecordedTransaction("c", 2, 3, {"x": 2, "y": 1}),
         ]
     )
@@ -27,21 +27,21 @@ def test_write_skew_is_found() -> None:
         ]
     )
     assert sorted(cycle) == [
-        "a saw version 0 of y, and the other one made version 1",
-        "b saw version 0 of x, and the other one made version 1",
+        "a read version 0 of y, and the next transaction wrote version 1",
+        "b read version 0 of x, and the next transaction wrote version 1",
     ]
 
 
-def test_a_read_of_the_past_is_found_by_time_alone() -> None:
+def test_stale_read_is_found_by_real_time_order() -> None:
     write, read = RecordedTransaction("write", 0, 1, {"x": 0}, {"x": 1}), RecordedTransaction("read", 2, 3, {"x": 0})
     assert sorted(find_cycle([write, read])) == [
-        "read saw version 0 of x, and the other one made version 1",
-        "write was answered before the other one began",
+        "read read version 0 of x, and the next transaction wrote version 1",
+        "write returned before the next transaction began",
     ]
     assert not find_cycle([write, RecordedTransaction("read", 0.5, 3, {"x": 0})])
 
 
-def test_two_moments_in_one_read_are_found() -> None:
+def test_read_skew_is_found() -> None:
     history = [
         RecordedTransaction("both", 0, 9, {}, {"x": 1, "y": 1}),
         RecordedTransaction("read", 0, 9, {"x": 1, "y": 0}),
@@ -50,5 +50,5 @@ def test_two_moments_in_one_read_are_found() -> None:
 
 
 def test_a_lost_update_is_found() -> None:
-    with pytest.raises(TwoMakers, match="a and b both made version 1 of x"):
+    with pytest.raises(DuplicateVersionError, match="a and b both wrote version 1 of x"):
         find_cycle([RecordedTransaction("a", 0, 1, {}, {"x": 1}), RecordedTransaction("b", 0, 1, {}, {"x": 1})])

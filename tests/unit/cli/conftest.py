@@ -1,4 +1,4 @@
-"""A server for the commands that use a cluster."""
+"""Fixtures that provide a server for the commands that connect to a cluster."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import quorate
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[quorate.Server]:
-    """For all tests of a module, so each uses names of its own."""
+    """A server shared by all tests in a module, so each test must use its own key and lock names."""
     with quorate.Server() as running:
         yield running
 
 
 @pytest.fixture(params=["keys", "znodes"])
 def url(request: pytest.FixtureRequest, server: quorate.Server) -> str:
-    """The commands must do the same with both."""
+    """The server's etcd or ZooKeeper URL. The commands must behave the same with both."""
     return server.address if request.param == "keys" else f"zookeeper://{server.zookeeper}/chroot"

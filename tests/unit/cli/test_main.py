@@ -1,4 +1,4 @@
-"""The command as a whole: help, version, exit codes, start-up."""
+"""Tests for the top-level `quorate` command: help, version, exit codes and startup."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SUBCOMMANDS = (
 )
 
 
-def test_version() -> None:
+def test_version_option_prints_version() -> None:
     result = CliRunner().invoke(main, ["--version"])
     assert result.output == f"quorate, version {quorate.__version__}\n"
 
@@ -34,36 +34,38 @@ def test_help_lists_every_command() -> None:
 
 
 @pytest.mark.parametrize("command", [*COMMANDS, *SUBCOMMANDS])
-def test_help_of_every_command_explains_with_examples(command: str) -> None:
+def test_help_of_every_command_has_examples(command: str) -> None:
     result = CliRunner().invoke(main, [*command.split(), "--help"])
     assert result.exit_code == 0
     assert f"  quorate {command}" in result.output
-    assert "import " not in result.output, "that is source, not help"
+    assert "import " not in result.output, "the help text contains source code"
 
 
-def test_an_unknown_command_is_one_line_and_a_hint() -> None:
+def test_unknown_command_suggests_similar_one() -> None:
     result = CliRunner().invoke(main, ["upp"])
     assert result.exit_code == 2
     assert result.output.endswith("Error: No such command 'upp'. Did you mean 'up'?\n")
 
 
-@pytest.mark.parametrize("where", ["quorate.cli.main.importlib.import_module", "quorate.cli.main.main"])
-def test_ctrl_c_is_no_traceback_however_early_it_comes(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], where: str
+@pytest.mark.parametrize("patch_target", ["quorate.cli.main.importlib.import_module", "quorate.cli.main.main"])
+def test_ctrl_c_during_startup_prints_no_traceback(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], patch_target: str
 ) -> None:
     def interrupt(*arguments: str) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(where, interrupt)
+    monkeypatch.setattr(patch_target, interrupt)
     monkeypatch.setattr(sys, "argv", ["quorate", "status"])
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         run()
-    assert ended.value.code == 130
+    assert exit_info.value.code == 130
     assert capsys.readouterr() == ("", "")
 
 
-def test_commands_load_only_what_they_need() -> None:
-    """`quorate --version` and `quorate status` answer at once: no event loop of a node, no storage, no protocol."""
+def test_commands_import_only_what_they_need() -> None:
+    """`quorate --version` and `quorate status` start quickly because they do not import uvloop, storage or consensus
+    code.
+    """
     program = (
         "import sys; import quorate.cli.main; "
         "print('asyncio' in sys.modules); import quorate.cli.ops.status; "
@@ -74,6 +76,6 @@ def test_commands_load_only_what_they_need() -> None:
     assert result.stdout == "False\n[]\n"
 
 
-def test_the_module_runs_as_the_command() -> None:
+def test_package_runs_with_python_m() -> None:
     result = subprocess.run([sys.executable, "-m", "quorate", "--version"], capture_output=True, text=True, check=True)
     assert result.stdout == f"quorate, version {quorate.__version__}\n"

@@ -1,4 +1,4 @@
-"""Callbacks are plain functions: a coroutine function would be called, and never run."""
+"""Tests that coroutine functions are rejected as callbacks, because they would never be awaited."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ import pytest
 import quorate
 
 
-async def handle(*news: object) -> None:
-    raise AssertionError("nobody awaits it")
+async def handle(*args: object) -> None:
+    raise AssertionError("the callback must never be awaited")
 
 
-async def offer_it(address: str) -> None:
+async def register_coroutine_callback(address: str) -> None:
     async with quorate.AsyncClient(address) as client, client.lease(ttl=10) as lease:
         settings = await client.config("shop")
-        places: list[Callable[[Any], object]] = [
+        registrars: list[Callable[[Any], object]] = [
             client.lock("printer").on_lost,
             client.service("api").on_change,
             settings.on_change,
             lease.on_lost,
         ]
-        for place in places:
+        for register in registrars:
             with pytest.raises(TypeError, match=r"handle at .* expected a plain function"):
-                place(handle)
+                register(handle)
 
 
-def test_a_coroutine_function_is_refused(quorate_server: quorate.Server) -> None:
-    asyncio.run(offer_it(quorate_server.address))
+def test_coroutine_function_is_rejected_as_callback(quorate_server: quorate.Server) -> None:
+    asyncio.run(register_coroutine_callback(quorate_server.address))

@@ -1,4 +1,4 @@
-"""Clients use rotated certificate files for new connections."""
+"""Tests that clients use rotated certificate files for new connections."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ import pytest
 import uvloop
 
 from quorate.client.shared.config import tls_context
-from quorate.security.ca import Authority
+from quorate.security.ca import CertificateAuthority
 from tests.support.event_loops import BuildLoop, run
 
 
-def create_authority(folder: Path) -> Path:
-    authority = Authority.create(folder, "lab", 10)
+def create_authority(directory: Path) -> Path:
+    authority = CertificateAuthority.create(directory, "lab", 10)
     authority.issue("node", "0", ["127.0.0.1"], 10)
     authority.issue("client", "app", [], 10)
-    return folder
+    return directory
 
 
-async def is_accepted(context: ssl.SSLContext, folder: Path) -> bool:
-    """Return whether the client and a server with the certificates in `folder` trust each other."""
-    server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=folder / "ca.pem")
-    server_context.load_cert_chain(folder / "node-0.pem", folder / "node-0.key")
+async def is_accepted(context: ssl.SSLContext, directory: Path) -> bool:
+    """Return whether the client and a server with the certificates in `directory` trust each other."""
+    server_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=directory / "ca.pem")
+    server_context.load_cert_chain(directory / "node-0.pem", directory / "node-0.key")
     server_context.verify_mode = ssl.CERT_REQUIRED
     server_context.set_alpn_protocols(["h2"])
 
@@ -49,21 +49,21 @@ def test_new_connections_use_rotated_files(
     tmp_path: Path, build: BuildLoop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     old, new = create_authority(tmp_path / "old"), create_authority(tmp_path / "new")
-    used = shutil.copytree(old, tmp_path / "used")
-    monkeypatch.chdir(used)
+    active = shutil.copytree(old, tmp_path / "used")
+    monkeypatch.chdir(active)
     context = tls_context({"ca": "ca.pem", "cert": "client-app.pem", "key": "client-app.key"})
     context.set_alpn_protocols(["h2"])
     monkeypatch.chdir(tmp_path)
 
     async def rotate() -> None:
         assert (await is_accepted(context, old), await is_accepted(context, new)) == (True, False)
-        (used / "client-app.key").unlink()
+        (active / "client-app.key").unlink()
         assert await is_accepted(context, old)
-        shutil.copy(new / "client-app.key", used)
+        shutil.copy(new / "client-app.key", active)
         assert await is_accepted(context, old)
         assert "cannot reload the TLS certificates" in caplog.text
-        shutil.copy(new / "client-app.pem", used)
-        shutil.copy(new / "ca.pem", used)
+        shutil.copy(new / "client-app.pem", active)
+        shutil.copy(new / "ca.pem", active)
         assert (await is_accepted(context, old), await is_accepted(context, new)) == (False, True)
 
     run(build, rotate())

@@ -1,4 +1,4 @@
-"""A client is closed while others still use it."""
+"""Tests for closing a client that is still in use."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import quorate
-from tests.support.client.recipe_helpers import LIMIT_S
+from tests.support.client.recipe_helpers import TIMEOUT_S
 
 
 def run(server: quorate.Server, scenario: Callable[[quorate.AsyncClient], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with asyncio.timeout(LIMIT_S), quorate.AsyncClient(server.address) as client:
+        async with asyncio.timeout(TIMEOUT_S), quorate.AsyncClient(server.address) as client:
             await scenario(client)
 
     asyncio.run(main())
 
 
-def test_who_waits_for_a_lock_does_not_stand_in_line_again(quorate_server: quorate.Server) -> None:
+def test_lock_waiter_fails_on_close_and_does_not_requeue(quorate_server: quorate.Server) -> None:
     async def close_with_a_waiter(client: quorate.AsyncClient) -> None:
         async with client.lock("printer") as lock:
             closed = quorate.AsyncClient(quorate_server.address)
@@ -36,8 +36,8 @@ def test_who_waits_for_a_lock_does_not_stand_in_line_again(quorate_server: quora
     run(quorate_server, close_with_a_waiter)
 
 
-def test_a_session_that_is_being_opened_ends_too(quorate_server: quorate.Server) -> None:
-    async def close_at_once(client: quorate.AsyncClient) -> None:
+def test_close_ends_session_that_is_still_opening(quorate_server: quorate.Server) -> None:
+    async def close_immediately(client: quorate.AsyncClient) -> None:
         closed = quorate.AsyncClient(quorate_server.address)
         await closed.get("a")
         waiter = asyncio.ensure_future(closed.lock("printer").acquire())
@@ -47,22 +47,22 @@ def test_a_session_that_is_being_opened_ends_too(quorate_server: quorate.Server)
             await waiter
         assert [entry async for entry in client.scan("quorate/")] == []
 
-    run(quorate_server, close_at_once)
+    run(quorate_server, close_immediately)
 
 
-def test_a_change_that_has_just_begun_is_answered(quorate_server: quorate.Server) -> None:
-    async def close_at_once(client: quorate.AsyncClient) -> None:
+def test_write_in_flight_at_close_raises_outcome_unknown(quorate_server: quorate.Server) -> None:
+    async def close_immediately(client: quorate.AsyncClient) -> None:
         await client.counter("hits").add()
-        adding = asyncio.ensure_future(client.counter("hits").add())
+        add_task = asyncio.ensure_future(client.counter("hits").add())
         await asyncio.sleep(0)
         await client.close()
         with pytest.raises(quorate.OutcomeUnknown):
-            await adding
+            await add_task
 
-    run(quorate_server, close_at_once)
+    run(quorate_server, close_immediately)
 
 
-def test_leases_end_with_their_client(quorate_server: quorate.Server) -> None:
+def test_close_revokes_leases(quorate_server: quorate.Server) -> None:
     with quorate.Client(quorate_server.address) as client:
         with quorate.Client(quorate_server.address) as closed:
             lease = closed.lease(ttl=60)
@@ -71,7 +71,7 @@ def test_leases_end_with_their_client(quorate_server: quorate.Server) -> None:
         assert not lease.alive and client.get("here") is None
 
 
-def test_a_callback_may_close_the_client(quorate_server: quorate.Server) -> None:
+def test_callback_can_close_client(quorate_server: quorate.Server) -> None:
     client = quorate.Client(quorate_server.address)
     closed, threads = threading.Event(), {*threading.enumerate()}
 
@@ -83,13 +83,13 @@ def test_a_callback_may_close_the_client(quorate_server: quorate.Server) -> None
         (thread,) = {*threading.enumerate()} - threads
         lock.on_lost(close)
         quorate_server.expire_sessions()
-        assert closed.wait(LIMIT_S)
-        thread.join(LIMIT_S)
+        assert closed.wait(TIMEOUT_S)
+        thread.join(TIMEOUT_S)
         assert not thread.is_alive()
         client.get("a")
 
 
-def test_an_error_of_a_block_is_not_hidden_by_the_end_of_its_client(quorate_server: quorate.Server) -> None:
+def test_close_inside_block_does_not_mask_its_exception(quorate_server: quorate.Server) -> None:
     client = quorate.Client(quorate_server.address)
     client.queue("jobs").put(1)
     with pytest.raises(ZeroDivisionError), client.lock("printer"), client.queue("jobs").get():
@@ -97,12 +97,12 @@ def test_an_error_of_a_block_is_not_hidden_by_the_end_of_its_client(quorate_serv
         _ = 1 // 0
 
 
-def test_a_session_that_nobody_waits_for_any_more_fails_in_silence() -> None:
-    """A program would else find "Task exception was never retrieved" on its screen."""
-    told: list[dict[str, object]] = []
+def test_abandoned_session_open_fails_silently() -> None:
+    """Otherwise asyncio would log "Task exception was never retrieved"."""
+    reported: list[dict[str, object]] = []
 
-    async def give_up_and_close() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
+    async def cancel_and_close() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
         client = quorate.AsyncClient("127.0.0.1:1")
         waiter = asyncio.ensure_future(client.lock("printer").acquire())
         await asyncio.sleep(0.01)
@@ -113,11 +113,11 @@ def test_a_session_that_nobody_waits_for_any_more_fails_in_silence() -> None:
         del client, waiter
         gc.collect()
 
-    asyncio.run(give_up_and_close())
-    assert not told
+    asyncio.run(cancel_and_close())
+    assert not reported
 
 
-def test_the_block_of_a_lock_may_close_the_client(quorate_server: quorate.Server) -> None:
+def test_client_can_be_closed_inside_lock_block(quorate_server: quorate.Server) -> None:
     async def close_in_the_block(client: quorate.AsyncClient) -> None:
         closed = quorate.AsyncClient(quorate_server.address)
         with pytest.raises(quorate.LockLost):

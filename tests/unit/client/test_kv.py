@@ -1,4 +1,4 @@
-"""Keys, watches, leases and transactions of `quorate.Client`, against Quorate and etcd."""
+"""Tests for the keys, watches, leases and transactions of `quorate.Client`, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -19,34 +19,34 @@ def client(address: str) -> Iterator[quorate.Client]:
 
 def test_values_are_bytes_text_or_json(client: quorate.Client) -> None:
     client.put("value", b"\x00\xff")
-    assert (found := client.get("value")) and found.value == b"\x00\xff"
+    assert (entry := client.get("value")) and entry.value == b"\x00\xff"
     client.put("value", "grüß 你好")
-    assert (found := client.get("value")) and found.text == "grüß 你好"
+    assert (entry := client.get("value")) and entry.text == "grüß 你好"
     client.put("value", {"n": [1, 2.5, None]})
-    assert (found := client.get("value")) and found.json() == {"n": [1, 2.5, None]}
+    assert (entry := client.get("value")) and entry.json() == {"n": [1, 2.5, None]}
     with pytest.raises(TypeError):
         client.put("value", object())
-    with pytest.raises(ValueError, match="at least one character"):
+    with pytest.raises(ValueError, match="a key must not be empty"):
         client.put("", 1)
 
 
-def test_a_missing_key_is_none(client: quorate.Client) -> None:
+def test_get_returns_none_for_missing_key(client: quorate.Client) -> None:
     assert client.get("nothing") is None
     assert client.delete("nothing") is False
 
 
-def test_what_is_no_key_is_refused(client: quorate.Client) -> None:
-    for wrong in (3, None, ("a", 1)):
-        with pytest.raises(TypeError, match="a key is text or bytes, not "):
-            client.put(cast(Any, wrong), "")
-    with pytest.raises(TypeError, match=r"takes an entry of get\(\), not None; create\(\) writes"):
+def test_invalid_key_type_is_rejected(client: quorate.Client) -> None:
+    for invalid_key in (3, None, ("a", 1)):
+        with pytest.raises(TypeError, match="a key must be str or bytes, not "):
+            client.put(cast(Any, invalid_key), "")
+    with pytest.raises(TypeError, match=r"takes an entry returned by get\(\), not None; use create\(\) to write"):
         client.replace(cast(Any, client.get("missing")), 1)
 
 
 def test_compare_and_swap(client: quorate.Client) -> None:
     client.delete("swap")
     created = client.create("swap", 1)
-    with pytest.raises(quorate.Conflict, match="exists already"):
+    with pytest.raises(quorate.Conflict, match="already exists"):
         client.create("swap", 2)
     entry = client.get("swap")
     assert entry is not None and entry.revision == created
@@ -62,9 +62,9 @@ def test_compare_and_swap(client: quorate.Client) -> None:
 
 def test_scan_reads_one_revision_in_pages(client: quorate.Client) -> None:
     for start in range(0, 2500, 100):
-        with client.transaction() as t:
+        with client.transaction() as txn:
             for number in range(start, start + 100):
-                t.put(f"many/{number:04}", number)
+                txn.put(f"many/{number:04}", number)
     entries = client.scan("many/")
     first = next(entries)
     client.delete("many/2000")
@@ -73,21 +73,21 @@ def test_scan_reads_one_revision_in_pages(client: quorate.Client) -> None:
     assert list(client.scan("many/")) == []
 
 
-def test_a_transaction_may_require_a_lock(client: quorate.Client, address: str) -> None:
+def test_transaction_can_require_lock(client: quorate.Client, address: str) -> None:
     lock = client.lock("keys")
-    with client.transaction() as t, pytest.raises(RuntimeError, match="not acquired"):
-        t.require(lock)
+    with client.transaction() as txn, pytest.raises(RuntimeError, match="not acquired"):
+        txn.require(lock)
     lock.acquire()
-    with client.transaction() as t:
-        t.require(lock)
-        t.put("under the lock", 1)
-    # Another client deletes the key.  The servers refuse the write, whether or not this client knows by then.
+    with client.transaction() as txn:
+        txn.require(lock)
+        txn.put("under the lock", 1)
+    # Another client deletes the lock key. The server rejects the write even if this client has not noticed yet.
     (claim,) = client.scan("quorate/locks/keys/")
     with quorate.Client(address) as other, pytest.raises(quorate.LockLost, match="lock 'keys'"):
         other.delete(claim.key)
-        with client.transaction() as t:
-            t.require(lock)
-            t.put("under the lock", 2)
+        with client.transaction() as txn:
+            txn.require(lock)
+            txn.put("under the lock", 2)
     entry = client.get("under the lock")
     assert entry is not None and entry.text == "1"
 
@@ -99,41 +99,41 @@ def test_every_requirement_on_a_key_is_checked(client: quorate.Client, order: st
     client.put("page", "second")
     current = client.get("page")
     assert stale is not None and current is not None
-    with pytest.raises(quorate.Conflict, match="'page'"), client.transaction() as t:
+    with pytest.raises(quorate.Conflict, match="'page'"), client.transaction() as txn:
         for step in order.split():
             if step == "get":
-                t.get("page")
+                txn.get("page")
             elif step == "missing":
-                t.require_missing("page")
+                txn.require_missing("page")
             else:
-                t.require(stale if step == "stale" else current)
-        t.put("page", "overwritten")
-    with client.transaction() as t:
-        assert t.get("page") == current
-        t.require(current)
-        t.put("page", "third")
+                txn.require(stale if step == "stale" else current)
+        txn.put("page", "overwritten")
+    with client.transaction() as txn:
+        assert txn.get("page") == current
+        txn.require(current)
+        txn.put("page", "third")
 
 
-def test_a_transaction_does_all_or_nothing(client: quorate.Client) -> None:
+def test_transaction_is_atomic(client: quorate.Client) -> None:
     client.put("a", 5)
     client.delete("b")
-    with client.transaction() as t:
-        a = t.get("a")
-        assert a is not None and t.get("b") is None
-        t.put("a", a.json() - 1)
-        t.put("b", 1)
-    assert t.revision
+    with client.transaction() as txn:
+        a = txn.get("a")
+        assert a is not None and txn.get("b") is None
+        txn.put("a", a.json() - 1)
+        txn.put("b", 1)
+    assert txn.revision
     assert [(entry := client.get(key)) and entry.json() for key in "ab"] == [4, 1]
-    with pytest.raises(quorate.Conflict, match="'a' changed"), client.transaction() as t:
-        t.get("a")
+    with pytest.raises(quorate.Conflict, match="'a' changed"), client.transaction() as txn:
+        txn.get("a")
         client.put("a", 0)
-        t.put("b", 2)
-    with pytest.raises(ZeroDivisionError), client.transaction() as t:
-        t.put("b", 1 // 0)
+        txn.put("b", 2)
+    with pytest.raises(ZeroDivisionError), client.transaction() as txn:
+        txn.put("b", 1 // 0)
     assert (b := client.get("b")) and b.json() == 1
 
 
-def test_a_watch_tells_every_change(client: quorate.Client) -> None:
+def test_watch_reports_every_change(client: quorate.Client) -> None:
     with client.watch("watched/", prefix=True) as watch:
         client.put("watched/1", "x")
         client.put("other", "x")
@@ -144,7 +144,7 @@ def test_a_watch_tells_every_change(client: quorate.Client) -> None:
     assert list(watch) == []
 
 
-def test_a_watch_says_that_history_is_gone(client: quorate.Client, address: str) -> None:
+def test_watch_and_get_raise_compacted(client: quorate.Client, address: str) -> None:
     old = client.put("compacted", 1)
     new = client.put("compacted", 2)
 
@@ -165,15 +165,15 @@ def test_a_watch_says_that_history_is_gone(client: quorate.Client, address: str)
         client.get("compacted", revision=old)
 
 
-def test_a_leased_key_ends_with_its_block(client: quorate.Client) -> None:
+def test_leased_key_is_deleted_when_block_exits(client: quorate.Client) -> None:
     with client.lease(ttl=10) as lease:
         client.put("leased", 1, lease=lease)
-        assert lease.alive and (found := client.get("leased")) and found.lease == lease.id
+        assert lease.alive and (entry := client.get("leased")) and entry.lease == lease.id
     assert not lease.alive
     assert client.get("leased") is None
 
 
-def test_a_closed_client_says_so(address: str) -> None:
+def test_closed_client_raises_client_closed(address: str) -> None:
     client = quorate.Client(address)
     client.get("x")
     client.close()
@@ -182,12 +182,12 @@ def test_a_closed_client_says_so(address: str) -> None:
         client.get("x")
 
 
-async def use_all_calls(address: str) -> None:
+async def use_async_api(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         await client.put("async/1", 1)
-        assert (found := await client.get("async/1")) and found.json() == 1
-        async with client.transaction() as t:
-            t.put("async/2", 2)
+        assert (entry := await client.get("async/1")) and entry.json() == 1
+        async with client.transaction() as txn:
+            txn.put("async/2", 2)
         assert [entry.json() async for entry in client.scan("async/")] == [1, 2]
         async with client.watch("async/", prefix=True) as watch, client.lease(10) as lease:
             await client.put("async/3", 3, lease=lease)
@@ -196,11 +196,11 @@ async def use_all_calls(address: str) -> None:
         assert await client.delete_prefix("async/") == 2
 
 
-def test_the_same_calls_for_asynchronous_programs(address: str) -> None:
-    asyncio.run(use_all_calls(address))
+def test_async_client_supports_same_operations(address: str) -> None:
+    asyncio.run(use_async_api(address))
 
 
-def test_what_is_too_large_is_refused(client: quorate.Client) -> None:
+def test_oversized_value_is_rejected(client: quorate.Client) -> None:
     large = "x" * 3_000_000
     with pytest.raises(quorate.Refused, match="larger than max"):
         client.put("large", large)
@@ -212,10 +212,10 @@ async def read_over_a_lost_connection(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         await client.put("read", 1)
         reads = [asyncio.ensure_future(client.get("read")) for _ in range(100)]
-        await asyncio.sleep(0)  # they are sent, and none is answered
-        client._core.etcd.drop_connection()
+        await asyncio.sleep(0)  # the requests are sent, but no response has arrived
+        client._context.etcd.drop_connection()
         assert [entry.json() for entry in await asyncio.gather(*reads) if entry] == [1] * 100
 
 
-def test_a_read_whose_answer_is_lost_is_repeated(address: str) -> None:
+def test_read_is_retried_after_connection_loss(address: str) -> None:
     asyncio.run(read_over_a_lost_connection(address))

@@ -1,4 +1,4 @@
-"""Clients move on when their node is reachable but cut off from the rest of the cluster."""
+"""Tests that clients fail over when their node is reachable but partitioned from the rest of the cluster."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import pytest
 
 import quorate
 from quorate.testing.cluster import Cluster
-from tests.support.client.recipe_helpers import LIMIT_S
+from tests.support.client.recipe_helpers import TIMEOUT_S
 from tests.support.e2e.cluster import eventually
 
 pytestmark = pytest.mark.processes
 
 
-def refuses_writes(address: str) -> bool | None:
+def rejects_writes(address: str) -> bool | None:
     """Return True once the node knows that it has no leader."""
     with quorate.Client(address, timeout=0.5) as client:
         try:
@@ -30,29 +30,29 @@ def refuses_writes(address: str) -> bool | None:
 
 @pytest.fixture(scope="module")
 def addresses() -> Iterator[list[str]]:
-    """The addresses of a cluster whose first node has no leader."""
+    """Yield the addresses of a cluster whose first node has no leader."""
     with Cluster() as cluster, cluster.partition() as partition:
         cluster.wait_ready()
         others = [*cluster.addresses]
         isolated = others.pop(partition.node)
-        eventually(lambda: refuses_writes(isolated), "the isolated node to refuse writes")
+        eventually(lambda: rejects_writes(isolated), "the isolated node to reject writes")
         yield [isolated, *others]
 
 
-def starts_at_first_member() -> Random:
+def random_selecting_first_member() -> Random:
     return Random(next(seed for seed in range(100) if Random(seed).randrange(0, 3) == 0))
 
 
 def test_concurrent_writes_are_retried_on_another_node_exactly_once(addresses: list[str]) -> None:
     async def write(client: quorate.AsyncClient, number: int) -> None:
-        await asyncio.sleep(number * 0.001)  # some request is in flight whenever the client leaves the node
+        await asyncio.sleep(number * 0.001)  # stagger the writes so that one is in flight at failover
         await client.put(f"keys/{number}", "value")
 
-    async def use() -> None:
-        random = starts_at_first_member()
-        async with quorate.AsyncClient(addresses, random=random, name="writer", timeout=LIMIT_S) as client:
+    async def main() -> None:
+        random = random_selecting_first_member()
+        async with quorate.AsyncClient(addresses, random=random, name="writer", timeout=TIMEOUT_S) as client:
             await asyncio.gather(*(write(client, number) for number in range(100)))
             assert [entry.version async for entry in client.scan("keys/")] == [1] * 100
-            assert client._core.etcd.connections > 1
+            assert client._context.etcd.connections > 1
 
-    asyncio.run(use())
+    asyncio.run(main())

@@ -1,4 +1,4 @@
-"""What only reads is asked again where its answer was lost: a leader that dies is no error of whoever looks."""
+"""Tests that read-only calls are retried after a lost response, so that readers do not notice a leader crash."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from quorate.wire.etcd.protobuf import Message
 M = TypeVar("M", bound=Message)
 
 
-async def look_at_everything(address: str) -> None:
+async def run_all_reads(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
-        etcd = client._core.etcd
+        etcd = client._context.etcd
         call, lost = etcd.call, set[str]()
-        looking = ""
+        current_read = ""
 
-        async def lose_the_first(method: str, request: Message, kind: type[M]) -> M:
-            answer = await call(method, request, kind)
-            if looking not in lost:
-                lost.add(looking)
+        async def drop_first_response(method: str, request: Message, response_type: type[M]) -> M:
+            response = await call(method, request, response_type)
+            if current_read not in lost:
+                lost.add(current_read)
                 raise OutcomeUnknown("the connection was lost")
-            return answer
+            return response
 
-        etcd.call = lose_the_first  # type: ignore[method-assign]
-        looks = {
+        etcd.call = drop_first_response  # type: ignore[method-assign]
+        reads = {
             "get": client.get("a"),
             "transaction": client.transaction().get("a"),
             "counter": client.counter("a").value(),
@@ -37,11 +37,11 @@ async def look_at_everything(address: str) -> None:
             "counts": client.queue("a").counts(),
             "dead letters": client.queue("a").dead_letters(),
         }
-        for name, look in looks.items():
-            looking = name
-            await look
-        assert lost == {*looks}
+        for name, read in reads.items():
+            current_read = name
+            await read
+        assert lost == {*reads}
 
 
-def test_a_read_whose_answer_was_lost_is_asked_again(quorate_server: quorate.Server) -> None:
-    asyncio.run(look_at_everything(quorate_server.address))
+def test_read_is_retried_after_lost_response(quorate_server: quorate.Server) -> None:
+    asyncio.run(run_all_reads(quorate_server.address))

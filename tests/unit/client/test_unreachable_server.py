@@ -1,4 +1,4 @@
-"""What a client says where no server answers."""
+"""Tests for the errors that a client raises when no server responds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import quorate
-from tests.support.client.recipe_helpers import LIMIT_S
+from tests.support.client.recipe_helpers import TIMEOUT_S
 
 
 @pytest.fixture
 def address() -> str:
-    """A port of this machine that nobody can listen at."""
+    """Return the address of a privileged local port on which nothing listens."""
     return "127.0.0.1:1"
 
 
@@ -37,7 +37,7 @@ async def assert_unavailable(*calls: Awaitable[object]) -> None:
 
 @pytest.fixture
 def short_confirmation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.client.shared.wait_timeout.CONFIRM_LIMIT_S", 0.05)
+    monkeypatch.setattr("quorate.client.shared.wait_timeout.CONFIRM_TIMEOUT_S", 0.05)
 
 
 @pytest.mark.usefixtures("short_confirmation")
@@ -57,12 +57,12 @@ def test_every_call_raises_unavailable_without_a_server(address: str) -> None:
 
 
 @pytest.mark.usefixtures("short_confirmation")
-def test_a_server_that_hangs_during_the_wait_is_unavailable(quorate_server: quorate.Server) -> None:
+def test_server_hang_during_wait_raises_unavailable(quorate_server: quorate.Server) -> None:
     async def main() -> None:
         async with quorate.AsyncClient(quorate_server.address) as client:
             await client.barrier("a").close()
             for name in ("lock", "rwlock", "semaphore", "election"):
-                await WAITS[name](client, LIMIT_S)
+                await WAITS[name](client, TIMEOUT_S)
             waits = [asyncio.ensure_future(wait(client, 0.3)) for wait in WAITS.values()]
             await asyncio.sleep(0.1)
             # The connection stays open, so only an unanswered request reveals the outage.
@@ -77,20 +77,20 @@ def test_a_server_that_hangs_during_the_wait_is_unavailable(quorate_server: quor
     asyncio.run(main())
 
 
-def test_a_short_timeout_does_not_hide_a_job_or_a_free_lock(quorate_server: quorate.Server) -> None:
+def test_short_timeout_still_gets_ready_job_and_free_lock(quorate_server: quorate.Server) -> None:
     with quorate.Client(quorate_server.address) as client:
         client.queue("a").put("job")
         assert client.queue("a").get(timeout=1e-6).value == "job"
         assert client.lock("a").acquire(timeout=1e-6)
 
 
-def test_a_client_can_be_closed_when_its_server_is_gone(quorate_server: quorate.Server) -> None:
+def test_client_can_be_closed_after_server_stops(quorate_server: quorate.Server) -> None:
     with quorate.Client(quorate_server.address) as client:
         client.lock("a").acquire()
         quorate_server.stop()
 
 
-def test_a_program_without_a_cluster_is_told_how_to_start_one(address: str) -> None:
+def test_unavailable_error_suggests_quorate_up(address: str) -> None:
     with (
         quorate.Client(address) as client,
         pytest.raises(quorate.Unavailable, match=r"no server .*`quorate up`"),

@@ -6,19 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.comparison.commits import CommitFigures, CommitSize, _Trial, measure_commits, quantile
-from quorate.comparison.profiles import CONTINENTS, PROFILES, SLOW_NODE, STEPS, VARIANTS, Profile
-from quorate.comparison.testbed import NoLeader, Setting
+from quorate.comparison.commits import CommitResult, CommitWorkload, _CommitBenchmark, measure_commits, quantile
+from quorate.comparison.profiles import CONTINENTS, PROFILES, SLOW_NODE, STEPS, VARIANTS, NetworkProfile
+from quorate.comparison.testbed import BenchmarkConfig, NoLeaderError
 from quorate.net.grpc.status import Code, GrpcError
 from tests.support.marks import thorough
 
-SMALL = CommitSize(requests=6, loaded_writes=80)
+SMALL = CommitWorkload(requests=6, loaded_writes=80)
 PROCESSORS_MS = 1.0
 """What the machines themselves take for a request, at most."""
 
 
-def commits(variant: str, nodes: int = 3, profile: Profile = STEPS, seed: str = "0") -> CommitFigures:
-    return measure_commits(Setting(VARIANTS[variant], nodes, profile, seed), SMALL)
+def commits(variant: str, nodes: int = 3, profile: NetworkProfile = STEPS, seed: str = "0") -> CommitResult:
+    return measure_commits(BenchmarkConfig(VARIANTS[variant], nodes, profile, seed), SMALL)
 
 
 @pytest.mark.parametrize("variant", ["flexible", *thorough(*(name for name in VARIANTS if name != "flexible"))])
@@ -97,29 +97,29 @@ def test_flexible_quorums_always_meet(nodes: int) -> None:
 
 @pytest.mark.parametrize("ends", ["with an error", "unnoticed"])
 def test_a_trial_whose_leadership_ends_is_drawn_again(ends: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    measure, seeds = _Trial.figures, []
+    measure, seeds = _CommitBenchmark.run, []
 
-    def disturbed(trial: _Trial) -> CommitFigures:
-        on = trial._on
-        seeds.append(on.setting.seed)
+    def disturbed(trial: _CommitBenchmark) -> CommitResult:
+        on = trial._testbed
+        seeds.append(on.config.seed)
         figures = measure(trial)
         if len(seeds) == 1:
-            on.lead_from(1)
+            on.make_leader(1)
             if ends == "with an error":
                 raise GrpcError(Code.UNAVAILABLE, "etcdserver: leader changed")
-            on.lead_from(0)
+            on.make_leader(0)
         return figures
 
-    monkeypatch.setattr(_Trial, "figures", disturbed)
+    monkeypatch.setattr(_CommitBenchmark, "run", disturbed)
     assert commits("raft").quorum_round_trip_ms == 100
     assert seeds == ["0", "0/1"]
 
 
 def test_where_no_leadership_lasts_the_comparison_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refused(trial: _Trial) -> CommitFigures:
+    def refused(trial: _CommitBenchmark) -> CommitResult:
         raise GrpcError(Code.UNAVAILABLE, "etcdserver: leader changed")
 
-    monkeypatch.setattr(_Trial, "figures", refused)
-    monkeypatch.setattr("quorate.comparison.commits.MAX_DRAWS", 2)
-    with pytest.raises(NoLeader, match="2 trials"):
+    monkeypatch.setattr(_CommitBenchmark, "run", refused)
+    monkeypatch.setattr("quorate.comparison.commits.MAX_ATTEMPTS", 2)
+    with pytest.raises(NoLeaderError, match="2 trials"):
         commits("raft")

@@ -9,22 +9,22 @@ import pytest
 
 from quorate.comparison.partitions import (
     PARTITIONS,
-    PartitionFigures,
-    SideFigures,
-    StaleRead,
+    PartitionResult,
+    SideResult,
+    StaleReadError,
     measure_partition,
-    partitions_of,
+    scenarios_for,
 )
-from quorate.comparison.profiles import PROFILES, VARIANTS, Variant
-from quorate.comparison.testbed import Setting
+from quorate.comparison.profiles import PROFILES, VARIANTS, ProtocolVariant
+from quorate.comparison.testbed import BenchmarkConfig
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import (
-    BarrierPassed,
     ConsensusProtocol,
     Effects,
     Event,
-    ReadBarrier,
+    ReadIndex,
+    ReadIndexConfirmed,
     Replica,
     ReplicaConfig,
     Status,
@@ -35,17 +35,17 @@ from tests.support.marks import thorough
 BY_NAME = {partition.name: partition for partition in PARTITIONS}
 
 
-def parted(variant: Variant, name: str, nodes: int = 5) -> PartitionFigures:
+def parted(variant: ProtocolVariant, name: str, nodes: int = 5) -> PartitionResult:
     partition = BY_NAME[name]
-    return measure_partition(Setting(variant, partition.nodes or nodes, PROFILES["rack"], "0"), partition)
+    return measure_partition(BenchmarkConfig(variant, partition.nodes or nodes, PROFILES["rack"], "0"), partition)
 
 
-def does_all(side: SideFigures) -> bool:
+def does_all(side: SideResult) -> bool:
     done = (side.writes, side.linearizable_reads, side.serializable_reads)
     return done == (side.nodes,) * 3 and not side.stale_reads
 
 
-def reads_what_it_has(side: SideFigures, *, stale: bool) -> bool:
+def reads_what_it_has(side: SideResult, *, stale: bool) -> bool:
     return (side.writes, side.linearizable_reads, side.serializable_reads, side.stale_reads) == (
         *(0, 0, side.nodes),
         side.nodes if stale else 0,
@@ -60,7 +60,7 @@ def reads_what_it_has(side: SideFigures, *, stale: bool) -> bool:
     ],
 )
 def test_the_majority_goes_on_without_its_leader_and_the_leader_stops(variant: str, name: str) -> None:
-    leader, others = parted(VARIANTS[variant], name, nodes=BY_NAME[name].least_nodes).sides
+    leader, others = parted(VARIANTS[variant], name, nodes=BY_NAME[name].min_nodes).sides
     assert does_all(others)
     assert reads_what_it_has(leader, stale=True)
 
@@ -103,7 +103,7 @@ def test_small_quorums_write_on_the_leaders_side_whatever_its_size() -> None:
 
 
 def test_three_nodes_have_no_leader_in_a_minority_of_several() -> None:
-    names = [partition.name for partition in partitions_of(3)]
+    names = [partition.name for partition in scenarios_for(3)]
     assert "leader in a minority" not in names
     assert {"leader cut off", "minority cut off", "two halves"} <= set(names)
 
@@ -119,28 +119,28 @@ class Credulous:
         self.status: Callable[[], Status] = replica.status
         self.configuration: Callable[[], Configuration] = replica.configuration
         self.configuration_at: Callable[[int], Configuration] = replica.configuration_at
-        self.settled_version: Callable[[], int] = replica.settled_version
+        self.committed_config_version: Callable[[], int] = replica.committed_config_version
         self.quorum_contact_ms: Callable[[], int | None] = replica.quorum_contact_ms
         self.uncommitted_bytes: Callable[[], int] = replica.uncommitted_bytes
         self._replica = replica
 
     def step(self, event: Event, now_ms: int) -> Effects:
-        if isinstance(event, ReadBarrier):
-            return Effects(barriers_passed=[BarrierPassed(event.barrier_id, 0)])
+        if isinstance(event, ReadIndex):
+            return Effects(reads_confirmed=[ReadIndexConfirmed(event.read_id, 0)])
         return self._replica.step(event, now_ms)
 
 
 @dataclass(frozen=True)
-class CredulousRaft(Variant):
+class CredulousRaft(ProtocolVariant):
     def build(self, nodes: int) -> ConsensusProtocol:
         protocol = VARIANTS["raft"].build(nodes)
 
-        def build(config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> Replica:
+        def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
             return Credulous(protocol.build(config, recovered, random, now_ms))
 
         return replace(protocol, build=build)
 
 
 def test_a_linearizable_read_that_misses_a_write_is_no_figure() -> None:
-    with pytest.raises(StaleRead, match="leader cut off: node 0 read"):
+    with pytest.raises(StaleReadError, match="leader cut off: node 0 read"):
         parted(CredulousRaft("credulous", "raft"), "leader cut off", nodes=3)

@@ -61,7 +61,7 @@ def test_a_promise_counts_under_the_incarnation_that_votes_though_the_candidate_
 
     # 3 is away while 4 and 5 become voters.
     goal = Configuration.make(2, dict.fromkeys((1, 2, 3, 4, 5), ""))
-    while lab.servers[1].running().settled_version() != 2:
+    while lab.servers[1].running().committed_config_version() != 2:
         lab.step(1, ChangeMembers(goal))
         settle(lab, _but_for(3))
         lab.tick(1)
@@ -87,7 +87,7 @@ def test_a_promise_counts_under_the_incarnation_that_votes_though_the_candidate_
     for _ in range(5):
         lab.tick(3)
         settle(lab)
-    assert lab.leaders() and lab.servers[4].applied[written.position - 1] == written
+    assert lab.leaders() and lab.servers[4].applied[written.index - 1] == written
 
 
 def _but_for(away: int) -> Callable[[InFlight], bool]:

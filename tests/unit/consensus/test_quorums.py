@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.consensus.api.quorums import Flexible, Joint, Majority, Nobody
+from quorate.consensus.api.quorums import EmptyQuorum, FlexibleQuorum, Joint, Majority
 
 MEMBERS = st.lists(st.integers(0, 20), min_size=1, max_size=7, unique=True).map(tuple)
 
@@ -62,15 +62,17 @@ def test_what_a_joint_quorum_holds_is_held_by_both_sets(
 
 
 def test_nobody_decides_nothing() -> None:
-    assert not Nobody().is_quorum([]) and not Nobody().is_quorum([1, 2, 3])
+    assert not EmptyQuorum().is_quorum([]) and not EmptyQuorum().is_quorum([1, 2, 3])
     with pytest.raises(ValueError, match="nobody"):
-        Nobody().highest_quorum_value({1: 1})
+        EmptyQuorum().highest_quorum_value({1: 1})
 
 
 @given(st.integers(1, 7), st.data())
 def test_flexible_quorums_of_different_phases_share_a_member(total: int, data: st.DataObject) -> None:
     phase_1_size = data.draw(st.integers(1, total))
-    flexible = Flexible(tuple(range(total)), phase_1_size, data.draw(st.integers(total + 1 - phase_1_size, total)))
+    flexible = FlexibleQuorum(
+        tuple(range(total)), phase_1_size, data.draw(st.integers(total + 1 - phase_1_size, total))
+    )
     one, other = (data.draw(st.sets(st.integers(0, 9))) for _ in range(2))
     if flexible.phase_1.is_quorum(one) and flexible.phase_2.is_quorum(other):
         assert one & other & set(flexible.members)
@@ -79,7 +81,7 @@ def test_flexible_quorums_of_different_phases_share_a_member(total: int, data: s
 @given(st.integers(1, 7), st.data())
 def test_what_a_flexible_quorum_holds_is_held_by_as_many_as_it_asks_for(total: int, data: st.DataObject) -> None:
     size = data.draw(st.integers(1, total))
-    phase_2 = Flexible(tuple(range(total)), total, size).phase_2
+    phase_2 = FlexibleQuorum(tuple(range(total)), total, size).phase_2
     values = {member: data.draw(st.integers(0, 9)) for member in range(total)}
     greatest = phase_2.highest_quorum_value(values)
     assert phase_2.is_quorum([member for member in values if values[member] >= greatest])
@@ -101,9 +103,9 @@ def test_impossible_flexible_quorums_are_refused_with_the_reason(
     members: tuple[int, ...], phase_1_size: int, phase_2_size: int, reason: str
 ) -> None:
     with pytest.raises(ValueError, match=reason):
-        Flexible(members, phase_1_size, phase_2_size)
+        FlexibleQuorum(members, phase_1_size, phase_2_size)
 
 
 def test_other_quorums_are_the_same_in_both_phases() -> None:
-    for quorum in (Majority((1, 2, 3)), Joint(Majority((1,)), Majority((2,))), Nobody()):
+    for quorum in (Majority((1, 2, 3)), Joint(Majority((1,)), Majority((2,))), EmptyQuorum()):
         assert quorum.phase_1 is quorum.phase_2 is quorum

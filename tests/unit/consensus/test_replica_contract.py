@@ -15,19 +15,19 @@ from quorate.consensus.api.replica import (
     Effects,
     Message,
     NodeId,
-    PeerLost,
+    PeerDisconnected,
     Propose,
-    ReadBarrier,
+    ReadIndex,
     Receive,
-    Refusal,
+    Rejection,
     Role,
-    SnapshotArrived,
+    SnapshotReceived,
     Tick,
     TransferLeadership,
 )
-from quorate.consensus.common.validation import MAX_LEAP, MAX_NUMBER
+from quorate.consensus.common.validation import MAX_TERM_JUMP, MAX_TERM_OR_INDEX
 from quorate.consensus.paxos import messages as paxos
-from quorate.consensus.paxos.ballots import NODES, ballot_of
+from quorate.consensus.paxos.ballots import NODE_ID_LIMIT, make_ballot
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
@@ -44,11 +44,11 @@ def led(protocol: str, nodes: int, learners: tuple[NodeId, ...] = (), **limits: 
 
 
 def keeps_leading(flight: InFlight) -> bool:
-    return not flight.message.asks_to_lead()
+    return not flight.message.is_leadership_transfer()
 
 
 def handed_to(effects: Effects) -> list[NodeId]:
-    return [send.to for send in effects.messages if send.message.asks_to_lead()]
+    return [send.to for send in effects.messages if send.message.is_leadership_transfer()]
 
 
 def payloads(lab: Lab, node: NodeId) -> list[bytes]:
@@ -61,10 +61,10 @@ def payloads(lab: Lab, node: NodeId) -> list[bytes]:
 def test_a_server_alone_leads_commits_and_reads_by_itself(protocol: str) -> None:
     lab = led(protocol, 1)
     lab.step(1, Propose(b"a"))
-    assert [barrier.position for barrier in lab.step(1, ReadBarrier(1)).barriers_passed] == [1]
+    assert [barrier.index for barrier in lab.step(1, ReadIndex(1)).reads_confirmed] == [1]
     settle(lab)
     assert payloads(lab, 1) == [b"", b"a"]
-    assert [barrier.position for barrier in lab.step(1, ReadBarrier(2)).barriers_passed] == [2]
+    assert [barrier.index for barrier in lab.step(1, ReadIndex(2)).reads_confirmed] == [2]
     assert lab.servers[1].running().quorum_contact_ms() == lab.now_ms
 
 
@@ -82,15 +82,15 @@ def test_a_server_alone_waits_for_no_election_timeout(protocol: str) -> None:
 
 def test_proposals_are_refused_without_a_ready_leader_and_above_the_limit(protocol: str) -> None:
     lab = group(PROTOCOLS[protocol], 3, max_uncommitted_bytes=10)
-    assert lab.step(3, Propose(b"a")).refused is Refusal.NOT_LEADER
+    assert lab.step(3, Propose(b"a")).rejected is Rejection.NOT_LEADER
     elect(lab, 3)
-    assert lab.step(3, Propose(bytes(50))).refused is None  # one alone may be larger than the limit
-    assert lab.step(3, Propose(b"a")).refused is Refusal.OVERLOADED
+    assert lab.step(3, Propose(bytes(50))).rejected is None  # one alone may be larger than the limit
+    assert lab.step(3, Propose(b"a")).rejected is Rejection.OVERLOADED
     assert lab.servers[3].running().uncommitted_bytes() == 50
     settle(lab)
     assert lab.servers[3].running().uncommitted_bytes() == 0
-    assert lab.step(3, Propose(b"a")).refused is None
-    assert lab.step(2, Propose(b"a")).refused is Refusal.NOT_LEADER
+    assert lab.step(3, Propose(b"a")).rejected is None
+    assert lab.step(2, Propose(b"a")).rejected is Rejection.NOT_LEADER
 
 
 def test_bytes_in_flight_are_bounded_and_messages_are_cut(protocol: str) -> None:
@@ -125,7 +125,7 @@ def test_a_peer_that_drops_entries_is_sent_one_entry_a_heartbeat(protocol: str) 
         sizes.clear()
         lab.tick(3)
         settle(lab, accepts)
-        lab.step(3, ReadBarrier(barrier_id))
+        lab.step(3, ReadIndex(barrier_id))
         settle(lab, accepts)  # a round that is no heartbeat
         lab.step(3, Propose(b"abcd"))
         settle(lab, accepts)
@@ -175,12 +175,12 @@ def test_a_peer_that_came_back_with_less_than_it_acknowledged_catches_up(protoco
     lab.crash(2)
     del lab.servers[2].durable.entries[4]
     if connection_lost:
-        lab.step(3, PeerLost(2))
+        lab.step(3, PeerDisconnected(2))
     lab.restart(2)
     for _ in range(2):
         lab.tick(3)
         settle(lab)
-    assert lab.servers[3].running().status().peer_positions[2] == 4
+    assert lab.servers[3].running().status().match_indexes[2] == 4
     assert sorted(lab.servers[2].durable.entries) == [1, 2, 3, 4]
 
 
@@ -203,12 +203,12 @@ def test_a_leader_tells_which_peers_keep_up(protocol: str) -> None:
 
 
 def test_a_compacted_server_restarts_from_its_snapshot(protocol: str) -> None:
-    lab = led(protocol, 3, max_tail_bytes=0)
+    lab = led(protocol, 3, max_log_cache_bytes=0)
     for _ in range(5):
         lab.step(3, Propose(b"a"))
     settle(lab)
     lab.compact(2, 4)
-    assert lab.servers[2].running().status().first_position == 5
+    assert lab.servers[2].running().status().first_index == 5
     settle(lab)
     lab.crash(2)
     lab.restart(2)
@@ -243,7 +243,7 @@ def test_slow_round_trips_make_everybody_more_patient(protocol: str) -> None:
         lab.now_ms += 60
         settle(lab)
     for server in lab.servers.values():
-        patience_ms = server.running().status().words["election_timeout_ms"]
+        patience_ms = server.running().status().protocol_state["election_timeout_ms"]
         assert isinstance(patience_ms, int) and 1100 <= patience_ms <= 1200
     lab.now_ms += 1000
     assert not lab.step(1, Tick()).messages and not lab.step(2, Tick()).messages
@@ -256,7 +256,7 @@ def test_a_new_leader_is_answered_by_a_follower_whose_disk_is_slow(protocol: str
     settle(lab, lambda flight: flight.to != 3)  # it is with all, and nobody knows that it is committed
     lab.crash(3)
     for node in lab.up():
-        lab.step(node, PeerLost(3))
+        lab.step(node, PeerDisconnected(3))
     lab.tick(2)
     while lab.servers[2].running().status().role is not Role.LEADER:
         for node in lab.up():
@@ -288,7 +288,7 @@ def test_a_learner_gets_everything_and_decides_nothing(protocol: str) -> None:
     lab.step(2, Propose(b"a"))
     settle(lab)
     assert payloads(lab, 3) == [b"", b"a"]
-    lab.step(3, ReadBarrier(1))
+    lab.step(3, ReadIndex(1))
     settle(lab)
     # Without the other voter what the learner acknowledges commits nothing.
     lab.crash(1)
@@ -305,26 +305,26 @@ def test_a_learner_gets_everything_and_decides_nothing(protocol: str) -> None:
 def test_changes_and_transfers_that_lead_nowhere_are_refused(protocol: str) -> None:
     lab = group(PROTOCOLS[protocol], 2, learners=(3,))
     change = ChangeMembers(Configuration.make(2, {2: ""}))
-    assert lab.step(2, change).refused is Refusal.NOT_LEADER
-    assert lab.step(2, TransferLeadership(1)).refused is Refusal.NOT_LEADER
+    assert lab.step(2, change).rejected is Rejection.NOT_LEADER
+    assert lab.step(2, TransferLeadership(1)).rejected is Rejection.NOT_LEADER
     elect(lab, 2)
-    assert lab.step(1, change).refused is Refusal.NOT_LEADER
+    assert lab.step(1, change).rejected is Rejection.NOT_LEADER
     for nonsense in (
         Configuration.make(2, {}, {1: "", 2: ""}),  # nobody would vote
         Configuration.make(2, {1: "wiped", 2: ""}),  # it must stop voting in between
         Configuration.make(2, {1: ""}, {}, {1: "", 2: ""}),
     ):
-        assert lab.step(2, ChangeMembers(nonsense)).refused is Refusal.UNSUPPORTED
-    assert lab.step(2, ChangeMembers(Configuration.make(1, {1: ""}))).refused is Refusal.OUTDATED
-    assert lab.step(2, ChangeMembers(Configuration.make(0, {1: ""}))).refused is Refusal.OUTDATED
+        assert lab.step(2, ChangeMembers(nonsense)).rejected is Rejection.UNSUPPORTED
+    assert lab.step(2, ChangeMembers(Configuration.make(1, {1: ""}))).rejected is Rejection.OUTDATED
+    assert lab.step(2, ChangeMembers(Configuration.make(0, {1: ""}))).rejected is Rejection.OUTDATED
     for node in (2, 3, 9):
-        assert lab.step(2, TransferLeadership(node)).refused is Refusal.NOT_A_VOTER
-    assert lab.servers[2].running().status().last_position == 1
-    assert lab.step(2, change).refused is None
-    assert lab.step(2, change).refused is Refusal.CHANGE_UNDER_WAY
+        assert lab.step(2, TransferLeadership(node)).rejected is Rejection.NOT_A_VOTER
+    assert lab.servers[2].running().status().last_index == 1
+    assert lab.step(2, change).rejected is None
+    assert lab.step(2, change).rejected is Rejection.CHANGE_IN_PROGRESS
     settle(lab)
-    assert lab.servers[2].running().settled_version() == 2
-    assert lab.step(2, TransferLeadership()).refused is Refusal.NOT_A_VOTER  # there is no other
+    assert lab.servers[2].running().committed_config_version() == 2
+    assert lab.step(2, TransferLeadership()).rejected is Rejection.NOT_A_VOTER  # there is no other
 
 
 def test_a_leader_that_is_out_of_the_voters_can_be_asked_to_vote_again(protocol: str) -> None:
@@ -332,9 +332,9 @@ def test_a_leader_that_is_out_of_the_voters_can_be_asked_to_vote_again(protocol:
     lab.step(2, ChangeMembers(Configuration.make(2, {1: ""}, {2: ""})))
     settle(lab, keeps_leading)
     leader = lab.servers[2].running()
-    assert leader.settled_version() == 2 and leader.status().successor == 1
-    assert lab.step(2, TransferLeadership(avoid=(1,))).refused is Refusal.NOT_A_VOTER  # it stays
-    assert lab.step(2, ChangeMembers(Configuration.make(3, {1: "", 2: ""}))).refused is None
+    assert leader.committed_config_version() == 2 and leader.status().transfer_target == 1
+    assert lab.step(2, TransferLeadership(avoid=(1,))).rejected is Rejection.NOT_A_VOTER  # it stays
+    assert lab.step(2, ChangeMembers(Configuration.make(3, {1: "", 2: ""}))).rejected is None
     settle(lab)
     assert leader.configuration().voters == {1: "", 2: ""}
 
@@ -345,35 +345,39 @@ def test_a_leader_that_is_out_of_the_voters_does_not_stand_for_its_next_incarnat
     settle(lab, keeps_leading)
     lab.step(3, TransferLeadership(avoid=(1, 2)))
     replaced = ChangeMembers(Configuration.make(3, {3: "another folder", 2: "", 1: ""}))
-    assert lab.step(3, replaced).refused is None  # a learner first
+    assert lab.step(3, replaced).rejected is None  # a learner first
     settle(lab, keeps_leading)
     lab.step(3, TransferLeadership(avoid=(1, 2)))
-    assert lab.step(3, replaced).refused is Refusal.NOT_CAUGHT_UP
+    assert lab.step(3, replaced).rejected is Rejection.NOT_CAUGHT_UP
 
 
 def test_a_hand_over_goes_to_another_where_its_target_leaves(protocol: str) -> None:
     lab = led(protocol, 3)
     leader = lab.servers[3].running()
-    assert leader.status().successor is None
+    assert leader.status().transfer_target is None
     assert handed_to(lab.step(3, TransferLeadership(avoid=(2,)))) == [1]
-    assert leader.status().successor == 1
-    assert lab.step(3, TransferLeadership(avoid=(2,))).refused is Refusal.TRANSFERRING
-    assert lab.step(3, TransferLeadership(2)).refused is Refusal.TRANSFERRING
-    assert lab.step(3, Propose(b"waits")).refused is Refusal.TRANSFERRING
+    assert leader.status().transfer_target == 1
+    assert lab.step(3, TransferLeadership(avoid=(2,))).rejected is Rejection.TRANSFERRING
+    assert lab.step(3, TransferLeadership(2)).rejected is Rejection.TRANSFERRING
+    assert lab.step(3, Propose(b"waits")).rejected is Rejection.TRANSFERRING
     assert handed_to(lab.step(3, TransferLeadership(avoid=(1,)))) == [2]
-    assert leader.status().successor == 2
-    assert lab.step(3, TransferLeadership(avoid=(1, 2))).refused is Refusal.NOT_A_VOTER
-    assert leader.status().successor is None
-    assert lab.step(3, Propose(b"goes on")).refused is None
+    assert leader.status().transfer_target == 2
+    assert lab.step(3, TransferLeadership(avoid=(1, 2))).rejected is Rejection.NOT_A_VOTER
+    assert leader.status().transfer_target is None
+    assert lab.step(3, Propose(b"goes on")).rejected is None
 
 
 NONSENSE: dict[str, list[Message]] = {
-    "raft": [raft.RequestVote(MAX_NUMBER, 1, 1, False), raft.Append(MAX_NUMBER, 0, 0, 0, 0)],
-    "paxos": [paxos.Prepare(MAX_NUMBER, 1), paxos.Rejected(MAX_NUMBER, 1), paxos.Accept(MAX_NUMBER, 0, 0, 0)],
+    "raft": [raft.RequestVote(MAX_TERM_OR_INDEX, 1, 1, False), raft.AppendEntries(MAX_TERM_OR_INDEX, 0, 0, 0, 0)],
+    "paxos": [
+        paxos.Prepare(MAX_TERM_OR_INDEX, 1),
+        paxos.Rejected(MAX_TERM_OR_INDEX, 1),
+        paxos.Accept(MAX_TERM_OR_INDEX, 0, 0, 0),
+    ],
     "zab": [
-        zab.FollowerInfo(MAX_NUMBER, -1),
-        zab.NewEpoch(MAX_NUMBER, False),
-        zab.Notification(1, MAX_NUMBER, zab.Vote(0, 0, 0, 1), True),
+        zab.FollowerInfo(MAX_TERM_OR_INDEX, -1),
+        zab.NewEpoch(MAX_TERM_OR_INDEX, False),
+        zab.Notification(1, MAX_TERM_OR_INDEX, zab.Vote(0, 0, 0, 1), True),
     ],
 }
 
@@ -398,29 +402,29 @@ STRANGER = 9
 def seize(protocol: str, generation: int) -> list[Message]:
     """By which a server that nobody knows takes others to a generation of its own."""
     if protocol == "raft":
-        return [raft.RequestVote(generation, MAX_NUMBER, generation - 1, False, True)]
+        return [raft.RequestVote(generation, MAX_TERM_OR_INDEX, generation - 1, False, True)]
     if protocol == "paxos":
-        return [paxos.Prepare(ballot_of(generation // NODES, STRANGER), 100, True)]
+        return [paxos.Prepare(make_ballot(generation // NODE_ID_LIMIT, STRANGER), 100, True)]
     return [zab.Ping(generation, 0, 0, 0, 0), zab.NewEpoch(generation, False)]
 
 
 def test_a_stranger_that_leaps_again_and_again_leaves_enough_generations(protocol: str) -> None:
     lab = led(protocol, 3)
-    for _ in range(2 * MAX_NUMBER // MAX_LEAP):
+    for _ in range(2 * MAX_TERM_OR_INDEX // MAX_TERM_JUMP):
         for node, server in lab.servers.items():
-            generation = server.running().status().generation
-            for leap in (MAX_LEAP // 2 - NODES, MAX_LEAP):
-                for message in seize(protocol, min(generation + leap, MAX_NUMBER)):
+            generation = server.running().status().term
+            for leap in (MAX_TERM_JUMP // 2 - NODE_ID_LIMIT, MAX_TERM_JUMP):
+                for message in seize(protocol, min(generation + leap, MAX_TERM_OR_INDEX)):
                     lab.step(node, Receive(STRANGER, message))
-    assert max(server.running().status().generation for server in lab.servers.values()) < MAX_LEAP
-    lab.step(1, SnapshotArrived(STRANGER, MAX_NUMBER, 100, 1, b""))
+    assert max(server.running().status().term for server in lab.servers.values()) < MAX_TERM_JUMP
+    lab.step(1, SnapshotReceived(STRANGER, MAX_TERM_OR_INDEX, 100, 1, b""))
     settle(lab, is_for_members)
     while not lab.leaders():
         for node in lab.servers:
             lab.tick(node)
             settle(lab, is_for_members)
     [leader] = lab.leaders()
-    assert lab.step(leader, Propose(b"goes on")).refused is None
+    assert lab.step(leader, Propose(b"goes on")).rejected is None
     settle(lab, is_for_members)
     lab.tick(leader)
     settle(lab, is_for_members)

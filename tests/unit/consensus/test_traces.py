@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorate.consensus.paxos import PROTOCOL as PAXOS
-from quorate.consensus.paxos.ballots import ballot_of
+from quorate.consensus.paxos.ballots import make_ballot
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import PROTOCOL as ZAB
 from tests.support.consensus.trace_script import Script
@@ -23,7 +23,7 @@ PAIR = re.compile(r"\b(\d+)\.(\d+)\b")
 
 def expand(text: str) -> str:
     """Paxos' traces have ballots as round.node."""
-    return PAIR.sub(lambda pair: str(ballot_of(int(pair[1]), int(pair[2]))), text)
+    return PAIR.sub(lambda pair: str(make_ballot(int(pair[1]), int(pair[2]))), text)
 
 
 def contract(text: str) -> str:
@@ -34,7 +34,7 @@ def contract(text: str) -> str:
 def test_the_trace_is_what_the_protocol_does(path: Path, request: pytest.FixtureRequest) -> None:
     protocol = KNOWN[path.parent.name]
     golden = path.read_text()
-    script = Script(protocol, protocol.state_at)
+    script = Script(protocol, protocol.hard_state_for_term)
     actual = contract(script.run(expand(golden))) if protocol is PAXOS else script.run(golden)
     if request.config.getoption("--update-traces", default=False):
         path.write_text(actual)

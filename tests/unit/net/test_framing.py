@@ -1,4 +1,4 @@
-"""Frames: cut anywhere, they come out whole; too large, they never come in."""
+"""Tests for length-prefixed framing: reassembly from arbitrary chunks, and the frame size limit."""
 
 from __future__ import annotations
 
@@ -10,21 +10,24 @@ from hypothesis import strategies as st
 from quorate.net.framing import KEEP_ALIVE, FrameDecoder, FrameEncoder, FrameError
 
 
-@given(values=st.lists(st.lists(st.integers(0, 1 << 40), max_size=20), max_size=20), cuts=st.lists(st.integers(1, 50)))
-def test_frames_cut_anywhere_come_out_whole(values: list[list[int]], cuts: list[int]) -> None:
+@given(
+    values=st.lists(st.lists(st.integers(0, 1 << 40), max_size=20), max_size=20),
+    chunk_sizes=st.lists(st.integers(1, 50)),
+)
+def test_frames_are_reassembled_from_arbitrary_chunks(values: list[list[int]], chunk_sizes: list[int]) -> None:
     encoder = FrameEncoder()
     stream = b"".join(bytes(encoder.encode(value)) + KEEP_ALIVE for value in values)
     decoder = FrameDecoder(1 << 16)
     bodies: list[bytes] = []
     start = 0
-    for size in [*cuts, len(stream) + 1]:
+    for size in [*chunk_sizes, len(stream) + 1]:
         bodies += decoder.feed(stream[start : start + size])
         start += size
     assert [msgspec.msgpack.decode(body) for body in bodies if body] == values
     assert bodies.count(b"") == len(values)
 
 
-def test_an_oversized_frame_is_refused_before_it_is_gathered() -> None:
+def test_oversized_frame_is_rejected_before_it_is_buffered() -> None:
     decoder = FrameDecoder(100)
     assert decoder.feed(b"\x00\x00\x00\x64") == []
     with pytest.raises(FrameError, match="101 bytes"):

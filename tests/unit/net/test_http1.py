@@ -1,6 +1,6 @@
-"""HTTP/1.1 for servers, over simulated sockets.
+"""Tests for the HTTP/1.1 server, over simulated sockets.
 
-Bounds of time and size where each answer closes its connection are tried in tests/unit/node/admin/test_server.py.
+Time and size limits without keep-alive are tested in tests/unit/node/admin/test_server.py.
 """
 
 from __future__ import annotations
@@ -15,81 +15,90 @@ from typing import TypeVar
 import pytest
 
 from quorate.net.http1.client import HttpClient
-from quorate.net.http1.fast_path import PlainReader, write_head
-from quorate.net.http1.messages import Answer, Answering, Coming, Request, Stream, text_answer
+from quorate.net.http1.fast_path import SimpleRequestParser, encode_head
+from quorate.net.http1.messages import (
+    DeferredResponse,
+    HandlerResult,
+    Request,
+    Response,
+    StreamingResponse,
+    text_response,
+)
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 OPTIONS = HttpOptions(max_connections=4, max_body_bytes=100_000, keep_alive_s=5.0)
 
 
-def answer(request: Request) -> Answering:
-    """What it was asked; slowly, or as a stream, if the path says so."""
-    told = f"{request.method} {request.path}?{request.query} {request.headers.get('x', '')} {request.body.decode()};"
+def echo_handler(request: Request) -> HandlerResult:
+    """Echo the request. After one second, `/slow` returns a streaming response and `/coming` resolves a deferred
+    one.
+    """
+    echo = f"{request.method} {request.path}?{request.query} {request.headers.get('x', '')} {request.body.decode()};"
 
-    async def wait() -> Stream:
+    async def wait() -> StreamingResponse:
         await asyncio.sleep(1)
 
         async def chunks() -> AsyncIterator[bytes]:
-            yield told.encode()
+            yield echo.encode()
 
-        return Stream("text/plain", chunks())
+        return StreamingResponse("text/plain", chunks())
 
     if request.path == "/coming":
-        coming = Coming()
-        asyncio.get_running_loop().call_later(1, coming.tell, text_answer(told))
-        return coming
-    return wait() if request.path == "/slow" else text_answer(told)
+        deferred = DeferredResponse()
+        asyncio.get_running_loop().call_later(1, deferred.resolve, text_response(echo))
+        return deferred
+    return wait() if request.path == "/slow" else text_response(echo)
 
 
-def said_to(*parts: bytes) -> tuple[str, float]:
-    """All that comes back until the server closes, and after how many seconds that is."""
+def send_and_read(*parts: bytes) -> tuple[str, float]:
+    """Send `parts`, and return all data received until the server closes the connection, and the elapsed seconds."""
 
     async def exchange() -> tuple[str, float]:
-        server = HttpServer(answer, OPTIONS)
+        server = HttpServer(echo_handler, OPTIONS)
         await server.start("127.0.0.1", 80)
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        start_s = loop.time()
         reader, writer = await asyncio.open_connection("127.0.0.1", 80)
         for part in parts:
             writer.write(part)
             await asyncio.sleep(0.1)
-        back = (await reader.read(-1)).decode()
+        received = (await reader.read(-1)).decode()
         writer.close()
         await server.stop()
-        return back, loop.time() - began_s
+        return received, loop.time() - start_s
 
     simulation = Simulation()
     return simulation.run(simulation.boot("10.0.0.1"), exchange())
 
 
-def test_a_connection_serves_one_request_after_another() -> None:
-    asked = b"GET /a?b=c HTTP/1.1\r\nHost: x\r\nX: 1\r\nX: 2\r\n\r\n"
-    back, ended_s = said_to(asked, b"POST /d HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
-    assert back.count("HTTP/1.1 200") == 2
-    assert "GET /a?b=c 1, 2 ;" in back and "POST /d?  hi;" in back
-    assert OPTIONS.keep_alive_s <= ended_s < OPTIONS.keep_alive_s + 1
+def test_keep_alive_connection_serves_sequential_requests() -> None:
+    raw_request = b"GET /a?b=c HTTP/1.1\r\nHost: x\r\nX: 1\r\nX: 2\r\n\r\n"
+    received, elapsed_s = send_and_read(raw_request, b"POST /d HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
+    assert received.count("HTTP/1.1 200") == 2
+    assert "GET /a?b=c 1, 2 ;" in received and "POST /d?  hi;" in received
+    assert OPTIONS.keep_alive_s <= elapsed_s < OPTIONS.keep_alive_s + 1
 
 
-def test_requests_that_are_sent_ahead_are_answered_in_their_order() -> None:
+def test_pipelined_requests_get_responses_in_order() -> None:
     paths = ("1", "slow", "3", "coming", "5")
-    back, _ = said_to(b"".join(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % path.encode() for path in paths))
-    places = [back.index(f"/{path}?") for path in paths]
-    assert places == sorted(places) and back.count("HTTP/1.1 200") == 5
+    received, _ = send_and_read(b"".join(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % path.encode() for path in paths))
+    offsets = [received.index(f"/{path}?") for path in paths]
+    assert offsets == sorted(offsets) and received.count("HTTP/1.1 200") == 5
 
 
-def test_pipelined_head_request_with_an_unknown_version_is_refused() -> None:
-    back, _ = said_to(b"GET /1 HTTP/1.1\r\nHost: x\r\n\r\nHEAD /2 HTTP/2.0\r\nHost: x\r\n\r\n")
-    assert "HTTP/1.1 200" in back and "HTTP/1.1 400" in back
+def test_pipelined_head_request_with_an_unknown_version_is_rejected() -> None:
+    received, _ = send_and_read(b"GET /1 HTTP/1.1\r\nHost: x\r\n\r\nHEAD /2 HTTP/2.0\r\nHost: x\r\n\r\n")
+    assert "HTTP/1.1 200" in received and "HTTP/1.1 400" in received
 
 
 def test_request_timeout_on_a_closing_connection_aborts_it() -> None:
     """The client has half-closed and does not read, so the transport cannot finish closing."""
 
     async def exchange() -> None:
-        server = HttpServer(answer, OPTIONS)
+        server = HttpServer(echo_handler, OPTIONS)
         await server.start("127.0.0.1", 80)
         _, writer = await asyncio.open_connection("127.0.0.1", 80)
         writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
@@ -98,7 +107,7 @@ def test_request_timeout_on_a_closing_connection_aborts_it() -> None:
         assert connection._transport is not None
         connection._transport.write(bytes(20_000_000))
         connection._transport.close()
-        await asyncio.sleep(OPTIONS.request_s)
+        await asyncio.sleep(OPTIONS.request_timeout_s)
         assert not server.connections
         writer.close()
         await server.stop()
@@ -107,17 +116,17 @@ def test_request_timeout_on_a_closing_connection_aborts_it() -> None:
     simulation.run(simulation.boot("10.0.0.1"), exchange())
 
 
-def test_an_answer_that_is_told_later_lets_the_next_request_in() -> None:
-    plain = b"POST /coming HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
-    pieces = (plain + b"hi", b"GET /ahead HTTP/1.1\r\nHost: x\r\n\r\n", plain, b"ho")
-    back, ended_s = said_to(*pieces)
-    places = [back.index(told) for told in ("hi;", "/ahead?", "ho;")]
-    assert places == sorted(places) and back.count("HTTP/1.1 200") == 3
-    assert ended_s >= 2 + OPTIONS.keep_alive_s
+def test_next_request_is_handled_after_deferred_response() -> None:
+    head = b"POST /coming HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
+    chunks = (head + b"hi", b"GET /ahead HTTP/1.1\r\nHost: x\r\n\r\n", head, b"ho")
+    received, elapsed_s = send_and_read(*chunks)
+    offsets = [received.index(marker) for marker in ("hi;", "/ahead?", "ho;")]
+    assert offsets == sorted(offsets) and received.count("HTTP/1.1 200") == 3
+    assert elapsed_s >= 2 + OPTIONS.keep_alive_s
 
 
-def test_an_answer_that_is_told_to_nobody_harms_nobody() -> None:
-    coming = Coming()
+def test_resolving_deferred_response_after_disconnect_is_harmless() -> None:
+    deferred = DeferredResponse()
 
     async def client(server: HttpServer) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", 80)
@@ -126,52 +135,52 @@ def test_an_answer_that_is_told_to_nobody_harms_nobody() -> None:
         writer.transport.abort()
         await asyncio.sleep(0.1)
         assert not server.connections
-        coming.tell(text_answer("late"))
+        deferred.resolve(text_response("late"))
 
-    with_server(client, handle=lambda _: coming)
+    with_server(client, handle=lambda _: deferred)
 
 
-def test_a_body_in_a_thousand_pieces_is_refused() -> None:
+def test_body_with_too_many_small_chunks_is_rejected() -> None:
     head = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-    back, _ = said_to(head + b"1\r\na\r\n" * 10_000)
-    assert back.startswith(f"HTTP/1.1 {HTTPStatus.BAD_REQUEST.value}") and "too many pieces" in back
-    assert said_to(head + (b"400\r\n" + b"a" * 1024 + b"\r\n") * 50 + b"0\r\n\r\n")[0].startswith("HTTP/1.1 200")
+    received, _ = send_and_read(head + b"1\r\na\r\n" * 10_000)
+    assert received.startswith(f"HTTP/1.1 {HTTPStatus.BAD_REQUEST.value}") and "too many small chunks" in received
+    assert send_and_read(head + (b"400\r\n" + b"a" * 1024 + b"\r\n") * 50 + b"0\r\n\r\n")[0].startswith("HTTP/1.1 200")
 
 
-def test_a_client_that_waits_for_leave_gets_it() -> None:
+def test_expect_100_continue_is_honored() -> None:
     head = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n"
-    back, _ = said_to(head, b"hi")
-    assert back.startswith("HTTP/1.1 100") and "HTTP/1.1 200" in back
+    received, _ = send_and_read(head, b"hi")
+    assert received.startswith("HTTP/1.1 100") and "HTTP/1.1 200" in received
 
 
-def test_a_crowd_of_silent_clients_drives_out_silent_ones_only() -> None:
-    asked = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
+def test_connection_limit_evicts_only_idle_connections() -> None:
+    raw_request = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 
     async def client(server: HttpServer) -> None:
-        """The others ask once, and then no more."""
+        """Keep one connection active while each of the others sends one request and then goes idle."""
         reader, writer = await asyncio.open_connection("127.0.0.1", 80)
-        crowd = []
+        idle_clients = []
         for _ in range(3 * OPTIONS.max_connections):
-            writer.write(asked)
+            writer.write(raw_request)
             assert b"HTTP/1.1 200" in await reader.readuntil(b"GET /?  ;")
-            other, its_writer = await asyncio.open_connection("127.0.0.1", 80)
-            its_writer.write(asked)
-            await other.readuntil(b"GET /?  ;")
-            crowd.append((other, its_writer))
+            other_reader, other_writer = await asyncio.open_connection("127.0.0.1", 80)
+            other_writer.write(raw_request)
+            await other_reader.readuntil(b"GET /?  ;")
+            idle_clients.append((other_reader, other_writer))
         assert len(server.connections) == OPTIONS.max_connections
-        for _, its_writer in (*crowd, (reader, writer)):
-            its_writer.transport.abort()
+        for _, other_writer in (*idle_clients, (reader, writer)):
+            other_writer.transport.abort()
 
     with_server(client)
 
 
-# --- clients that ask for more than they take ---------------------------------------------------
+# --- backpressure and connection lifecycle ------------------------------------------------------
 
 
 def with_server(
     client: Callable[[HttpServer], Awaitable[T]],
     options: HttpOptions = OPTIONS,
-    handle: Callable[[Request], Answering] = answer,
+    handle: Callable[[Request], HandlerResult] = echo_handler,
 ) -> T:
     async def exchange() -> T:
         server = HttpServer(handle, options)
@@ -185,13 +194,13 @@ def with_server(
     return simulation.run(simulation.boot("10.0.0.1"), exchange())
 
 
-def test_who_does_not_read_is_answered_no_further() -> None:
-    """A thousand requests, each for a hundred times its size."""
-    asked: list[str] = []
+def test_request_handling_pauses_while_client_does_not_read() -> None:
+    """The client pipelines 1,000 requests, and each response is about 100 times as large as its request."""
+    handled_paths: list[str] = []
 
-    def tell_much(request: Request) -> Answer:
-        asked.append(request.path)
-        return text_answer("x" * 4_000)
+    def large_response(request: Request) -> Response:
+        handled_paths.append(request.path)
+        return text_response("x" * 4_000)
 
     async def client(server: HttpServer) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", 80, limit=1_000)
@@ -200,25 +209,25 @@ def test_who_does_not_read_is_answered_no_further() -> None:
         await asyncio.sleep(1)
         writer.write(b"".join(requests[500:]))
         await asyncio.sleep(1)
-        before = len(asked)
+        before = len(handled_paths)
         assert before < 300
-        assert server.unsent._total_bytes < 200_000
+        assert server.output_budget._total_bytes < 200_000
         for _ in range(1_000):
             await reader.readuntil(b"\r\n\r\n")
             await reader.readexactly(4_000)
-        assert asked == [f"/{number}" for number in range(1_000)]
+        assert handled_paths == [f"/{number}" for number in range(1_000)]
         writer.close()
 
-    with_server(client, handle=tell_much)
+    with_server(client, handle=large_response)
 
 
-def test_bodies_that_never_end_give_way_to_others() -> None:
-    """Nor does somebody suffer from them who only waits for an answer."""
+def test_oldest_incomplete_bodies_are_evicted_when_over_budget() -> None:
+    """A client that is only waiting for its response is not evicted."""
 
     async def client(server: HttpServer) -> None:
-        server.unsent.most_bytes = 150_000
-        waiting, asking = await asyncio.open_connection("127.0.0.1", 80)
-        asking.write(b"POST /slow HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
+        server.output_budget.max_bytes = 150_000
+        slow_reader, slow_writer = await asyncio.open_connection("127.0.0.1", 80)
+        slow_writer.write(b"POST /slow HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
         await asyncio.sleep(0.1)
         head = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 60000\r\n\r\n"
         clients = [await asyncio.open_connection("127.0.0.1", 80) for _ in range(4)]
@@ -227,49 +236,49 @@ def test_bodies_that_never_end_give_way_to_others() -> None:
             await asyncio.sleep(0.1)
         clients[3][1].write(b"a" * 10_000)
         assert (await clients[3][0].readline()).startswith(b"HTTP/1.1 200")
-        assert (await waiting.readline()).startswith(b"HTTP/1.1 200")
-        cut = [reader.at_eof() or reader.exception() is not None for reader, _ in clients]
-        assert cut == [True, True, False, False]
-        asking.close()
+        assert (await slow_reader.readline()).startswith(b"HTTP/1.1 200")
+        disconnected = [reader.at_eof() or reader.exception() is not None for reader, _ in clients]
+        assert disconnected == [True, True, False, False]
+        slow_writer.close()
         for _, writer in clients:
             writer.close()
 
     with_server(client)
 
 
-def test_a_client_that_has_closed_its_side_has_gone_where_the_options_say_so() -> None:
-    """What it waited for may be held for it, as a lock is."""
-    given_up = asyncio.Event()
+def test_half_close_cancels_handler_when_not_allowed() -> None:
+    """Otherwise, the handler could acquire a resource, such as a lock, for a client that has gone."""
+    cancelled = asyncio.Event()
 
-    async def wait() -> Answer:
+    async def wait() -> Response:
         try:
             await asyncio.sleep(60)
         finally:
-            given_up.set()
-        return text_answer("late")
+            cancelled.set()
+        return text_response("late")
 
     async def client(server: HttpServer) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", 80)
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         await asyncio.sleep(1)
-        assert not given_up.is_set()
+        assert not cancelled.is_set()
         writer.write_eof()
-        await asyncio.wait_for(given_up.wait(), 5)
+        await asyncio.wait_for(cancelled.wait(), 5)
         writer.close()
 
-    with_server(client, replace(OPTIONS, answers_half_closed=False), lambda _: wait())
+    with_server(client, replace(OPTIONS, allow_half_close=False), lambda _: wait())
 
 
-def test_a_stream_ends_though_nothing_of_it_was_taken() -> None:
-    """What it held would stay for ever, as a watch does: a generator that has not begun cleans nothing up."""
+def test_streaming_response_is_closed_even_if_never_started() -> None:
+    """A generator that never started runs no cleanup code, so its resources, such as a watch, would leak."""
     ready, ended = asyncio.Event(), asyncio.Event()
 
     async def chunks() -> AsyncIterator[bytes]:
         yield b"late"
 
-    async def wait() -> Stream:
+    async def wait() -> StreamingResponse:
         await ready.wait()
-        return Stream("text/plain", chunks(), ended=ended.set)
+        return StreamingResponse("text/plain", chunks(), on_close=ended.set)
 
     async def client(server: HttpServer) -> None:
         _, writer = await asyncio.open_connection("127.0.0.1", 80)
@@ -284,85 +293,85 @@ def test_a_stream_ends_though_nothing_of_it_was_taken() -> None:
     with_server(client, handle=lambda _: wait())
 
 
-def test_a_stream_lets_others_in_between_although_all_of_it_is_there() -> None:
-    """A client that takes megabytes at once is never waited for."""
+def test_streaming_response_yields_to_event_loop_between_chunks() -> None:
+    """A client that reads megabytes at a time never causes backpressure, so the server must yield explicitly."""
     sent: list[int] = []
-    has_begun = asyncio.Event()
+    started = asyncio.Event()
 
     async def chunks() -> AsyncIterator[bytes]:
         for number in range(100):
             sent.append(number)
-            has_begun.set()
+            started.set()
             yield b"x"
 
     async def client(server: HttpServer) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", 80)
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-        await has_begun.wait()
+        await started.wait()
         assert len(sent) < 5
         await reader.readuntil(b"0\r\n\r\n")
         writer.close()
 
-    with_server(client, handle=lambda _: Stream("text/plain", chunks()))
+    with_server(client, handle=lambda _: StreamingResponse("text/plain", chunks()))
 
 
-def test_a_server_that_stops_still_answers_what_it_was_asked() -> None:
+def test_stopping_server_completes_in_flight_requests() -> None:
     async def client(server: HttpServer) -> bytes:
         reader, writer = await asyncio.open_connection("127.0.0.1", 80)
         idle = (await asyncio.open_connection("127.0.0.1", 80))[1]
         writer.write(b"GET /slow HTTP/1.1\r\nHost: x\r\n\r\n")
         await asyncio.sleep(0.1)
-        await server.stop(drain_s=5)
-        said = await reader.read(-1)
+        await server.stop(drain_timeout_s=5)
+        received = await reader.read(-1)
         writer.close()
         idle.close()
-        return said
+        return received
 
     assert b"GET /slow?" in with_server(client)
 
 
-def test_an_answer_on_its_way_comes_whole_though_the_server_stops() -> None:
+def test_stopping_server_flushes_partly_sent_response() -> None:
     async def client(server: HttpServer) -> int:
         reader, writer = await asyncio.open_connection("127.0.0.1", 80, limit=1_000)
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         await asyncio.sleep(0.1)
-        stopping = asyncio.create_task(server.stop(drain_s=5))
+        stopping = asyncio.create_task(server.stop(drain_timeout_s=5))
         await asyncio.sleep(0.1)
-        said = await reader.read(-1)
+        received = await reader.read(-1)
         await stopping
         writer.close()
-        return len(said)
+        return len(received)
 
-    assert with_server(client, handle=lambda _: text_answer("x" * 1_000_000)) > 1_000_000
+    assert with_server(client, handle=lambda _: text_response("x" * 1_000_000)) > 1_000_000
 
 
 @pytest.mark.parametrize("path", ["a", "slow", "coming"])
-def test_who_has_closed_his_side_is_answered_all_that_he_asked_and_then_left(path: str) -> None:
-    """Also where it waits for its turn when he does."""
+def test_half_closed_client_gets_all_responses_before_close(path: str) -> None:
+    """This also holds if the requests are still queued in the input scheduler when the client half-closes."""
 
     async def client(plain_server: HttpServer) -> tuple[str, float]:
         loop = asyncio.get_running_loop()
-        server = HttpServer(answer, OPTIONS, Turns(count().__next__, loop.call_soon))
+        server = HttpServer(echo_handler, OPTIONS, InputScheduler(count().__next__, loop.call_soon))
         await server.start("127.0.0.1", 81)
         reader, writer = await asyncio.open_connection("127.0.0.1", 81)
         writer.write(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() * 3)
         writer.write_eof()
-        began_s = loop.time()
-        said = (await reader.read(-1)).decode()
+        start_s = loop.time()
+        received = (await reader.read(-1)).decode()
         writer.close()
         await server.stop()
-        return said, loop.time() - began_s
+        return received, loop.time() - start_s
 
-    said, took_s = with_server(client)
-    assert said.count(f"GET /{path}") == 3
-    assert took_s < 4
+    received, elapsed_s = with_server(client)
+    assert received.count(f"GET /{path}") == 3
+    assert elapsed_s < 4
 
 
 HOST = b"HTTP/1.1\r\nHost: x\r\n"
 
 
 @pytest.mark.parametrize(
-    ("asked", "is_plain"),
+    ("raw_request", "uses_fast_path"),
     [
         (b"GET /a?b=%20 " + HOST + b"X:  1 2 \r\nY:\r\n\r\n", True),
         (b"POST /a " + HOST + b"Content-Length: 2\r\n\r\nhi", True),
@@ -383,22 +392,27 @@ HOST = b"HTTP/1.1\r\nHost: x\r\n"
         (b"POST /a " + HOST + b"Content-Length: 2\r\n\r\nh", False),
     ],
 )
-def test_a_request_in_one_piece_is_answered_as_h11_would(asked: bytes, is_plain: bool) -> None:
-    assert (PlainReader(1000).read(asked) is not None) == is_plain
-    assert said_to(asked)[0] == said_to(asked[:9], asked[9:])[0]
+def test_fast_path_gives_same_response_as_h11(raw_request: bytes, uses_fast_path: bool) -> None:
+    assert (SimpleRequestParser(1000).parse(raw_request) is not None) == uses_fast_path
+    assert send_and_read(raw_request)[0] == send_and_read(raw_request[:9], raw_request[9:])[0]
 
 
-def test_headers_that_come_again_are_known_with_their_length() -> None:
-    reader = PlainReader(1000)
-    asked = b"POST /a " + HOST + b"Content-Length: 2\r\n\r\n"
-    for path, body, is_plain in [("/a", b"hi", True), ("/b", b"ho", True), ("/a", b"h", False), ("/a", b"hi!", False)]:
-        found = reader.read(asked.replace(b"/a", path.encode()) + body)
-        assert found == (("POST", path, {"host": "x", "content-length": "2"}, body) if is_plain else None)
+def test_cached_headers_still_check_content_length() -> None:
+    parser = SimpleRequestParser(1000)
+    raw_request = b"POST /a " + HOST + b"Content-Length: 2\r\n\r\n"
+    for path, body, uses_fast_path in [
+        ("/a", b"hi", True),
+        ("/b", b"ho", True),
+        ("/a", b"h", False),
+        ("/a", b"hi!", False),
+    ]:
+        parsed = parser.parse(raw_request.replace(b"/a", path.encode()) + body)
+        assert parsed == (("POST", path, {"host": "x", "content-length": "2"}, body) if uses_fast_path else None)
 
 
-def test_a_client_does_not_use_a_connection_that_the_server_has_closed() -> None:
+def test_client_does_not_reuse_connection_closed_by_server() -> None:
     async def exchange() -> list[int]:
-        server = HttpServer(answer, OPTIONS)
+        server = HttpServer(echo_handler, OPTIONS)
         await server.start("127.0.0.1", 80)
         client = HttpClient("127.0.0.1", 80)
         statuses = []
@@ -413,6 +427,6 @@ def test_a_client_does_not_use_a_connection_that_the_server_has_closed() -> None
     assert simulation.run(simulation.boot("10.0.0.1"), exchange()) == [200, 200, 200]
 
 
-def test_an_error_tells_no_secret() -> None:
-    with pytest.raises(ValueError, match=r"a line break in it: \['authorization'\]$"):
-        write_head("GET / HTTP/1.1", [("host", "a"), ("authorization", "Bearer secret\n")])
+def test_invalid_header_error_does_not_leak_value() -> None:
+    with pytest.raises(ValueError, match=r"contains a line break: \['authorization'\]$"):
+        encode_head("GET / HTTP/1.1", [("host", "a"), ("authorization", "Bearer secret\n")])

@@ -1,4 +1,4 @@
-"""Listeners that speak TLS: who is let in, who is still in after a change, and who may speak in the clear."""
+"""Tests for TLS listeners: client authentication, credential updates and optional plaintext connections."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import Credentials
-from quorate.net.tls.server import Entrance
-from quorate.security.ca import Authority
-from quorate.security.certificate_identity import Holder
-from quorate.security.principal import ANYBODY, Principal, Proof, principal_of
+from quorate.net.tls.server import TlsAcceptor
+from quorate.security.ca import CertificateAuthority
+from quorate.security.certificate_identity import CertificateIdentity
+from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, principal_of
 from tests.support.event_loops import BuildLoop, run
 from tests.support.gc_checks import alive, without_collector
 from tests.support.net.raw_grpc_clients import until
 
 HOST = "127.0.0.1"
-LIMIT_S = 10
+TIMEOUT_S = 10
 
 
-class Repeater(asyncio.Protocol):
-    """Says everything again; notes who comes."""
+class EchoProtocol(asyncio.Protocol):
+    """Echoes all data and records the principal of each connection."""
 
     seen: list[Principal]
 
@@ -46,143 +46,153 @@ class Repeater(asyncio.Protocol):
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Certificates of `ours`, and in `other` those of another authority."""
-    folder = tmp_path_factory.mktemp("certificates")
-    for place in (folder, folder / "other"):
-        authority = Authority.create(place, "paris", 10)
+def cert_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with certificates from the trusted CA. Its subdirectory `other` has those of an untrusted
+    CA.
+    """
+    cert_dir = tmp_path_factory.mktemp("certificates")
+    for ca_dir in (cert_dir, cert_dir / "other"):
+        authority = CertificateAuthority.create(ca_dir, "paris", 10)
         authority.issue("node", "0", [HOST], 10)
         authority.issue("client", "ann", [], 10)
-    return folder
+    return cert_dir
 
 
-def credentials(folder: Path, *, takes_clear: bool = False) -> Credentials:
-    context = server_context(folder / "node-0.pem", folder / "node-0.key", folder / "ca.pem")
-    return Credentials(context, takes_clear=takes_clear)
+def credentials(cert_dir: Path, *, allows_plaintext: bool = False) -> Credentials:
+    context = server_context(cert_dir / "node-0.pem", cert_dir / "node-0.key", cert_dir / "ca.pem")
+    return Credentials(context, allows_plaintext=allows_plaintext)
 
 
-def as_ann(folder: Path) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
-    context.load_cert_chain(folder / "client-ann.pem", folder / "client-ann.key")
+def ann_client_context(cert_dir: Path) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=str(cert_dir / "ca.pem"))
+    context.load_cert_chain(cert_dir / "client-ann.pem", cert_dir / "client-ann.key")
     return context
 
 
 @asynccontextmanager
-async def serving(shown: Credentials) -> AsyncIterator[tuple[int, list[Principal]]]:
-    """(port, who came)"""
+async def serving(server_credentials: Credentials) -> AsyncIterator[tuple[int, list[Principal]]]:
+    """Run an echo server, and yield its port and the list of principals that have connected."""
     seen: list[Principal] = []
-    repeater = type("Repeater", (Repeater,), {"seen": seen})
+    protocol_class = type("EchoProtocol", (EchoProtocol,), {"seen": seen})
     loop = asyncio.get_running_loop()
-    entrance = Entrance(shown, Turns(time.perf_counter, loop.call_soon), repeater, 1.0)
-    server = await loop.create_server(entrance.arrive, HOST, 0)
+    acceptor = TlsAcceptor(server_credentials, InputScheduler(time.perf_counter, loop.call_soon), protocol_class, 1.0)
+    server = await loop.create_server(acceptor.create_protocol, HOST, 0)
     try:
         yield server.sockets[0].getsockname()[1], seen
     finally:
         server.close()
-        entrance.close()
+        acceptor.close()
 
 
-async def repeated(port: int, tls: ssl.SSLContext | None, said: bytes = b"hello") -> bytes:
+async def echo(port: int, tls: ssl.SSLContext | None, message: bytes = b"hello") -> bytes:
     reader, writer = await asyncio.open_connection(HOST, port, ssl=tls)
-    writer.write(said)
+    writer.write(message)
     try:
-        return await reader.read(len(said))
+        return await reader.read(len(message))
     finally:
         writer.close()
 
 
 @pytest.fixture(params=[asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def within(request: pytest.FixtureRequest) -> Callable[[Awaitable[None]], None]:
+def run_with_timeout(request: pytest.FixtureRequest) -> Callable[[Awaitable[None]], None]:
     build: BuildLoop = request.param
-    return lambda work: run(build, asyncio.wait_for(work, LIMIT_S))
+    return lambda work: run(build, asyncio.wait_for(work, TIMEOUT_S))
 
 
-def test_a_certificate_of_ours_names_its_holder(folder: Path, within: Callable[[Awaitable[None]], None]) -> None:
-    async def visit() -> None:
-        async with serving(credentials(folder)) as (port, seen):
-            assert await repeated(port, as_ann(folder)) == b"hello"
-            assert seen == [Principal("ann", Proof.CERTIFICATE, Holder("paris", "client", "ann"))]
-            for stranger in (as_ann(folder / "other"), None):
+def test_trusted_client_certificate_determines_principal(
+    cert_dir: Path, run_with_timeout: Callable[[Awaitable[None]], None]
+) -> None:
+    async def scenario() -> None:
+        async with serving(credentials(cert_dir)) as (port, seen):
+            assert await echo(port, ann_client_context(cert_dir)) == b"hello"
+            assert seen == [Principal("ann", AuthMethod.CERTIFICATE, CertificateIdentity("paris", "client", "ann"))]
+            for untrusted_context in (ann_client_context(cert_dir / "other"), None):
                 with pytest.raises(OSError):
-                    assert await repeated(port, stranger) == b"" and stranger is None
+                    assert await echo(port, untrusted_context) == b"" and untrusted_context is None
                     raise ConnectionResetError
             assert len(seen) == 1
 
-    within(visit())
+    run_with_timeout(scenario())
 
 
-def test_who_is_turned_away_is_noted_with_the_reason(
-    folder: Path, within: Callable[[Awaitable[None]], None], tmp_path: Path
+def test_rejected_handshake_is_reported_with_reason(
+    cert_dir: Path, run_with_timeout: Callable[[Awaitable[None]], None], tmp_path: Path
 ) -> None:
-    """An operator whose certificate has ended looks for that word."""
+    """An operator whose certificate has expired will search for the word "expired"."""
     for name in ("ca.pem", "ca.key"):
-        (tmp_path / name).write_bytes((folder / name).read_bytes())
-    Authority.open(tmp_path).issue("client", "ann", [], 0)
-    why: list[str] = []
+        (tmp_path / name).write_bytes((cert_dir / name).read_bytes())
+    CertificateAuthority.open(tmp_path).issue("client", "ann", [], 0)
+    reasons: list[str] = []
 
-    async def visit() -> None:
-        shown = credentials(folder)
-        shown.turned_away = lambda address, reason: why.append(reason)
-        async with serving(shown) as (port, _):
+    async def scenario() -> None:
+        server_credentials = credentials(cert_dir)
+        server_credentials.on_rejected = lambda address, reason: reasons.append(reason)
+        async with serving(server_credentials) as (port, _):
             with pytest.raises(OSError):
-                assert await repeated(port, as_ann(tmp_path)) == b"hello"
+                assert await echo(port, ann_client_context(tmp_path)) == b"hello"
                 raise ConnectionResetError
 
-    within(visit())
-    assert why == ["certificate has expired"]
+    run_with_timeout(scenario())
+    assert reasons == ["certificate has expired"]
 
 
-def test_a_connection_has_one_handshake(folder: Path) -> None:
-    """OpenSSL 3 refuses others by itself, so the option is all that can be seen of it."""
-    assert credentials(folder).context.options & ssl.OP_NO_RENEGOTIATION
+def test_renegotiation_is_disabled(cert_dir: Path) -> None:
+    """OpenSSL 3 rejects client renegotiation by default, so only the option itself can be checked."""
+    assert credentials(cert_dir).context.options & ssl.OP_NO_RENEGOTIATION
 
 
-def test_both_are_served_where_that_is_allowed(folder: Path, within: Callable[[Awaitable[None]], None]) -> None:
-    async def visit() -> None:
-        async with serving(credentials(folder, takes_clear=True)) as (port, seen):
-            much = bytes(range(256)) * 1000
+def test_tls_and_plaintext_are_served_when_plaintext_is_allowed(
+    cert_dir: Path, run_with_timeout: Callable[[Awaitable[None]], None]
+) -> None:
+    async def scenario() -> None:
+        async with serving(credentials(cert_dir, allows_plaintext=True)) as (port, seen):
+            payload = bytes(range(256)) * 1000
             reader, writer = await asyncio.open_connection(HOST, port)
-            writer.write(much)
-            assert await reader.readexactly(len(much)) == much
+            writer.write(payload)
+            assert await reader.readexactly(len(payload)) == payload
             writer.write(b"more")
             assert await reader.readexactly(4) == b"more"
             writer.close()
-            assert await repeated(port, as_ann(folder)) == b"hello"
-            assert [principal.name for principal in seen] == ["", "ann"] and seen[0] == ANYBODY
+            assert await echo(port, ann_client_context(cert_dir)) == b"hello"
+            assert [principal.name for principal in seen] == ["", "ann"] and seen[0] == ANONYMOUS
 
-    within(visit())
+    run_with_timeout(scenario())
 
 
-def test_a_lost_connection_is_freed_at_once(folder: Path, within: Callable[[Awaitable[None]], None]) -> None:
-    """Also where the connection above TLS keeps its transport, as `Repeater` does."""
+def test_lost_connection_is_freed_without_gc(
+    cert_dir: Path, run_with_timeout: Callable[[Awaitable[None]], None]
+) -> None:
+    """This holds even if the application protocol keeps a reference to its transport, as `EchoProtocol` does."""
 
-    async def visit() -> None:
-        async with serving(credentials(folder, takes_clear=True)) as (port, _):
+    async def scenario() -> None:
+        async with serving(credentials(cert_dir, allows_plaintext=True)) as (port, _):
             with without_collector():
-                for tls in (as_ann(folder), None):
-                    assert await repeated(port, tls) == b"hello"
-                await until(lambda: not alive(Repeater))
+                for tls in (ann_client_context(cert_dir), None):
+                    assert await echo(port, tls) == b"hello"
+                await until(lambda: not alive(EchoProtocol))
 
-    within(visit())
+    run_with_timeout(scenario())
 
 
-def test_whose_authority_is_withdrawn_is_closed(folder: Path, within: Callable[[Awaitable[None]], None]) -> None:
-    async def visit() -> None:
-        shown = credentials(folder)
-        async with serving(shown) as (port, _):
-            reader, writer = await asyncio.open_connection(HOST, port, ssl=as_ann(folder))
+def test_connection_is_closed_when_its_ca_is_no_longer_trusted(
+    cert_dir: Path, run_with_timeout: Callable[[Awaitable[None]], None]
+) -> None:
+    async def scenario() -> None:
+        server_credentials = credentials(cert_dir)
+        async with serving(server_credentials) as (port, _):
+            reader, writer = await asyncio.open_connection(HOST, port, ssl=ann_client_context(cert_dir))
             writer.write(b"still here")
             assert await reader.read(100) == b"still here"
-            shown.change(shown.context, lambda certificate: True)
+            server_credentials.update(server_credentials.context, lambda certificate: True)
             writer.write(b"and now")
             assert await reader.read(100) == b"and now"
-            shown.change(credentials(folder / "other").context, lambda certificate: False)
+            server_credentials.update(credentials(cert_dir / "other").context, lambda certificate: False)
             with pytest.raises(ConnectionResetError):
                 assert await reader.read(100) == b""
                 raise ConnectionResetError
             writer.close()
 
-    within(visit())
+    run_with_timeout(scenario())
 
 
 def first_record(key_log: Path, content: bytes) -> bytes:
@@ -197,16 +207,16 @@ def first_record(key_log: Path, content: bytes) -> bytes:
 
 
 def test_write_after_an_incomplete_handshake_message_closes_the_connection(
-    folder: Path, tmp_path: Path, within: Callable[[Awaitable[None]], None], monkeypatch: pytest.MonkeyPatch
+    cert_dir: Path, tmp_path: Path, run_with_timeout: Callable[[Awaitable[None]], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """OpenSSL refuses to write until the message is complete. That error must not reach the writer's callback."""
+    """OpenSSL rejects writes until the message is complete. That error must not reach the writer's callback."""
     transports: list[asyncio.Transport] = []
-    monkeypatch.setattr(Repeater, "connection_made", lambda _, transport: transports.append(transport))
-    context = as_ann(folder)
+    monkeypatch.setattr(EchoProtocol, "connection_made", lambda _, transport: transports.append(transport))
+    context = ann_client_context(cert_dir)
     context.keylog_filename = str(tmp_path / "keys")
 
-    async def visit() -> None:
-        async with serving(credentials(folder)) as (port, _):
+    async def scenario() -> None:
+        async with serving(credentials(cert_dir)) as (port, _):
             _, writer = await asyncio.open_connection(HOST, port, ssl=context)
             await until(lambda: bool(transports))
             key_update_without_body = b"\x18\0\0\x01" + b"\x16"
@@ -216,4 +226,4 @@ def test_write_after_an_incomplete_handshake_message_closes_the_connection(
                 transports[0].write(b"x")
             writer.transport.abort()
 
-    within(visit())
+    run_with_timeout(scenario())

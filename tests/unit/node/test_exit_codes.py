@@ -1,4 +1,4 @@
-"""How a node's process ends: with one clear line and the right exit code."""
+"""Tests that a node's process exits with the right code and logs one clear error."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from quorate.consensus.common.base_replica import BaseReplica
 from quorate.node import main
 from quorate.node.config.address import Address
 from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig, TlsConfig
-from quorate.node.main import EXIT_DAMAGED_DATA, EXIT_FAILED, EXIT_OK, EXIT_WRONG_CONFIGURATION
-from quorate.node.membership.peer_admission import ALONE_MS
-from quorate.node.security.tls_reloader import open_tls
+from quorate.node.main import EXIT_BAD_CONFIG, EXIT_CORRUPT_DATA, EXIT_FAILED, EXIT_OK
+from quorate.node.membership.peer_admission import SINGLE_NODE_WAIT_MS
+from quorate.node.security.tls_reloader import load_tls_files
 from quorate.runtime.format_version import NEWEST
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.datadir.metadata import Identity
-from quorate.storage.disk.api import DiskFull
-from quorate.storage.wal.log import Log
+from quorate.storage.disk.api import DiskFullError
+from quorate.storage.wal.log import WriteAheadLog
 
 HOST = "10.0.0.1"
 SEGMENT_BYTES = 1 << 16
@@ -35,21 +35,24 @@ SEGMENT = "log/0000000000000001.segment"
 
 
 @pytest.fixture(autouse=True)
-def unfrozen() -> Iterator[None]:
+def unfreeze_gc() -> Iterator[None]:
     yield
     gc.unfreeze()
 
 
-BOTH = ("zookeeper", "etcd")
+BOTH_SERVICES = ("zookeeper", "etcd")
 
 
-def run(
+def run_node(
     disk: SimulatedDisk,
-    meanwhile: Callable[[], None] = lambda: None,
+    while_serving: Callable[[], None] = lambda: None,
     services: tuple[str, ...] = ("zookeeper",),
     protocol: str | None = None,
 ) -> int:
-    """Run a cluster of one on a simulated machine; `meanwhile` after it serves, and two seconds later SIGTERM."""
+    """Run a single-node cluster on a simulated machine and return its exit code.
+
+    `while_serving` is called once the node serves clients. Two seconds later, the node is stopped as if by SIGTERM.
+    """
     address = Address(HOST, 3181)
     listen = ListenConfig(address, Address(HOST, 4181), Address(HOST, 2181), Address(HOST, 2379))
     storage = StorageConfig(segment_bytes=SEGMENT_BYTES)
@@ -59,10 +62,10 @@ def run(
 
     async def scenario() -> int:
         stopping = asyncio.Event()
-        running = asyncio.get_running_loop().create_task(main.run_on(config, disk, stopping))
-        # A lone first member forms its cluster a moment after it has started; then it elects itself, which it writes.
-        await asyncio.sleep(ALONE_MS / 1000 + 0.1)
-        meanwhile()
+        running = asyncio.get_running_loop().create_task(main.run_until_stopped(config, disk, stopping))
+        # A single founding member forms its cluster shortly after startup. It then elects itself and persists its vote.
+        await asyncio.sleep(SINGLE_NODE_WAIT_MS / 1000 + 0.1)
+        while_serving()
         await asyncio.wait([running], timeout=2)
         stopping.set()
         return await running
@@ -76,29 +79,29 @@ def run(
         disk.detach()
 
 
-def used(disk: SimulatedDisk) -> SimulatedDisk:
-    """The disk, with the identity and log of a node that ran."""
+def initialize(disk: SimulatedDisk) -> SimulatedDisk:
+    """Write the identity file and WAL of a node that has run before, and return the disk."""
     Identity.open(disk, "paris", 0, "0" * 32, "raft")
-    log, _ = Log.open(disk, segment_bytes=SEGMENT_BYTES)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
     log.close()
     return disk
 
 
 def unreadable_hard_state() -> SimulatedDisk:
-    disk = used(SimulatedDisk())
-    log, _ = Log.open(disk, segment_bytes=SEGMENT_BYTES)
+    disk = initialize(SimulatedDisk())
+    log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
     log.append(SERVICE_GROUPS["zookeeper"], [SaveState(b"?")])
     log.close()
     return disk
 
 
-def damaged_log() -> SimulatedDisk:
-    disk = used(SimulatedDisk())
+def corrupt_wal() -> SimulatedDisk:
+    disk = initialize(SimulatedDisk())
     disk.flip_bit("log/0000000000000001.segment", 8 * 70)
     return disk
 
 
-def missing_log() -> SimulatedDisk:
+def missing_wal() -> SimulatedDisk:
     disk = SimulatedDisk()
     Identity.open(disk, "paris", 0, "0" * 32, "raft")
     return disk
@@ -107,195 +110,208 @@ def missing_log() -> SimulatedDisk:
 def another_node() -> SimulatedDisk:
     disk = SimulatedDisk()
     Identity.open(disk, "paris", 1, "0" * 32, "raft")
-    Log.open(disk, segment_bytes=SEGMENT_BYTES)[0].close()
+    WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)[0].close()
     return disk
 
 
 def newer_release() -> SimulatedDisk:
-    disk = used(SimulatedDisk())
+    disk = initialize(SimulatedDisk())
     identity = Identity.load(disk)
     assert identity is not None
-    identity.raise_format(NEWEST + 1)
+    identity.upgrade_format(NEWEST + 1)
     return disk
 
 
 def failing_disk() -> SimulatedDisk:
-    disk = used(SimulatedDisk())
+    disk = initialize(SimulatedDisk())
     disk.failing_syncs = True
     return disk
 
 
 @pytest.mark.parametrize(
-    ("make", "code", "said"),
+    ("make_disk", "code", "message"),
     [
-        (unreadable_hard_state, EXIT_WRONG_CONFIGURATION, "ZAB hard state has 1 bytes, expected 25"),
-        (damaged_log, EXIT_DAMAGED_DATA, "log/0000000000000001.segment"),
-        (missing_log, EXIT_DAMAGED_DATA, "its log is gone"),
-        (another_node, EXIT_WRONG_CONFIGURATION, "belongs to node 1, not node 0"),
-        (newer_release, EXIT_WRONG_CONFIGURATION, f"identity.json has format {NEWEST + 1}, and Quorate "),
-        (failing_disk, EXIT_FAILED, "the log could not be made ready"),
+        (unreadable_hard_state, EXIT_BAD_CONFIG, "ZAB hard state has 1 bytes, expected 25"),
+        (corrupt_wal, EXIT_CORRUPT_DATA, "log/0000000000000001.segment"),
+        (missing_wal, EXIT_CORRUPT_DATA, "its WAL is missing"),
+        (another_node, EXIT_BAD_CONFIG, "belongs to node 1, not node 0"),
+        (newer_release, EXIT_BAD_CONFIG, f"identity.json has format {NEWEST + 1}, but Quorate "),
+        (failing_disk, EXIT_FAILED, "the WAL could not be opened for writing"),
         (lambda: SimulatedDisk(capacity_bytes=SEGMENT_BYTES - 1), EXIT_FAILED, "no space left"),
     ],
 )
-def test_a_node_that_cannot_start_says_why(
-    make: Callable[[], SimulatedDisk], code: int, said: str, caplog: pytest.LogCaptureFixture
+def test_startup_failure_logs_one_error_and_sets_the_exit_code(
+    make_disk: Callable[[], SimulatedDisk], code: int, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.ERROR):
-        assert run(make()) == code
+        assert run_node(make_disk()) == code
     (record,) = caplog.records
-    assert said in record.getMessage()
+    assert message in record.getMessage()
     assert record.exc_info is None
 
 
-def test_a_stopped_node_ends_well(caplog: pytest.LogCaptureFixture) -> None:
+def test_graceful_stop_exits_successfully(caplog: pytest.LogCaptureFixture) -> None:
     disk = SimulatedDisk()
     with caplog.at_level(logging.ERROR):
-        assert run(disk) == EXIT_OK
+        assert run_node(disk) == EXIT_OK
     assert caplog.records == []
     disk.lose_power(Random(1))
-    assert run(disk) == EXIT_OK
+    assert run_node(disk) == EXIT_OK
 
 
-def test_a_node_whose_disk_fails_stops_with_one_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_disk_failure_stops_the_node_with_one_log_line(caplog: pytest.LogCaptureFixture) -> None:
     disk = SimulatedDisk()
 
     def fail() -> None:
         disk.failing_syncs = True
 
     with caplog.at_level(logging.ERROR):
-        assert run(disk, fail) == EXIT_FAILED
+        assert run_node(disk, fail) == EXIT_FAILED
     (record,) = caplog.records
-    assert "the log could not be written to disk: [Errno 5] input/output error" in record.getMessage()
+    assert "the WAL could not be written to disk: [Errno 5] input/output error" in record.getMessage()
     assert not record.exc_info
 
 
-def test_a_disk_that_is_full_or_fails_at_the_very_end_is_said_in_one_line(
+def test_disk_error_during_shutdown_is_logged_in_one_line(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def no_room(_: Log) -> None:
-        raise DiskFull("no room for segment 9 of the log")
+    def raise_disk_full(_: WriteAheadLog) -> None:
+        raise DiskFullError("cannot allocate WAL segment 9")
 
-    monkeypatch.setattr(Log, "close", no_room)
+    monkeypatch.setattr(WriteAheadLog, "close", raise_disk_full)
     with caplog.at_level(logging.ERROR):
-        assert run(SimulatedDisk()) == EXIT_FAILED
+        assert run_node(SimulatedDisk()) == EXIT_FAILED
     (record,) = caplog.records
-    assert "no room for segment 9 of the log" in record.getMessage()
+    assert "cannot allocate WAL segment 9" in record.getMessage()
     assert not record.exc_info
 
 
-def test_a_bug_of_ours_is_shown_with_its_trace(
+def test_internal_error_is_logged_with_a_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def bug(*_: object) -> None:
+    def raise_bug(*_: object) -> None:
         monkeypatch.undo()
-        raise AssertionError("a bug of ours")
+        raise AssertionError("injected bug")
 
     with caplog.at_level(logging.ERROR):
-        assert run(SimulatedDisk(), lambda: monkeypatch.setattr(BaseReplica, "step", bug)) == EXIT_FAILED
+        assert run_node(SimulatedDisk(), lambda: monkeypatch.setattr(BaseReplica, "step", raise_bug)) == EXIT_FAILED
     (record,) = caplog.records
-    assert "a bug of ours" in record.getMessage()
+    assert "injected bug" in record.getMessage()
     assert record.exc_info
 
 
 @pytest.mark.parametrize(
-    ("formed_with", "started_with", "said"),
+    ("formed_with", "started_with", "message"),
     [
-        (("zookeeper",), BOTH, 'serve zookeeper, these settings say zookeeper and etcd: set services = ["zookeeper"]'),
-        (BOTH, ("etcd",), 'zookeeper and etcd, these settings say etcd: set services = ["zookeeper", "etcd"]'),
-        (("etcd",), ("zookeeper",), 'serve etcd, these settings say zookeeper: set services = ["etcd"]'),
+        (
+            ("zookeeper",),
+            BOTH_SERVICES,
+            'serves zookeeper, but the configuration lists zookeeper and etcd: set services = ["zookeeper"]',
+        ),
+        (
+            BOTH_SERVICES,
+            ("etcd",),
+            'zookeeper and etcd, but the configuration lists etcd: set services = ["zookeeper", "etcd"]',
+        ),
+        (("etcd",), ("zookeeper",), 'serves etcd, but the configuration lists zookeeper: set services = ["etcd"]'),
     ],
 )
-def test_the_services_of_a_cluster_are_those_with_which_it_was_formed(
-    formed_with: tuple[str, ...], started_with: tuple[str, ...], said: str, caplog: pytest.LogCaptureFixture
+def test_services_cannot_change_after_bootstrap(
+    formed_with: tuple[str, ...], started_with: tuple[str, ...], message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = SimulatedDisk()
-    assert run(disk, services=formed_with) == EXIT_OK
+    assert run_node(disk, services=formed_with) == EXIT_OK
     disk.lose_power(Random(1))
     with caplog.at_level(logging.ERROR):
-        assert run(disk, services=started_with) == EXIT_WRONG_CONFIGURATION
+        assert run_node(disk, services=started_with) == EXIT_BAD_CONFIG
     (record,) = caplog.records
-    assert said in record.getMessage()
+    assert message in record.getMessage()
     disk.lose_power(Random(1))
-    assert run(disk, services=formed_with) == EXIT_OK, "nothing was changed"
+    assert run_node(disk, services=formed_with) == EXIT_OK, "the failed start must not change anything"
 
 
 @pytest.mark.parametrize(
-    ("made_with", "started_with", "said"),
+    ("formed_with", "started_with", "message"),
     [
         (
             None,
             "raft",
-            "cluster=raft,zookeeper=zab, these settings say raft, and a cluster keeps its protocol for good",
+            "cluster=raft,zookeeper=zab, but the configuration specifies raft, and a cluster cannot change its "
+            "protocol",
         ),
-        ("paxos", "zookeeper=zab", "say cluster=raft,zookeeper=zab, and a cluster keeps its protocol for good: set "),
-        ("zookeeper=paxos", "zab", 'for good: set protocol = "cluster=raft,zookeeper=paxos"'),
+        (
+            "paxos",
+            "zookeeper=zab",
+            "specifies cluster=raft,zookeeper=zab, and a cluster cannot change its protocol: set ",
+        ),
+        ("zookeeper=paxos", "zab", 'cannot change its protocol: set protocol = "cluster=raft,zookeeper=paxos"'),
     ],
 )
-def test_the_protocol_of_a_cluster_is_the_one_with_which_it_was_made(
-    made_with: str | None, started_with: str, said: str, caplog: pytest.LogCaptureFixture
+def test_protocol_cannot_change_after_bootstrap(
+    formed_with: str | None, started_with: str, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     disk = SimulatedDisk()
-    assert run(disk, protocol=made_with) == EXIT_OK
+    assert run_node(disk, protocol=formed_with) == EXIT_OK
     disk.lose_power(Random(1))
-    # A torn tail: what a start that is not refused would cut.
-    torn = disk.open(SEGMENT)
-    torn.write_at(len(disk.read(SEGMENT).rstrip(b"\0")) + 8, b"torn")
-    torn.sync()
+    # Add a torn tail, which a successful start would truncate.
+    segment = disk.open(SEGMENT)
+    segment.write_at(len(disk.read(SEGMENT).rstrip(b"\0")) + 8, b"torn")
+    segment.sync()
     before = disk.written_bytes
     with caplog.at_level(logging.ERROR):
-        assert run(disk, protocol=started_with) == EXIT_WRONG_CONFIGURATION
+        assert run_node(disk, protocol=started_with) == EXIT_BAD_CONFIG
     (record,) = caplog.records
-    assert said in record.getMessage()
-    assert disk.written_bytes == before, "it is refused before anything is written"
+    assert message in record.getMessage()
+    assert disk.written_bytes == before, "the start must be rejected before anything is written"
 
 
-@pytest.mark.parametrize("made_with", [None, "raft", "paxos", "cluster=zab,zookeeper=paxos"])
-def test_settings_that_leave_the_protocol_out_mean_the_one_of_the_folder(made_with: str | None) -> None:
+@pytest.mark.parametrize("formed_with", [None, "raft", "paxos", "cluster=zab,zookeeper=paxos"])
+def test_omitted_protocol_defaults_to_that_of_the_data_dir(formed_with: str | None) -> None:
     disk = SimulatedDisk()
-    assert run(disk, protocol=made_with) == EXIT_OK
+    assert run_node(disk, protocol=formed_with) == EXIT_OK
     disk.lose_power(Random(1))
-    assert run(disk) == EXIT_OK
+    assert run_node(disk) == EXIT_OK
     disk.lose_power(Random(2))
-    assert run(disk, protocol=made_with) == EXIT_OK, "it is as it was"
+    assert run_node(disk, protocol=formed_with) == EXIT_OK, "the stored protocol must be unchanged"
 
 
-def test_a_folder_that_is_set_aside_leaves_its_protocol_behind() -> None:
+def test_protocol_is_preserved_when_the_data_is_quarantined() -> None:
     disk = SimulatedDisk()
     identity = Identity.open(disk, "paris", 0, "0" * 32, "paxos")
-    identity.form("c" * 32, {0: "0" * 32, 1: "1" * 32})
-    identity.remember_members({0: f"{HOST}:3181", 1: "10.0.0.2:3181"}, [0, 1])
-    assert run(disk) == EXIT_OK, "its log is gone, and another member can refill it"
+    identity.record_bootstrap("c" * 32, {0: "0" * 32, 1: "1" * 32})
+    identity.save_members({0: f"{HOST}:3181", 1: "10.0.0.2:3181"}, [0, 1])
+    assert run_node(disk) == EXIT_OK, "the WAL is missing, but the node can resync from another member"
     assert "damaged-1" in disk.list("")
-    again = Identity.load(disk)
-    assert again is not None
-    assert (again.protocol, again.cluster_id) == ("paxos", "")
+    new_identity = Identity.load(disk)
+    assert new_identity is not None
+    assert (new_identity.protocol, new_identity.cluster_id) == ("paxos", "")
 
 
-def test_a_folder_of_no_cluster_yet_may_be_given_another_protocol() -> None:
+def test_protocol_can_change_before_the_node_joins_a_cluster() -> None:
     disk = SimulatedDisk()
     Identity.open(disk, "paris", 0, "0" * 32, "paxos")
-    Log.open(disk, segment_bytes=SEGMENT_BYTES)[0].close()
-    assert run(disk, protocol="zab") == EXIT_OK
+    WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)[0].close()
+    assert run_node(disk, protocol="zab") == EXIT_OK
     identity = Identity.load(disk)
     assert identity is not None
     assert identity.protocol == "zab"
 
 
-def test_a_group_in_the_log_tells_of_its_service_before_the_members_do(caplog: pytest.LogCaptureFixture) -> None:
-    """The node was stopped between its group's first vote and the first word about the members."""
+def test_services_are_inferred_from_the_wal_if_the_membership_is_unknown(caplog: pytest.LogCaptureFixture) -> None:
+    """The node was stopped after its group's first vote, but before it received any membership information."""
     disk = SimulatedDisk()
     identity = Identity.open(disk, "paris", 0, "0" * 32, "raft")
-    identity.form("c" * 32, {0: "0" * 32})
-    log, _ = Log.open(disk, segment_bytes=SEGMENT_BYTES)
+    identity.record_bootstrap("c" * 32, {0: "0" * 32})
+    log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
     log.append(SERVICE_GROUPS["etcd"], [SaveState(b"?")])
     log.close()
     with caplog.at_level(logging.ERROR):
-        assert run(disk, services=("zookeeper",)) == EXIT_WRONG_CONFIGURATION
+        assert run_node(disk, services=("zookeeper",)) == EXIT_BAD_CONFIG
     assert 'set services = ["zookeeper", "etcd"]' in caplog.records[0].getMessage()
 
 
 @pytest.mark.parametrize(
-    ("cert", "key", "client_ca", "said"),
+    ("cert", "key", "client_ca", "message"),
     [
         ("absent", "key", None, "tls.cert: ABSENT cannot be read: No such file or directory"),
         ("cert", "absent", None, "tls.key: ABSENT cannot be read"),
@@ -303,28 +319,28 @@ def test_a_group_in_the_log_tells_of_its_service_before_the_members_do(caplog: p
         ("nonsense", "key", None, "[tls]: "),
     ],
 )
-def test_tls_files_that_cannot_be_used_are_named(
-    tmp_path: Path, cert: str, key: str, client_ca: str | None, said: str
+def test_error_names_the_unusable_tls_file(
+    tmp_path: Path, cert: str, key: str, client_ca: str | None, message: str
 ) -> None:
     for name in ("cert", "key", "nonsense"):
         (tmp_path / name).write_text("no PEM at all")
     tls = TlsConfig(tmp_path / cert, tmp_path / key, tmp_path / client_ca if client_ca else None)
     config = NodeConfig("paris", 0, Path("unused"), {}, ListenConfig(Address(HOST, 1)), services=("etcd",), tls=tls)
-    with pytest.raises(OSError, match=re.escape(said.replace("ABSENT", str(tmp_path / "absent")))):
-        open_tls(config)
+    with pytest.raises(OSError, match=re.escape(message.replace("ABSENT", str(tmp_path / "absent")))):
+        load_tls_files(config)
 
 
-def test_a_tls_key_that_is_encrypted_is_named_and_nobody_is_asked(
+def test_encrypted_tls_key_is_rejected_without_a_passphrase_prompt(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     if shutil.which("openssl") is None:
-        pytest.skip("ENCRYPTED KEY NOT TRIED: install openssl to run this test")
+        pytest.skip("install openssl to test encrypted keys")
     options = ("-newkey", "rsa:2048", "-passout", "pass:secret", "-keyout", "key", "-out", "cert", "-subj", "/CN=a")
     subprocess.run(["openssl", "req", "-x509", *options], cwd=tmp_path, check=True, capture_output=True, timeout=30)
     tls = TlsConfig(tmp_path / "cert", tmp_path / "key")
     config = NodeConfig("paris", 0, Path("unused"), {}, ListenConfig(Address(HOST, 1)), services=("etcd",), tls=tls)
-    code = asyncio.run(main.run_on(config, SimulatedDisk(), asyncio.Event()))
-    assert code == EXIT_WRONG_CONFIGURATION
+    code = asyncio.run(main.run_until_stopped(config, SimulatedDisk(), asyncio.Event()))
+    assert code == EXIT_BAD_CONFIG
     (record,) = caplog.records
     assert f"cannot start: tls.key: {tmp_path / 'key'} is encrypted" in record.getMessage()
     assert "openssl pkey" in record.getMessage()

@@ -1,4 +1,4 @@
-"""Nodes that stop in order, one or many at a time: who leads then, and who waits for whom.  All times are simulated."""
+"""Tests for graceful shutdown of one or more nodes and the leadership transfers that it causes. Time is simulated."""
 
 from __future__ import annotations
 
@@ -12,28 +12,32 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.consensus import paxos, raft, zab
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.paxos.ballots import round_of
-from quorate.node.config.protocols import CLUSTER_GROUP, protocols_of
+from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols
 from quorate.simulation.harness.cluster import SERVICE_GROUP
-from tests.support.node.simulated_cluster import PROTOCOL, WholeNodes, endpoint_of
+from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
 
 ELECTION_TIMEOUT_S = 0.3
-"""The default: without a hand-over nobody leads before."""
+"""The default election timeout. A new leader can appear sooner than this only through a leadership transfer."""
 
 
-HAND_OVER = {"raft": raft.messages.TimeoutNow, "paxos": paxos.messages.TimeoutNow, "zab": zab.messages.HandOver}
+TRANSFER_MESSAGES = {
+    "raft": raft.messages.TimeoutNow,
+    "paxos": paxos.messages.TimeoutNow,
+    "zab": zab.messages.TransferRequest,
+}
 
 
-def led(cluster: WholeNodes) -> tuple[int, int]:
-    """Who leads the service, and in which term, epoch or round of ballots."""
+def leader_and_term(cluster: ZooKeeperCluster) -> tuple[int, int]:
+    """Return the leader of the service's group and its term (the epoch in ZAB, the ballot's round in Paxos)."""
     leader = cluster.wait_for_leader()
     group = cluster.group(leader)
     assert group is not None
-    generation = group.leadership.generation
-    return leader, round_of(generation) if group.protocol.name == "paxos" else generation
+    term = group.leadership.term
+    return leader, round_of(term) if group.protocol.name == "paxos" else term
 
 
-def stop(cluster: WholeNodes, nodes: Sequence[int]) -> list[int]:
-    """Ask them to stop; returns a list to which each is added when it has."""
+def stop(cluster: ZooKeeperCluster, nodes: Sequence[int]) -> list[int]:
+    """Begin stopping the nodes. Return a list to which each node is appended once it has stopped."""
     stopped: list[int] = []
     for node in nodes:
         cluster.stop(node, lambda node=node: stopped.append(node))  # type: ignore[misc]
@@ -41,9 +45,9 @@ def stop(cluster: WholeNodes, nodes: Sequence[int]) -> list[int]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
-def test_a_whole_cluster_that_stops_waits_for_nobody(count: int) -> None:
+def test_stopping_all_nodes_does_not_wait_for_a_leadership_transfer(count: int) -> None:
     for seed in range(5):
-        cluster = WholeNodes(count, seed)
+        cluster = ZooKeeperCluster(count, seed)
         cluster.start_all()
         cluster.pass_time(1)
         stopped = stop(cluster, [*cluster.nodes])
@@ -51,49 +55,49 @@ def test_a_whole_cluster_that_stops_waits_for_nobody(count: int) -> None:
         assert sorted(stopped) == [*range(count)], f"seed {seed}"
 
 
-@pytest.mark.parametrize("later_ms", [0, 1, 2, 5, 20])
+@pytest.mark.parametrize("delay_ms", [0, 1, 2, 5, 20])
 @pytest.mark.parametrize("seed", range(4))
-def test_a_leader_that_stops_with_another_is_followed_by_one_that_stays(seed: int, later_ms: int) -> None:
-    cluster = WholeNodes(5, seed)
+def test_stopping_leader_transfers_to_a_node_that_is_not_stopping(seed: int, delay_ms: int) -> None:
+    cluster = ZooKeeperCluster(5, seed)
     cluster.start_all()
     cluster.pass_time(1)
-    leader, generation = led(cluster)
-    # By the seeds this is now the one that would have led next, now another.
+    leader, term = leader_and_term(cluster)
+    # Depending on the seed, this node may or may not be the leader's preferred successor.
     other = (leader + 1 + seed) % 5
-    began_s = cluster.simulation.now_s
+    start_s = cluster.simulation.now_s
     stopped = stop(cluster, [leader])
-    cluster.pass_time(later_ms / 1000)
+    cluster.pass_time(delay_ms / 1000)
     also_stopped = stop(cluster, [other])
     cluster.wait_for(lambda: (stopped and also_stopped) or None)
-    successor, its_generation = led(cluster)
-    assert cluster.simulation.now_s - began_s < ELECTION_TIMEOUT_S
+    successor, successor_term = leader_and_term(cluster)
+    assert cluster.simulation.now_s - start_s < ELECTION_TIMEOUT_S
     assert successor not in (leader, other)
-    # One more where the other had come to lead before it was asked to stop; of ZAB's, a discovery that the other
-    # began and did not end takes one, too.
-    runs_on_zab = protocols_of(PROTOCOL, ["zookeeper"])["zookeeper"] == "zab"
-    assert its_generation - generation <= (2 if later_ms else 1) + runs_on_zab
+    # One extra term is used if the other node became leader before it began to stop. In ZAB, a discovery phase that the
+    # other node started but did not finish also uses an epoch.
+    runs_on_zab = parse_protocols(PROTOCOL, ["zookeeper"])["zookeeper"] == "zab"
+    assert successor_term - term <= (2 if delay_ms else 1) + runs_on_zab
     cluster.close()
 
 
-def test_a_leader_that_stops_tells_a_peer_that_has_come_back_from_one_that_leaves() -> None:
-    """A node that stopped once is a successor again after its return."""
-    cluster = WholeNodes(3)
+def test_stopping_leader_can_transfer_to_a_restarted_peer() -> None:
+    """A node that stopped earlier becomes eligible as a successor again after it restarts."""
+    cluster = ZooKeeperCluster(3)
     cluster.start_all()
     cluster.pass_time(1)
     for _ in range(3):
-        leader, generation = led(cluster)
+        leader, term = leader_and_term(cluster)
         others = [node for node in cluster.nodes if node != leader]
         for node in others:
             stopped = stop(cluster, [node])
             cluster.wait_for(lambda stopped=stopped: stopped or None)  # type: ignore[misc]
             cluster.start_and_wait(node)
             cluster.pass_time(2)
-        assert led(cluster) == (leader, generation), "followers came and went"
-        began_s = cluster.simulation.now_s
+        assert leader_and_term(cluster) == (leader, term), "restarting followers must not cause an election"
+        start_s = cluster.simulation.now_s
         stopped = stop(cluster, [leader])
         cluster.wait_for(lambda stopped=stopped: stopped or None)  # type: ignore[misc]
-        assert led(cluster)[1] == generation + 1
-        assert cluster.simulation.now_s - began_s < ELECTION_TIMEOUT_S
+        assert leader_and_term(cluster)[1] == term + 1
+        assert cluster.simulation.now_s - start_s < ELECTION_TIMEOUT_S
         cluster.start_and_wait(leader)
         cluster.pass_time(2)
     for group_id in (SERVICE_GROUP, CLUSTER_GROUP):
@@ -101,35 +105,38 @@ def test_a_leader_that_stops_tells_a_peer_that_has_come_back_from_one_that_leave
     cluster.close()
 
 
-def test_a_node_that_stops_takes_no_leadership() -> None:
-    """Asked a moment before its leader hears that it stops, it would lead and be gone; so the leader asks another."""
-    cluster = WholeNodes(3, seed=next(seed for seed in range(20) if leads_one_group_only(seed)))
+def test_stopping_node_ignores_a_leadership_transfer() -> None:
+    """A transfer request can arrive before the leader learns that the target is stopping.
+
+    If the target accepted it, it would become leader and exit, so the leader has to pick another node.
+    """
+    cluster = ZooKeeperCluster(3, seed=next(seed for seed in range(20) if has_distinct_group_leaders(seed)))
     cluster.start_all()
     leader = cluster.wait_for_leader()
-    # While it hands the cluster's group over, it is still there.
-    asked = cluster.wait_for(lambda: cluster.leader(CLUSTER_GROUP))
-    assert asked != leader
-    node, group = cluster.nodes[asked], cluster.group(asked)
+    # This node keeps running while it transfers its leadership of the cluster group.
+    target = cluster.wait_for(lambda: cluster.leader(CLUSTER_GROUP))
+    assert target != leader
+    node, group = cluster.nodes[target], cluster.group(target)
     assert group is not None
-    generation = group.leadership.generation
+    term = group.leadership.term
 
-    async def stop_and_be_asked() -> None:
+    async def receive_transfer_while_stopping() -> None:
         stopping = asyncio.get_running_loop().create_task(node.stop())
         await asyncio.sleep(0)
-        node.received(leader, [(SERVICE_GROUP, HAND_OVER[group.protocol.name](generation))])
+        node.on_messages(leader, [(SERVICE_GROUP, TRANSFER_MESSAGES[group.protocol.name](term))])
         assert not stopping.done()
-        assert group.leadership == Leadership(Role.FOLLOWER, leader, generation)
+        assert group.leadership == Leadership(Role.FOLLOWER, leader, term)
         await stopping
 
-    asking = cluster.simulation.start(cluster.machine(asked), stop_and_be_asked())
-    cluster.wait_for(lambda: asking.done() or None)
-    asking.result()
-    cluster.kill(asked)
+    task = cluster.simulation.start(cluster.machine(target), receive_transfer_while_stopping())
+    cluster.wait_for(lambda: task.done() or None)
+    task.result()
+    cluster.kill(target)
     cluster.close()
 
 
 def test_stopping_node_does_not_apply_entries_after_a_partly_applied_one() -> None:
-    cluster = WholeNodes(3, seed=1)
+    cluster = ZooKeeperCluster(3, seed=1)
     leader = cluster.start_all()
     follower = next(node for node in cluster.nodes if node != leader)
     group = cluster.group(follower)
@@ -142,14 +149,14 @@ def test_stopping_node_does_not_apply_entries_after_a_partly_applied_one() -> No
 
     async def stop_during_an_entry() -> None:
         assert group is not None
-        while not group.is_amid_entry():  # noqa: ASYNC110 - an entry is applied within a few loop iterations
+        while not group.is_mid_entry():  # noqa: ASYNC110 - an entry is applied within a few loop iterations
             await asyncio.sleep(0)
-        position = group.applied_position
+        index = group.applied_index
         group.stop()
         await asyncio.sleep(1.0)
-        assert group.replica.status().commit_position > position + 1
-        assert group.applied_position == position
-        assert group.token() == position + 1, "readers may have seen part of the abandoned entry"
+        assert group.replica.status().commit_index > index + 1
+        assert group.applied_index == index
+        assert group.session_token() == index + 1, "readers may have seen part of the abandoned entry"
 
     stopping = cluster.simulation.start(cluster.machine(follower), stop_during_an_entry())
     cluster.run(write())
@@ -158,7 +165,7 @@ def test_stopping_node_does_not_apply_entries_after_a_partly_applied_one() -> No
     cluster.close()
 
 
-def leads_one_group_only(seed: int) -> bool:
-    cluster = WholeNodes(3, seed)
+def has_distinct_group_leaders(seed: int) -> bool:
+    cluster = ZooKeeperCluster(3, seed)
     leader = cluster.start_all()
     return cluster.wait_for(lambda: cluster.leader(CLUSTER_GROUP)) != leader

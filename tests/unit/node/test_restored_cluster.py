@@ -1,4 +1,6 @@
-"""After a recovery, revisions keep growing, clients must read again, and new members reach the same state."""
+"""Tests for a recovered cluster: revisions keep increasing, clients must re-read, and new members reach the same
+state.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,11 @@ import msgspec
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.disaster_recovery import NewNode, examine, recover
+from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
 from quorate.node.main import create_store
 from quorate.runtime.format_version import NEWEST
 from quorate.services.api import RestorableStore
-from quorate.services.etcd.store.store import Compacted
+from quorate.services.etcd.store.store import CompactedError
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership.commands import Add, Promote
 from quorate.services.objects.store.commands import EnableOutbound
@@ -20,17 +22,17 @@ from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.formats.service_samples import NOW_MS, SERVICES
 from tests.support.etcd.store_helpers import apply, put
-from tests.support.node.simulated_cluster import WholeNodes
-from tests.unit.node.replication.test_failover import client_of
+from tests.support.node.simulated_cluster import ZooKeeperCluster
+from tests.unit.node.replication.test_failover import make_client
 
 S = TypeVar("S", bound=RestorableStore)
 
 
-def reloaded(source: S) -> S:
+def reload_from_snapshot(source: S) -> S:
     target = type(source)()
     loader = target.restore()
-    for slice_ in source.snapshot():
-        loader.feed(slice_)
+    for chunk in source.snapshot():
+        loader.feed(chunk)
     loader.finish()
     return target
 
@@ -41,43 +43,43 @@ def test_etcd_revision_is_bumped_and_marked_compacted(keys: int) -> None:
     original = EtcdStore()
     for number in range(keys):
         put(original, b"gone/%d" % number)
-    kept = [put(original, b"kept", b"%d" % number) for number in range(min(keys, 2))]
+    kept_revisions = [put(original, b"kept", b"%d" % number) for number in range(min(keys, 2))]
     apply(original, pb.DeleteRangeRequest(key=b"gone/", range_end=b"gone0"))
     revision = original.revision
     original.prepare_restore(1000)
-    store = reloaded(original)
+    store = reload_from_snapshot(original)
     assert store.revision == store.compacted_revision == revision + 1000
-    with pytest.raises(Compacted):
-        store.changes(revision + 999)
+    with pytest.raises(CompactedError):
+        store.changes_since(revision + 999)
     assert put(store, b"new") == revision + 1001
-    while store.sweep(1000):
+    while store.compact_step(1000):
         pass
-    store = reloaded(store)
-    found = pb.RangeResponse.FromString(store.get(b"kept").body).kvs
-    assert [pair.mod_revision for pair in found] == kept[-1:]
+    store = reload_from_snapshot(store)
+    pairs = pb.RangeResponse.FromString(store.get(b"kept").body).kvs
+    assert [pair.mod_revision for pair in pairs] == kept_revisions[-1:]
 
 
 def test_objects_get_new_revisions_and_outbound_requests_are_paused() -> None:
     original = ObjectsStore()
-    original.common_format = NEWEST
-    original.apply(SERVICES["objects"].commands(original.common_format), NOW_MS)
+    original.cluster_format = NEWEST
+    original.apply(SERVICES["objects"].commands(original.cluster_format), NOW_MS)
     revision = original.revision
     original.prepare_restore(1000)
-    store = reloaded(original)
+    store = reload_from_snapshot(original)
     assert store.objects.get(b"stock\0apples") == (revision + 1000, b"10")
-    assert (store.summary()["outbound_paused"], store.summary()["outbound_requests"]) == (1, 1)
+    assert (store.stats()["outbound_paused"], store.stats()["outbound_requests"]) == (1, 1)
     store.apply([msgspec.msgpack.encode(EnableOutbound())], NOW_MS)
-    store = reloaded(store)
+    store = reload_from_snapshot(store)
     assert not store.outbound_paused
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_recovered_cluster_never_reuses_a_zxid_and_grows(protocol: str) -> None:
-    cluster = WholeNodes(3, spares=1, protocol=protocol)
+    cluster = ZooKeeperCluster(3, spares=1, protocol=protocol)
     cluster.start_all()
 
     async def create(path: str) -> int:
-        async with client_of(cluster) as client:
+        async with make_client(cluster) as client:
             await client.create(path)
             stat = await client.exists(path)
         assert stat is not None
@@ -86,17 +88,17 @@ def test_recovered_cluster_never_reuses_a_zxid_and_grows(protocol: str) -> None:
     cluster.run(create("/kept"))
     cluster.pass_time(1)
     cluster.kill(0)
-    lost = max(cluster.run(create(f"/lost-{number}")) for number in range(5))
+    max_lost_zxid = max(cluster.run(create(f"/lost-{number}")) for number in range(5))
     cluster.kill(1)
     cluster.kill(2)
 
     disk = cluster.disks[0]
-    cluster.run(recover(disk, examine(disk, create_store), NewNode("e" * 32, "f" * 32), "test"))
+    cluster.run(recover(disk, inspect_data_dir(disk, create_store), RecoveryOptions("e" * 32, "f" * 32), "test"))
     cluster.start_and_wait(0)
-    assert cluster.run(create("/new")) > lost
+    assert cluster.run(create("/new")) > max_lost_zxid
     cluster.start(3)
-    cluster.change(Add(0, 3, cluster.peer_address(3)))
-    cluster.change(Promote(0, 3))
+    cluster.change_membership(Add(0, 3, cluster.peer_address(3)))
+    cluster.change_membership(Promote(0, 3))
     cluster.run(create("/last"))
     cluster.pass_time(1)
     assert len(cluster.store_digests()) == 1

@@ -1,17 +1,17 @@
-"""When a node that starts begins to serve clients.  All times are simulated."""
+"""Tests for when a starting node begins to accept clients. Time is simulated."""
 
 from __future__ import annotations
 
 import pytest
 
 from quorate.services.membership.commands import Add
-from quorate.simulation.harness.cluster import CLIENT_PORT, host_of
-from tests.support.node.simulated_cluster import WholeNodes
-from tests.unit.node.replication.test_failover import client_of
+from quorate.simulation.harness.cluster import CLIENT_PORT, node_host
+from tests.support.node.simulated_cluster import ZooKeeperCluster
+from tests.unit.node.replication.test_failover import make_client
 
 
-class Opening(WholeNodes):
-    """Three nodes that hold some writes."""
+class PopulatedCluster(ZooKeeperCluster):
+    """A running three-node cluster that contains 300 znodes."""
 
     def __init__(self, spares: int = 0) -> None:
         super().__init__(3, spares=spares)
@@ -19,44 +19,44 @@ class Opening(WholeNodes):
         self.run(self._write())
 
     async def _write(self) -> None:
-        async with client_of(self) as client:
+        async with make_client(self) as client:
             for number in range(300):
                 await client.create(f"/{number}", bytes(1_000))
 
-    def takes_clients(self, node: int) -> bool:
-        return (host_of(node), CLIENT_PORT) in self.simulation.network.listeners
+    def accepts_clients(self, node: int) -> bool:
+        return (node_host(node), CLIENT_PORT) in self.simulation.network.listeners
 
-    def applied_at_opening(self, node: int) -> int:
-        """How much the node has applied when the first client can connect."""
-        return self.wait_for(lambda: self.applied(node) if self.takes_clients(node) else None)
+    def applied_index_when_ready(self, node: int) -> int:
+        """Wait until the node accepts clients, and return its applied index at that moment."""
+        return self.wait_for(lambda: self.applied_index(node) if self.accepts_clients(node) else None)
 
 
-@pytest.mark.parametrize("leads", [False, True])
-def test_a_node_that_comes_back_serves_what_was_committed_before(leads: bool) -> None:
-    cluster = Opening()
-    node = next(node for node in cluster.nodes if (node == cluster.leader()) is leads)
-    committed = cluster.applied(cluster.wait_for_leader())
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_restarted_node_catches_up_before_accepting_clients(is_leader: bool) -> None:
+    cluster = PopulatedCluster()
+    node = next(node for node in cluster.nodes if (node == cluster.leader()) is is_leader)
+    committed = cluster.applied_index(cluster.wait_for_leader())
     cluster.kill(node)
     cluster.start(node)
-    assert cluster.applied_at_opening(node) >= committed
+    assert cluster.applied_index_when_ready(node) >= committed
     cluster.close()
 
 
-def test_a_new_member_serves_what_was_committed_before() -> None:
-    cluster = Opening(spares=1)
-    committed = cluster.applied(cluster.wait_for_leader())
+def test_new_member_catches_up_before_accepting_clients() -> None:
+    cluster = PopulatedCluster(spares=1)
+    committed = cluster.applied_index(cluster.wait_for_leader())
     cluster.start(3)
-    cluster.change(Add(0, 3, cluster.peer_address(3)))
-    assert cluster.applied_at_opening(3) >= committed
+    cluster.change_membership(Add(0, 3, cluster.peer_address(3)))
+    assert cluster.applied_index_when_ready(3) >= committed
     cluster.close()
 
 
-def test_a_node_without_a_quorum_takes_clients_in_the_end() -> None:
-    """They are told that there is no leader, and four-letter words are answered."""
-    cluster = Opening()
+def test_node_without_a_quorum_eventually_accepts_clients() -> None:
+    """Clients can then learn that there is no leader, and can use four-letter commands."""
+    cluster = PopulatedCluster()
     for node in [*cluster.nodes]:
         cluster.kill(node)
     cluster.start(0)
-    cluster.wait_for(lambda: cluster.takes_clients(0) or None, limit_s=5)
+    cluster.wait_for(lambda: cluster.accepts_clients(0) or None, timeout_s=5)
     assert cluster.leader() is None
     cluster.close()

@@ -1,4 +1,4 @@
-"""What users may write, what they are told where they may not, and how state goes from version to version."""
+"""Tests for `quorate.Object` class definitions: valid and invalid declarations, state encoding and version upgrades."""
 
 from __future__ import annotations
 
@@ -18,39 +18,41 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.model.base import OWNER, name_in_urls
-from quorate.objects.model.loader import Code
-from quorate.objects.model.reflection import MAX_STATE_BYTES, Misfit, TooLarge, kind_of
-from quorate.serialization.type_codecs import Unfit
+from quorate.objects.model.base import OWNER_ATTR, to_url_name
+from quorate.objects.model.loader import UserCode
+from quorate.objects.model.reflection import MAX_STATE_BYTES, SchemaMismatchError, TooLarge, object_type_of
+from quorate.serialization.type_codecs import SerializationError
 
 
 class Basket(quorate.Object):
+    """A simple, valid object class."""
+
     owner: str = "nobody"
     lines: list[str] = []  # noqa: RUF012
 
     def put(self, line: str, *, times: int = 1) -> int:
-        """How many lines there are now."""
+        """Add a line and return the number of lines."""
         self.lines += [line] * times
         return len(self.lines)
 
 
-def test_a_class_can_be_tried_without_a_cluster() -> None:
+def test_class_can_be_used_without_a_cluster() -> None:
     basket = Basket(owner="ann")
     assert basket.put("tea", times=2) == 2
     assert (basket.owner, basket.lines, basket.key, basket.revision) == ("ann", ["tea", "tea"], "", 0)
-    assert Basket().lines == [], "a list in the class body is a new one for each object"
-    with pytest.raises(TypeError, match="has no field `ownr`; it has owner, lines"):
+    assert Basket().lines == [], "each object gets its own copy of a default list"
+    with pytest.raises(TypeError, match="has no field `ownr`; its fields are: owner, lines"):
         Basket(ownr="ann")  # type: ignore[call-arg]
 
 
 @pytest.mark.parametrize(
-    ("name", "in_urls"), [("Stock", "stock"), ("GiftCard", "gift_card"), ("HTTPLog2Entry", "http_log2_entry")]
+    ("name", "url_name"), [("Stock", "stock"), ("GiftCard", "gift_card"), ("HTTPLog2Entry", "http_log2_entry")]
 )
-def test_names_in_urls(name: str, in_urls: str) -> None:
-    assert name_in_urls(name) == in_urls
+def test_class_name_is_converted_to_snake_case_in_urls(name: str, url_name: str) -> None:
+    assert to_url_name(name) == url_name
 
 
-def untyped() -> None:
+def define_untyped_parameter() -> None:
     class Stock(quorate.Object):
         items: int = 0
 
@@ -58,42 +60,42 @@ def untyped() -> None:
             self.items -= count
 
 
-def a_set() -> None:
+def define_set_field() -> None:
     class Stock(quorate.Object):
         items: set[int] = set()  # noqa: RUF012
 
 
-def a_default_of_another_type() -> None:
+def define_default_of_wrong_type() -> None:
     class Stock(quorate.Object):
         items: int = "none"  # type: ignore[assignment]
 
 
-def a_default_without_end() -> None:
+def define_infinite_default() -> None:
     class Stock(quorate.Object):
         price: float = math.inf
 
 
-def keys_without_a_form_in_json() -> None:
+def define_non_json_dict_keys() -> None:
     class Stock(quorate.Object):
         shelves: list[dict[tuple[int, int], str]] = []  # noqa: RUF012
 
 
-def a_reserved_name() -> None:
+def define_reserved_field() -> None:
     class Stock(quorate.Object):
         revision: int = 0
 
 
-def a_reserved_method() -> None:
+def define_reserved_method() -> None:
     class Stock(quorate.Object):
         def later(self) -> None: ...  # type: ignore[override]
 
 
-def an_upgrade_of_an_instance() -> None:
+def define_upgrade_as_instance_method() -> None:
     class Stock(quorate.Object, version=2):
         def upgrade(self, state: dict[str, Any], version: int) -> None: ...  # type: ignore[override]
 
 
-def a_field_without_a_type() -> None:
+def define_untyped_field() -> None:
     class Stock(quorate.Object):
         LIMIT = 10
         items = []  # noqa: RUF012
@@ -102,38 +104,38 @@ def a_field_without_a_type() -> None:
             self.items.append(item)
 
 
-def slots() -> None:
+def define_slots() -> None:
     class Stock(quorate.Object):
         __slots__ = ("items",)
         items: int
 
 
-def no_self() -> None:
+def define_method_without_self() -> None:
     class Stock(quorate.Object):
         def take() -> None: ...  # type: ignore[misc]
 
 
-def an_init() -> None:
+def define_init() -> None:
     class Stock(quorate.Object):
         def __init__(self) -> None: ...
 
 
-def an_async_method() -> None:
+def define_async_method() -> None:
     class Stock(quorate.Object):
         async def take(self) -> None: ...
 
 
-def any_parameters() -> None:
+def define_variadic_parameter() -> None:
     class Stock(quorate.Object):
         def take(self, *counts: int) -> None: ...
 
 
-def parameters_without_names() -> None:
+def define_positional_only_parameter() -> None:
     class Stock(quorate.Object):
         def take(self, count: int, /) -> None: ...
 
 
-def a_cached_property() -> None:
+def define_cached_property() -> None:
     class Stock(quorate.Object):
         items: int = 0
 
@@ -142,65 +144,77 @@ def a_cached_property() -> None:
             return 2 * self.items
 
 
-def a_cached_method() -> None:
+def define_cached_method() -> None:
     class Stock(quorate.Object):
         @cache  # noqa: B019
         def price(self) -> int:
             return 2
 
 
-def a_method_named_as_a_type() -> None:
+def define_method_that_shadows_a_type() -> None:
     class Stock(quorate.Object):
         items: list[int] = []  # noqa: RUF012
 
         def list(self) -> None: ...
 
 
-def no_json() -> None:
+def define_non_json_parameter() -> None:
     class Stock(quorate.Object):
         def take(self, what: Callable[[], None]) -> None: ...
 
 
-def no_version() -> None:
+def define_version_zero() -> None:
     class Stock(quorate.Object, version=0): ...
 
 
-def a_plain_transaction() -> None:
+def define_synchronous_transaction() -> None:
     @quorate.transaction  # type: ignore[arg-type]
     def order(t: quorate.Transaction) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("write", "told"),
+    ("define", "message"),
     [
-        (untyped, "Stock.take: the parameter `count` has no type; write `count: ...`"),
-        (a_set, "Stock.items: a set has no order"),
-        (a_default_of_another_type, "Stock: the default of a field does not fit it: Expected `int`, got `str`"),
-        (a_default_without_end, "`price` is infinite or no number, which JSON does not have: use None"),
-        (keys_without_a_form_in_json, r"Stock: the keys of a dict .* not as in dict\[tuple\[int, int\], str\]"),
-        (a_reserved_name, "Stock.revision: every object has a `revision` already; choose another name"),
-        (a_reserved_method, "Stock.later: every object has a `later` already"),
-        (an_upgrade_of_an_instance, "Stock.upgrade: every object has a `upgrade` already"),
-        (a_field_without_a_type, "Stock.items has no type, so it would be no state: write `items: list = ...`"),
-        (slots, "Stock.items is in `__slots__`: leave them out"),
-        (no_self, "Stock.take needs a first parameter"),
-        (an_init, "Stock.__init__ would never be called: give the fields their defaults instead"),
-        (an_async_method, "Stock.take must be done when it returns"),
-        (any_parameters, r"Stock.take: callers name each parameter, so `\*counts: 'int'` cannot be one"),
-        (parameters_without_names, "so `count: 'int'` cannot be one: leave out the `/`"),
-        (a_cached_property, "Stock.price would go on with its old answer when the object has changed"),
-        (a_cached_method, "Stock.price would go on with its old answer"),
-        (a_method_named_as_a_type, "Stock: an annotation is no type, as where a method is called `list`"),
-        (no_json, "Stock.take has no JSON form"),
-        (no_version, "Stock: version=0 must be a whole number from 1"),
-        (a_plain_transaction, "order: a transaction begins with `async def`"),
+        (define_untyped_parameter, "Stock.take: the parameter `count` has no type annotation; write `count: ...`"),
+        (define_set_field, "Stock.items: a set's iteration order can differ"),
+        (
+            define_default_of_wrong_type,
+            "Stock: a default value does not match the type of its field: Expected `int`, got `str`",
+        ),
+        (define_infinite_default, "`price` is infinite or NaN, which JSON cannot represent: use None"),
+        (define_non_json_dict_keys, r"Stock: dict keys must be .* so dict\[tuple\[int, int\], str\] is not supported"),
+        (
+            define_reserved_field,
+            "Stock.revision: the name `revision` is reserved by quorate.Object; choose another name",
+        ),
+        (define_reserved_method, "Stock.later: the name `later` is reserved"),
+        (define_upgrade_as_instance_method, "Stock.upgrade: the name `upgrade` is reserved"),
+        (
+            define_untyped_field,
+            "Stock.items has no type annotation, so it would not be stored: write `items: list = ...`",
+        ),
+        (define_slots, "Stock.items is in `__slots__`, which objects do not support"),
+        (define_method_without_self, "Stock.take needs a first parameter"),
+        (define_init, "Stock.__init__ would never be called: give the fields default values instead"),
+        (define_async_method, "Stock.take must be synchronous"),
+        (
+            define_variadic_parameter,
+            r"Stock.take: callers pass arguments by name, so the parameter `\*counts: 'int'` is not supported",
+        ),
+        (define_positional_only_parameter, "so the parameter `count: 'int'` is not supported: remove the `/`"),
+        (define_cached_property, "Stock.price would return a stale result after the object changes"),
+        (define_cached_method, "Stock.price would return a stale result"),
+        (define_method_that_shadows_a_type, r"Stock: an annotation is not a type \(a method named `list`"),
+        (define_non_json_parameter, "Stock.take cannot be represented in JSON"),
+        (define_version_zero, "Stock: version=0 must be an integer of at least 1"),
+        (define_synchronous_transaction, "order: a transaction must be defined with `async def`"),
     ],
 )
-def test_what_cannot_be_served_is_told_when_it_is_loaded(write: Callable[[], None], told: str) -> None:
+def test_invalid_definition_is_rejected_at_load_time(define: Callable[[], None], message: str) -> None:
     before = {*quorate.Object.__subclasses__()}
-    with pytest.raises(TypeError, match=told):
-        write()
-        Code([*({*quorate.Object.__subclasses__()} - before)])
+    with pytest.raises(TypeError, match=message):
+        define()
+        UserCode([*({*quorate.Object.__subclasses__()} - before)])
 
 
 class Colour(enum.Enum):
@@ -214,6 +228,8 @@ class Line:
 
 
 class Everything(quorate.Object):
+    """An object with fields of many types that JSON cannot represent directly."""
+
     lines: list[Line] = [Line("tea")]  # noqa: RUF012
     colour: Colour | None = None
     when: datetime | None = None
@@ -223,17 +239,19 @@ class Everything(quorate.Object):
     of_each: defaultdict[str, list[int]] = defaultdict(list, a=[1])  # noqa: RUF012
 
 
-def test_what_python_reads_back_from_json_is_what_was_there() -> None:
-    Code([Everything])
-    kind = kind_of(Everything)
-    there = kind.create("a", {"colour": Colour.RED, "when": datetime(2026, 1, 1, tzinfo=UTC)})
-    found = kind.from_json("a", kind.as_json(there))
-    assert vars(found) == vars(there)
-    assert kind.write(found) == kind.write(there)
-    assert kind.read("a", 1, kind.write(there)).of_each["new"] == []
+def test_state_round_trips_through_json() -> None:
+    UserCode([Everything])
+    object_type = object_type_of(Everything)
+    original = object_type.create("a", {"colour": Colour.RED, "when": datetime(2026, 1, 1, tzinfo=UTC)})
+    decoded = object_type.from_json("a", object_type.to_json(original))
+    assert vars(decoded) == vars(original)
+    assert object_type.encode_state(decoded) == object_type.encode_state(original)
+    assert object_type.decode_state("a", 1, object_type.encode_state(original)).of_each["new"] == []
 
 
 class Ticket(quorate.Object):
+    """An object with class constants and a nested enum."""
+
     LIMIT: Final = 3
     NAMES: ClassVar = ["a"]
 
@@ -248,13 +266,13 @@ class Ticket(quorate.Object):
         return state
 
 
-def test_constants_are_no_state_and_types_may_be_in_the_class() -> None:
-    kind = Code([Ticket]).kinds["ticket"]
-    assert [*kind.hints] == ["state"]
-    assert kind.methods["set"].read(b'{"state": "shut"}') == ((Ticket.State.SHUT,), {})
+def test_constants_are_not_fields_and_nested_types_are_allowed() -> None:
+    object_type = UserCode([Ticket]).object_types["ticket"]
+    assert [*object_type.hints] == ["state"]
+    assert object_type.methods["set"].decode_arguments(b'{"state": "shut"}') == ((Ticket.State.SHUT,), {})
 
 
-def test_what_only_others_are_derived_from_is_not_served() -> None:
+def test_abstract_class_is_not_served() -> None:
     class Shelf(quorate.Object, abc.ABC):
         items: int = 0
 
@@ -265,49 +283,51 @@ def test_what_only_others_are_derived_from_is_not_served() -> None:
         def put(self) -> None:
             self.items += 1
 
-    assert [*Code([Shelf, Drawer]).kinds] == ["drawer"]
+    assert [*UserCode([Shelf, Drawer]).object_types] == ["drawer"]
 
 
-def test_two_classes_at_one_place_are_refused() -> None:
-    with pytest.raises(TypeError, match="would both be at /basket"):
-        Code([Basket, type("Basket", (quorate.Object,), {})])
+def test_two_classes_with_the_same_url_are_rejected() -> None:
+    with pytest.raises(TypeError, match="would both be served at /basket"):
+        UserCode([Basket, type("Basket", (quorate.Object,), {})])
 
 
-def test_state_comes_back_and_keeps_its_types() -> None:
-    kind = kind_of(Basket)
-    data = kind.write(kind.create("a", {"lines": ["x"]}))
-    found = kind.read("a", 7, data)
-    assert (found.key, found.revision, found.owner, found.lines) == ("a", 7, "nobody", ["x"])
-    assert kind.write(found) == data
+def test_state_round_trips_through_its_encoding() -> None:
+    object_type = object_type_of(Basket)
+    data = object_type.encode_state(object_type.create("a", {"lines": ["x"]}))
+    decoded = object_type.decode_state("a", 7, data)
+    assert (decoded.key, decoded.revision, decoded.owner, decoded.lines) == ("a", 7, "nobody", ["x"])
+    assert object_type.encode_state(decoded) == data
 
 
-def test_state_that_is_not_declared_or_too_large_is_refused() -> None:
-    kind = kind_of(Basket)
-    basket = kind.blank("a")
+def test_undeclared_mistyped_or_oversized_state_is_rejected() -> None:
+    object_type = object_type_of(Basket)
+    basket = object_type.create_default("a")
     basket.coupon = 3  # type: ignore[attr-defined]
-    with pytest.raises(Unfit, match="`coupon` is not declared, so it would be lost"):
-        kind.write(basket)
-    with pytest.raises(Unfit, match="Expected `str`, got `int` - at `owner`"):
-        kind.write(kind.create("a", {"owner": 3}))
-    with pytest.raises(TooLarge, match="an object has at most 1048576"):
-        kind.write(kind.create("a", {"owner": "x" * MAX_STATE_BYTES}))
+    with pytest.raises(SerializationError, match="`coupon` is not declared, so it would be lost"):
+        object_type.encode_state(basket)
+    with pytest.raises(SerializationError, match="Expected `str`, got `int` - at `owner`"):
+        object_type.encode_state(object_type.create("a", {"owner": 3}))
+    with pytest.raises(TooLarge, match="but the limit is 1048576"):
+        object_type.encode_state(object_type.create("a", {"owner": "x" * MAX_STATE_BYTES}))
 
 
 class Measured(quorate.Object):
+    """An object with float and bytes fields."""
+
     at: dict[int, float] = {}  # noqa: RUF012
     raw: bytes = b""
 
 
-def test_what_json_has_no_number_for_is_refused() -> None:
-    kind = kind_of(Measured)
-    looks_like_it = struct.pack(">Bd", 0xCB, math.inf)
-    kind.write(kind.create("a", {"at": {1: 1e300}, "raw": looks_like_it}))
-    for wrong in (math.inf, -math.inf, math.nan):
-        with pytest.raises(Unfit, match="`at` is infinite or no number"):
-            kind.write(kind.create("a", {"at": {1: wrong}}))
+def test_infinity_and_nan_are_rejected() -> None:
+    object_type = object_type_of(Measured)
+    encoded_infinity = struct.pack(">Bd", 0xCB, math.inf)
+    object_type.encode_state(object_type.create("a", {"at": {1: 1e300}, "raw": encoded_infinity}))
+    for non_finite in (math.inf, -math.inf, math.nan):
+        with pytest.raises(SerializationError, match="`at` is infinite or NaN"):
+            object_type.encode_state(object_type.create("a", {"at": {1: non_finite}}))
 
 
-def test_an_older_state_is_upgraded_and_a_newer_one_refused() -> None:
+def test_older_state_is_upgraded_and_newer_state_is_rejected() -> None:
     class Older(quorate.Object):
         items: int = 0
 
@@ -323,17 +343,21 @@ def test_an_older_state_is_upgraded_and_a_newer_one_refused() -> None:
     class Changed(quorate.Object):
         counts: dict[str, int] = {}  # noqa: RUF012
 
-    older, newer = kind_of(Older), kind_of(Newer)
-    data = older.write(older.create("a", {"items": 5}))
-    found = newer.read("a", 1, data)
-    assert (found.counts, found.place) == ({"all": 5}, "shelf")
-    with pytest.raises(Misfit, match="Older a was written by version 3 of the class, and this node has version 1"):
-        older.read("a", 2, newer.write(found))
-    with pytest.raises(Misfit, match=r"unknown field `items`.*write `class Changed\(quorate.Object, version=2\)`"):
-        kind_of(Changed).read("a", 1, data)
+    older, newer = object_type_of(Older), object_type_of(Newer)
+    data = older.encode_state(older.create("a", {"items": 5}))
+    decoded = newer.decode_state("a", 1, data)
+    assert (decoded.counts, decoded.place) == ({"all": 5}, "shelf")
+    with pytest.raises(
+        SchemaMismatchError, match="Older a was written by version 3 of the class, and this node has version 1"
+    ):
+        older.decode_state("a", 2, newer.encode_state(decoded))
+    with pytest.raises(
+        SchemaMismatchError, match=r"unknown field `items`.*write `class Changed\(quorate.Object, version=2\)`"
+    ):
+        object_type_of(Changed).decode_state("a", 1, data)
 
 
-def test_an_inherited_method_belongs_to_the_class_that_it_is_taken_of() -> None:
+def test_inherited_method_is_owned_by_the_class_it_is_accessed_on() -> None:
     class Base(quorate.Object):
         count: int = 0
 
@@ -347,21 +371,21 @@ def test_an_inherited_method_belongs_to_the_class_that_it_is_taken_of() -> None:
 
     class Plain(Base): ...
 
-    assert [getattr(method, OWNER) for method in (Base.grow, Derived.grow, Plain.grow)] == [Base, Derived, Plain]
+    assert [getattr(method, OWNER_ATTR) for method in (Base.grow, Derived.grow, Plain.grow)] == [Base, Derived, Plain]
     assert (Derived().grow(), Plain().grow()) == (10, 1)
 
 
 def test_openapi_has_every_method_with_its_parameters() -> None:
     @quorate.transaction
     async def check_out(t: quorate.Transaction, basket: str) -> Basket:
-        """Pay for it."""
+        """Pay for the basket."""
         return await t.get(Basket, basket)
 
-    api: dict[str, Any] = msgspec.json.decode(Code([Basket, check_out]).catalogue.schema)
+    api: dict[str, Any] = msgspec.json.decode(UserCode([Basket, check_out]).catalogue.openapi)
     assert [*api["paths"]] == ["/basket", "/basket/{key}", "/basket/{key}/put", "/check_out"]
-    assert [each["name"] for each in api["paths"]["/basket"]["get"]["parameters"]] == ["after", "limit"]
+    assert [parameter["name"] for parameter in api["paths"]["/basket"]["get"]["parameters"]] == ["after", "limit"]
     put = api["paths"]["/basket/{key}/put"]["post"]
-    assert put["description"] == "How many lines there are now."
+    assert put["description"] == "Add a line and return the number of lines."
     assert put["responses"]["200"]["content"]["application/json"]["schema"] == {"type": "integer"}
     reference = put["requestBody"]["content"]["application/json"]["schema"]["$ref"]
     arguments = api["components"]["schemas"][reference.rpartition("/")[2]]

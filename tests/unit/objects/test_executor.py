@@ -1,4 +1,4 @@
-"""Calls and transactions as a node has them carried out."""
+"""Tests for the executor, which runs method calls and transactions on behalf of a node."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from weakref import WeakSet
 import pytest
 
 import quorate
-from quorate.objects.model.loader import CannotLoad, Code, load
-from quorate.objects.model.reflection import kind_of
+from quorate.objects.model.loader import LoadError, UserCode, load
+from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import (
+    BatchResult,
     Call,
-    Calls,
-    CallsDone,
+    CallBatch,
+    CancelWork,
     Catalogue,
     FromWorker,
-    Later,
     ObjectName,
-    Read,
-    Run,
-    RunDone,
-    Send,
-    Sent,
-    State,
-    Stop,
+    ObjectState,
+    OutboundRequest,
+    OutboundResult,
+    ReadObject,
+    RunTransaction,
+    TaskSpec,
     ToWorker,
+    TransactionResult,
 )
-from quorate.objects.worker.executor import World
+from quorate.objects.worker.executor import Environment
 from quorate.objects.worker.inline import InlineWorker
 from tests.support.paths import ROOT
 
-GO_ON, HAS_RUNG = threading.Event(), threading.Event()
+RESUME, HAS_RUNG = threading.Event(), threading.Event()
 REGISTRY: list[Alarm] = []
 NEIGHBOURS: WeakSet[Alarm] = WeakSet()
 SHARED_LIST: list[int] = []
@@ -48,16 +48,18 @@ APPLES, ANN = ObjectName("stock", "apples"), ObjectName("purse", "ann")
 
 
 class Alarm(quorate.Object):
+    """An object whose methods schedule tasks, leak references and fail in various ways."""
+
     rings: int = 0
 
     def ring_on(self) -> int:
-        """And leave a thread that goes on."""
-        threading.Thread(target=self._ring_when, args=(GO_ON,)).start()
+        """Ring, and start a thread that changes the object after the method has returned."""
+        threading.Thread(target=self._ring_when, args=(RESUME,)).start()
         self.rings += 1
         return self.rings
 
-    def _ring_when(self, go_on: threading.Event) -> None:
-        go_on.wait()
+    def _ring_when(self, resume: threading.Event) -> None:
+        resume.wait()
         self.rings += 100
         HAS_RUNG.set()
 
@@ -101,6 +103,8 @@ class Alarm(quorate.Object):
 
 
 class Page(quorate.Object):
+    """An object that reads its own revision after a change."""
+
     edits: int = 0
 
     def edit(self) -> None:
@@ -132,6 +136,8 @@ async def swap(t: quorate.Transaction, one: str, other: str) -> list[int]:
 
 @dataclass
 class Quantity:
+    """An argument type whose validation can raise."""
+
     count: int
 
     def __post_init__(self) -> None:
@@ -141,6 +147,8 @@ class Quantity:
 
 
 class Cart(quorate.Object):
+    """An object that can share a list with other objects."""
+
     counts: list[int] = []  # noqa: RUF012
 
     def reset(self) -> None:
@@ -156,50 +164,52 @@ async def add_to_cart(t: quorate.Transaction, quantity: Quantity) -> None:
     (await t.get(Cart, "a")).add(quantity)
 
 
-class Node:
-    """The other side of a worker."""
+class FakeNode:
+    """Plays the node's side of the worker protocol."""
 
-    def __init__(self, code: Code) -> None:
-        self.heard: asyncio.Queue[FromWorker] = asyncio.Queue()
-        self.posted: list[Send] = []
+    def __init__(self, code: UserCode) -> None:
+        self.received: asyncio.Queue[FromWorker] = asyncio.Queue()
+        self.posted: list[OutboundRequest] = []
         self._cache_tags: dict[ObjectName, int] = {}
-        self.worker = InlineWorker(code, World(lambda: 1_000_000, Random(1).getrandbits, self._post))
+        self.worker = InlineWorker(code, Environment(lambda: 1_000_000, Random(1).getrandbits, self._post))
 
-    async def _post(self, send: Send) -> int:
-        self.posted.append(send)
+    async def _post(self, outbound: OutboundRequest) -> int:
+        self.posted.append(outbound)
         return 204
 
-    async def ask(self, message: ToWorker) -> Any:
+    async def request(self, message: ToWorker) -> Any:
         self.worker.send(message)
-        return await self.heard.get()
+        return await self.received.get()
 
-    async def call(self, target: ObjectName, *calls: Call, revision: int = 0, state: bytes | None = None) -> CallsDone:
-        done = await self.ask(Calls(1, target, revision, state, calls, self._cache_tags.get(target, 0)))
-        assert isinstance(done, CallsDone)
-        self._cache_tags[target] = done.cache_tag
-        return done
+    async def call(
+        self, target: ObjectName, *calls: Call, revision: int = 0, state: bytes | None = None
+    ) -> BatchResult:
+        response = await self.request(CallBatch(1, target, revision, state, calls, self._cache_tags.get(target, 0)))
+        assert isinstance(response, BatchResult)
+        self._cache_tags[target] = response.cache_tag
+        return response
 
-    async def run(self, transaction: str, states: dict[ObjectName, bytes], **arguments: Any) -> RunDone:
-        message = await self.ask(Run(1, transaction, json.dumps(arguments).encode()))
-        while isinstance(message, Read):
+    async def run(self, transaction: str, states: dict[ObjectName, bytes], **arguments: Any) -> TransactionResult:
+        message = await self.request(RunTransaction(1, transaction, json.dumps(arguments).encode()))
+        while isinstance(message, ReadObject):
             state = states.get(message.target)
-            message = await self.ask(State(1, message.target, 0 if state is None else 1, state))
-        assert isinstance(message, RunDone)
+            message = await self.request(ObjectState(1, message.target, 0 if state is None else 1, state))
+        assert isinstance(message, TransactionResult)
         return message
 
 
-def play(scene: Callable[[Node], Awaitable[None]], code: Code) -> None:
-    async def act() -> None:
-        node = Node(code)
-        await node.worker.start(node.heard.put_nowait)
-        assert isinstance(await node.heard.get(), Catalogue)
-        await scene(node)
+def run_scenario(scenario: Callable[[FakeNode], Awaitable[None]], code: UserCode) -> None:
+    async def main() -> None:
+        node = FakeNode(code)
+        await node.worker.start(node.received.put_nowait)
+        assert isinstance(await node.received.get(), Catalogue)
+        await scenario(node)
 
-    asyncio.run(act())
+    asyncio.run(main())
 
 
 @pytest.fixture(scope="module")
-def shop() -> Code:
+def shop() -> UserCode:
     return load(ROOT / "examples/shop/shop.py")
 
 
@@ -207,35 +217,38 @@ def call(method: str, **arguments: Any) -> Call:
     return Call(method, json.dumps(arguments).encode())
 
 
-def test_each_call_has_what_the_one_before_it_left_and_a_refused_one_leaves_nothing(shop: Code) -> None:
-    async def scene(node: Node) -> None:
+def test_calls_see_earlier_changes_and_a_rejected_call_changes_nothing(shop: UserCode) -> None:
+    async def scenario(node: FakeNode) -> None:
         calls = [call("add", count=5, price=2), call("take", count=9), call("take", count=3), call("")]
-        done = await node.call(APPLES, *calls)
-        assert [result.answer for result in done.results] == [b"5", b"", b"6", b'{"items":2,"price":2}']
-        assert [result.has_changed for result in done.results] == [True, False, True, False]
-        problem = done.results[1].problem
+        response = await node.call(APPLES, *calls)
+        assert [result.value for result in response.results] == [b"5", b"", b"6", b'{"items":2,"price":2}']
+        assert [result.has_changed for result in response.results] == [True, False, True, False]
+        problem = response.results[1].problem
         assert problem is not None
         assert (problem.code, problem.name, problem.message) == ("object_error", "OutOfStock", "apples")
-        assert json.loads(problem.details) == {"title": "There is less than was asked for.", "arguments": ["apples"]}
+        assert json.loads(problem.details) == {
+            "title": "Fewer items are in stock than were requested.",
+            "arguments": ["apples"],
+        }
 
         later = await node.call(APPLES, call("take", count=2), revision=1)
-        assert (later.results[0].answer, later.needs_state) == (b"4", False)
-        again = await node.call(APPLES, call("take", count=2), revision=1, state=done.state)
-        assert (again.results[0].answer, again.state) == (b"4", later.state)
-        anew = await node.call(APPLES, call(""))
-        assert anew.results[0].answer == b'{"items":0,"price":0}', (
-            "revision 0 without a state is an object never written"
+        assert (later.results[0].value, later.needs_state) == (b"4", False)
+        again = await node.call(APPLES, call("take", count=2), revision=1, state=response.state)
+        assert (again.results[0].value, again.state) == (b"4", later.state)
+        fresh = await node.call(APPLES, call(""))
+        assert fresh.results[0].value == b'{"items":0,"price":0}', (
+            "revision 0 without a state means that the object was never written"
         )
         other = await node.call(ObjectName("stock", "pears"), call(""), revision=3)
         assert other.needs_state
 
-    play(scene, shop)
+    run_scenario(scenario, shop)
 
 
 @pytest.mark.parametrize(
-    ("target", "asked", "code", "told"),
+    ("target", "invalid_call", "code", "message"),
     [
-        (APPLES, call("tkae", count=1), "not_found", "Stock has no method tkae; there are add, take"),
+        (APPLES, call("tkae", count=1), "not_found", "Stock has no method tkae; available: add, take"),
         (APPLES, call("take", count="1"), "invalid", "Expected `int`, got `str` - at `$.count`"),
         (
             APPLES,
@@ -245,247 +258,262 @@ def test_each_call_has_what_the_one_before_it_left_and_a_refused_one_leaves_noth
         ),
         (APPLES, call("take", count=1, cuont=2), "invalid", "unknown field `cuont`"),
         (APPLES, Call("take", b"[" * 100_000), "invalid", "Stock.take takes a JSON object"),
-        (ObjectName("shelf", "1"), call("take"), "not_found", "there is no class shelf; there are stock, purse, order"),
+        (
+            ObjectName("shelf", "1"),
+            call("take"),
+            "not_found",
+            "there is no class shelf; available: stock, purse, order",
+        ),
         (ObjectName("order", "1"), call(""), "not_found", "Order 1"),
     ],
 )
-def test_a_wrong_call_is_told_what_is_right(shop: Code, target: ObjectName, asked: Call, code: str, told: str) -> None:
-    async def scene(node: Node) -> None:
-        [result] = (await node.call(target, asked)).results
+def test_invalid_call_gets_a_helpful_error(
+    shop: UserCode, target: ObjectName, invalid_call: Call, code: str, message: str
+) -> None:
+    async def scenario(node: FakeNode) -> None:
+        [result] = (await node.call(target, invalid_call)).results
         assert result.problem is not None
         assert result.problem.code == code
-        assert told in result.problem.message
+        assert message in result.problem.message
 
-    play(scene, shop)
+    run_scenario(scenario, shop)
 
 
 def test_cached_state_of_another_execution_is_not_used() -> None:
-    async def scene(node: Node) -> None:
-        work = Calls(1, ObjectName("page", "a"), 0, None, (call("edit"),))
-        committed = await node.ask(work)
-        await node.ask(work)
-        assert (await node.ask(Calls(2, work.target, 1, None, work.calls, committed.cache_tag))).needs_state
+    async def scenario(node: FakeNode) -> None:
+        work = CallBatch(1, ObjectName("page", "a"), 0, None, (call("edit"),))
+        committed = await node.request(work)
+        await node.request(work)
+        assert (await node.request(CallBatch(2, work.target, 1, None, work.calls, committed.cache_tag))).needs_state
 
-    play(scene, Code([Page]))
+    run_scenario(scenario, UserCode([Page]))
 
 
 @pytest.mark.parametrize("how", ["plain", "catch", "copy"])
 def test_code_never_sees_a_revision_that_is_not_assigned_yet(how: str) -> None:
-    async def scene(node: Node) -> None:
+    async def scenario(node: FakeNode) -> None:
         page, read = ObjectName("page", "a"), call("edit_and_read_revision", how=how)
-        done = await node.call(page, read, call("edit"), read, call("edit"))
-        assert [result.answer for result in done.results] == [b"0", b"null"]
+        response = await node.call(page, read, call("edit"), read, call("edit"))
+        assert [result.value for result in response.results] == [b"0", b"null"]
         after = await node.call(page, call(""), call("edit"), revision=7)
-        assert (after.results[0].answer, after.results[1].later) == (b'{"edits":2}', ())
-        assert (await node.call(page, read, revision=8)).results[0].answer == b"8"
+        assert (after.results[0].value, after.results[1].tasks) == (b'{"edits":2}', ())
+        assert (await node.call(page, read, revision=8)).results[0].value == b"8"
 
-        pipelined = Run(2, "edit_page", read.arguments, states=(State(2, page, None, done.state),))
-        assert await node.ask(pipelined) == RunDone(2, needs_revision=True)
+        pipelined = RunTransaction(
+            2, "edit_page", read.arguments, prefetched=(ObjectState(2, page, None, response.state),)
+        )
+        assert await node.request(pipelined) == TransactionResult(2, needs_revision=True)
 
-    play(scene, Code([Page, edit_page]))
+    run_scenario(scenario, UserCode([Page, edit_page]))
 
 
 @pytest.mark.parametrize("method", ["quiet", "ring"])
 def test_batch_ends_before_a_task_that_it_cancelled_or_rescheduled(method: str) -> None:
-    async def scene(node: Node) -> None:
+    async def scenario(node: FakeNode) -> None:
         tasks = [Call("beep", b"", task_name=name) for name in ("other", "again")]
         assert len((await node.call(ObjectName("alarm", "a"), call(method), *tasks)).results) == 2
 
-    play(scene, Code([Alarm]))
+    run_scenario(scenario, UserCode([Alarm]))
 
 
-def test_a_thread_that_a_method_leaves_changes_nothing() -> None:
-    async def scene(node: Node) -> None:
+def test_thread_started_by_a_method_cannot_change_the_state() -> None:
+    async def scenario(node: FakeNode) -> None:
         target = ObjectName("alarm", "a")
-        done = await node.call(target, call("ring_on"))
-        GO_ON.set()
+        response = await node.call(target, call("ring_on"))
+        RESUME.set()
         assert await asyncio.to_thread(HAS_RUNG.wait, 10)
-        shown = await node.call(target, call(""), revision=1)
-        assert (done.results[0].answer, shown.results[0].answer) == (b"1", b'{"rings":1}')
+        read_result = await node.call(target, call(""), revision=1)
+        assert (response.results[0].value, read_result.results[0].value) == (b"1", b'{"rings":1}')
 
-    play(scene, Code([Alarm]))
+    run_scenario(scenario, UserCode([Alarm]))
 
 
-def test_what_a_method_keeps_of_its_object_changes_nothing() -> None:
-    async def scene(node: Node) -> None:
+def test_leaked_reference_to_an_object_cannot_change_the_state() -> None:
+    async def scenario(node: FakeNode) -> None:
         one, other = ObjectName("alarm", "1"), ObjectName("alarm", "2")
-        state = kind_of(Alarm).write(Alarm(rings=5))
+        state = object_type_of(Alarm).encode_state(Alarm(rings=5))
         await node.call(one, call("register"), revision=1, state=state)
         await node.call(other, call("ring_others"))
         assert REGISTRY[0].rings == 105
-        done = await node.call(one, call(""), revision=1)
-        assert (done.results[0].answer, done.state) == (b'{"rings":5}', None)
+        response = await node.call(one, call(""), revision=1)
+        assert (response.results[0].value, response.state) == (b'{"rings":5}', None)
 
-    play(scene, Code([Alarm]))
+    run_scenario(scenario, UserCode([Alarm]))
 
 
 def test_list_that_two_objects_share_does_not_change_the_cached_state() -> None:
-    async def scene(node: Node) -> None:
+    async def scenario(node: FakeNode) -> None:
         await node.call(ObjectName("cart", "a"), call("reset"))
         await node.call(ObjectName("cart", "b"), call("reset"), call("add", quantity={"count": 7}))
-        done = await node.call(ObjectName("cart", "a"), call(""), revision=1)
-        assert done.results[0].answer == b'{"counts":[]}'
+        response = await node.call(ObjectName("cart", "a"), call(""), revision=1)
+        assert response.results[0].value == b'{"counts":[]}'
 
     SHARED_LIST.clear()
-    play(scene, Code([Cart]))
+    run_scenario(scenario, UserCode([Cart]))
 
 
 @pytest.mark.parametrize(("count", "code"), [(-1, "object_error"), (100, "failed")])
 def test_exception_from_an_argument_fails_only_its_own_call(count: int, code: str) -> None:
-    async def scene(node: Node) -> None:
-        calls = [call("add", quantity={"count": each}) for each in (1, count, 2)]
+    async def scenario(node: FakeNode) -> None:
+        calls = [call("add", quantity={"count": amount}) for amount in (1, count, 2)]
         first, failed, last = (await node.call(ObjectName("cart", "a"), *calls)).results
-        assert (first.answer, last.answer) == (b"[1]", b"[1,2]")
+        assert (first.value, last.value) == (b"[1]", b"[1,2]")
         assert failed.problem is not None and failed.problem.code == code
-        done = await node.run("add_to_cart", {}, quantity={"count": count})
-        assert done.problem is not None and done.problem.code == code
+        response = await node.run("add_to_cart", {}, quantity={"count": count})
+        assert response.problem is not None and response.problem.code == code
 
-    play(scene, Code([Cart, add_to_cart]))
+    run_scenario(scenario, UserCode([Cart, add_to_cart]))
 
 
-def test_a_method_that_needs_memory_gets_what_other_objects_had() -> None:
-    async def scene(node: Node) -> None:
+def test_memory_of_other_objects_is_freed_for_a_method_that_needs_it() -> None:
+    async def scenario(node: FakeNode) -> None:
         await node.call(ObjectName("alarm", "1"), call("settle"))
-        done = await node.call(ObjectName("alarm", "2"), call("spread"))
-        assert done.results[0].answer == b"0"
+        response = await node.call(ObjectName("alarm", "2"), call("spread"))
+        assert response.results[0].value == b"0"
 
-    play(scene, Code([Alarm]))
+    run_scenario(scenario, UserCode([Alarm]))
 
 
-def test_code_that_fails_leaves_no_trace(caplog: pytest.LogCaptureFixture) -> None:
-    async def scene(node: Node) -> None:
+def test_failed_call_leaves_no_changes_or_tasks(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(node: FakeNode) -> None:
         calls = [call(method) for method in ("ring", "fail", "spoil", "answer", "")]
-        done = await node.call(ObjectName("alarm", "1"), *calls)
-        ring, *failed, state = done.results
-        assert state.answer == b'{"rings":1}'
-        assert ring.later == (Later(1_060_000, "/alarm/1/ring", b"{}", (), "again", is_timer=True),)
-        assert not any(result.later or result.has_changed for result in failed)
+        response = await node.call(ObjectName("alarm", "1"), *calls)
+        ring, *failed, state = response.results
+        assert state.value == b'{"rings":1}'
+        assert ring.tasks == (TaskSpec(1_060_000, "/alarm/1/ring", b"{}", (), "again", is_timer=True),)
+        assert not any(result.tasks or result.has_changed for result in failed)
         problems = [result.problem.message for result in failed if result.problem is not None]
         assert problems == [
             "Alarm.fail raised SystemExit; see the node's log",
-            "Alarm.spoil left a state that its declaration does not allow; see the node's log",
+            "Alarm.spoil produced a state that does not match the declared fields; see the node's log",
             "Alarm.answer raised TypeError; see the node's log",
         ]
 
-    play(scene, Code([Alarm]))
-    assert "Alarm.fail of '1' failed\nTraceback" in caplog.text, "its author finds it in the node's log"
+    run_scenario(scenario, UserCode([Alarm]))
+    assert "Alarm.fail of '1' failed\nTraceback" in caplog.text, "the traceback is in the node's log"
     assert "SystemExit: 3" in caplog.text
 
 
-def test_what_is_asked_for_later(shop: Code) -> None:
-    async def scene(node: Node) -> None:
+def test_later_schedules_and_cancels_tasks(shop: UserCode) -> None:
+    async def scenario(node: FakeNode) -> None:
         [quiet] = (await node.call(ObjectName("alarm", "1"), call("quiet"))).results
-        assert quiet.later == (
-            Later(1_000_000, "", b"", (), "again"),
-            Later(1_000_000, "https://example.org/quiet", b'{"key":"1"}', (("x-room", "7"),)),
+        assert quiet.tasks == (
+            TaskSpec(1_000_000, "", b"", (), "again"),
+            TaskSpec(1_000_000, "https://example.org/quiet", b'{"key":"1"}', (("x-room", "7"),)),
         )
         beep = (await node.call(ObjectName("alarm", "1"), call("beep"))).results[0]
-        assert beep.later[0].body == b"", "and not null, which is no arguments"
-        sent = await node.ask(Send(5, quiet.later[1].url, quiet.later[1].body))
-        assert (sent, [send.work for send in node.posted]) == (Sent(5, 204), [5])
+        assert beep.tasks[0].body == b"", "a request without a body must not send JSON null"
+        sent = await node.request(OutboundRequest(5, quiet.tasks[1].url, quiet.tasks[1].body))
+        assert (sent, [outbound.work_id for outbound in node.posted]) == (OutboundResult(5, 204), [5])
 
-    play(scene, Code([Alarm]))
+    run_scenario(scenario, UserCode([Alarm]))
 
 
-def test_a_transaction_writes_what_it_changed_and_nothing_else(shop: Code) -> None:
-    async def scene(node: Node) -> None:
+def test_transaction_writes_only_the_objects_it_changed(shop: UserCode) -> None:
+    async def scenario(node: FakeNode) -> None:
         stock = (await node.call(APPLES, call("add", count=5, price=2))).state
         purse = (await node.call(ANN, call("fill", amount=7))).state
         assert stock is not None
         assert purse is not None
         states = {APPLES: stock, ANN: purse}
-        done = await node.run("place_order", states, customer="ann", product="apples", count=3)
-        [order] = [write.target for write in done.writes if write.target.kind == "order"]
-        assert {write.target for write in done.writes} == {APPLES, ANN, order}
-        assert json.loads(done.answer) == order.key
-        shown = await node.call(order, call(""), revision=1, state=done.writes[2].state)
-        assert json.loads(shown.results[0].answer) == {"customer": "ann", "product": "apples", "count": 3}
+        response = await node.run("place_order", states, customer="ann", product="apples", count=3)
+        [order] = [write.target for write in response.writes if write.target.type_name == "order"]
+        assert {write.target for write in response.writes} == {APPLES, ANN, order}
+        assert json.loads(response.value) == order.key
+        read_result = await node.call(order, call(""), revision=1, state=response.writes[2].state)
+        assert json.loads(read_result.results[0].value) == {"customer": "ann", "product": "apples", "count": 3}
 
-        poor = await node.run("place_order", states, customer="ann", product="apples", count=4)
-        assert poor.problem is not None
-        assert (poor.problem.name, poor.writes) == ("Broke", ())
+        unaffordable = await node.run("place_order", states, customer="ann", product="apples", count=4)
+        assert unaffordable.problem is not None
+        assert (unaffordable.problem.name, unaffordable.writes) == ("Broke", ())
         unknown = await node.run("place_odrer", {})
         assert unknown.problem is not None
-        assert unknown.problem.message == "there is no transaction place_odrer; there are place_order"
+        assert unknown.problem.message == "there is no transaction place_odrer; available: place_order"
 
-    play(scene, shop)
-
-
-def test_a_transaction_reads_side_by_side_and_looking_is_no_change() -> None:
-    async def scene(node: Node) -> None:
-        done = await node.run("swap", {}, one="a", other="b")
-        assert (done.answer, done.writes) == (b"[0,0,0]", ())
-
-    play(scene, Code([Alarm, swap]))
+    run_scenario(scenario, shop)
 
 
-def test_a_transaction_says_which_states_it_was_given_in_vain() -> None:
-    async def scene(node: Node) -> None:
-        states = tuple(State(1, ObjectName("alarm", key), 0, None) for key in "abc")
-        done = await node.ask(Run(1, "swap", b'{"one": "a", "other": "b"}', states=states))
-        assert isinstance(done, RunDone) and done.answer == b"[0,0,0]"
-        assert done.unread == (ObjectName("alarm", "c"),)
+def test_transaction_reads_concurrently_and_reads_cause_no_writes() -> None:
+    async def scenario(node: FakeNode) -> None:
+        response = await node.run("swap", {}, one="a", other="b")
+        assert (response.value, response.writes) == (b"[0,0,0]", ())
 
-    play(scene, Code([Alarm, swap]))
+    run_scenario(scenario, UserCode([Alarm, swap]))
 
 
-def test_a_transaction_nobody_waits_for_is_stopped() -> None:
-    async def scene(node: Node) -> None:
-        assert isinstance(await node.ask(Run(1, "swap", b'{"one": "a", "other": "b"}')), Read)
-        node.worker.send(Stop(1))
-        node.worker.send(State(1, ObjectName("alarm", "a"), 0, None))
-        assert isinstance(await node.heard.get(), Read)  # of the other object, from before
-        done = await node.call(ObjectName("alarm", "a"), call(""))
-        assert done.results[0].answer == b'{"rings":0}'
+def test_transaction_reports_unused_prefetches() -> None:
+    async def scenario(node: FakeNode) -> None:
+        states = tuple(ObjectState(1, ObjectName("alarm", key), 0, None) for key in "abc")
+        response = await node.request(RunTransaction(1, "swap", b'{"one": "a", "other": "b"}', prefetched=states))
+        assert isinstance(response, TransactionResult) and response.value == b"[0,0,0]"
+        assert response.unused_prefetches == (ObjectName("alarm", "c"),)
 
-    play(scene, Code([Alarm, swap]))
+    run_scenario(scenario, UserCode([Alarm, swap]))
 
 
-def test_a_transaction_that_is_asked_for_again_at_once_is_carried_out() -> None:
-    async def scene(node: Node) -> None:
-        run = Run(1, "swap", b'{"one": "a", "other": "b"}')
-        assert isinstance(await node.ask(run), Read)
-        assert isinstance(await node.heard.get(), Read)
-        node.worker.send(Stop(1))
-        message = await node.ask(run)
-        while isinstance(message, Read):
-            message = await node.ask(State(1, message.target, 0, None))
-        assert isinstance(message, RunDone) and message.answer == b"[0,0,0]"
+def test_cancelled_transaction_is_stopped() -> None:
+    async def scenario(node: FakeNode) -> None:
+        assert isinstance(await node.request(RunTransaction(1, "swap", b'{"one": "a", "other": "b"}')), ReadObject)
+        node.worker.send(CancelWork(1))
+        node.worker.send(ObjectState(1, ObjectName("alarm", "a"), 0, None))
+        # The read of the second object, sent before the cancellation.
+        assert isinstance(await node.received.get(), ReadObject)
+        response = await node.call(ObjectName("alarm", "a"), call(""))
+        assert response.results[0].value == b'{"rings":0}'
 
-    play(scene, Code([Alarm, swap]))
+    run_scenario(scenario, UserCode([Alarm, swap]))
 
 
-def test_a_request_that_cannot_even_be_made_is_told() -> None:
-    async def fail(send: Send) -> int:
+def test_transaction_resubmitted_right_after_cancellation_is_executed() -> None:
+    async def scenario(node: FakeNode) -> None:
+        run = RunTransaction(1, "swap", b'{"one": "a", "other": "b"}')
+        assert isinstance(await node.request(run), ReadObject)
+        assert isinstance(await node.received.get(), ReadObject)
+        node.worker.send(CancelWork(1))
+        message = await node.request(run)
+        while isinstance(message, ReadObject):
+            message = await node.request(ObjectState(1, message.target, 0, None))
+        assert isinstance(message, TransactionResult) and message.value == b"[0,0,0]"
+
+    run_scenario(scenario, UserCode([Alarm, swap]))
+
+
+def test_outbound_request_that_cannot_be_sent_reports_status_zero() -> None:
+    async def fail(outbound: OutboundRequest) -> int:
         raise RuntimeError("can't start new thread")
 
-    async def scene(node: Node) -> None:
-        node.worker = InlineWorker(Code([Alarm]), World(lambda: 0, Random(1).getrandbits, fail))
-        await node.worker.start(node.heard.put_nowait)
-        assert isinstance(await node.heard.get(), Catalogue)
-        assert await asyncio.wait_for(node.ask(Send(1, "https://example.org", b"")), 1) == Sent(1, 0)
+    async def scenario(node: FakeNode) -> None:
+        node.worker = InlineWorker(UserCode([Alarm]), Environment(lambda: 0, Random(1).getrandbits, fail))
+        await node.worker.start(node.received.put_nowait)
+        assert isinstance(await node.received.get(), Catalogue)
+        assert await asyncio.wait_for(
+            node.request(OutboundRequest(1, "https://example.org", b"")), 1
+        ) == OutboundResult(1, 0)
 
-    play(scene, Code([Alarm]))
+    run_scenario(scenario, UserCode([Alarm]))
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ("import quorate\nclass Stock(quorate.Object:\n", r"shop.py:2: .*"),
         ("x = 1\ny = z\n", r"shop.py:2: NameError: name 'z' is not defined"),
-        ("x = 1\n", r"shop.py has no class that is derived from quorate.Object"),
+        ("x = 1\n", r"shop.py defines no subclass of quorate.Object"),
         ("raise SystemExit(1)", r"shop.py:1: SystemExit: 1"),
-        ("import quorate\nclass Stock(quorate.Object):\n    a: object\n", r"shop.py: Stock.a: say what it holds"),
+        (
+            "import quorate\nclass Stock(quorate.Object):\n    a: object\n",
+            r"shop.py: Stock.a: the type is not specific enough",
+        ),
     ],
 )
-def test_a_file_that_cannot_be_served_is_told_with_its_line(tmp_path: Path, text: str, told: str) -> None:
+def test_load_error_names_the_file_and_line(tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "shop.py"
     file.write_text(text)
-    with pytest.raises(CannotLoad, match=told):
+    with pytest.raises(LoadError, match=message):
         load(file)
 
 
-def test_other_modules_beside_the_file_are_other_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changing_a_sibling_module_changes_the_code_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "path", [*sys.path])
     shop, prices = tmp_path / "shop_of_two_files.py", tmp_path / "prices_of_the_shop.py"
     shop.write_text("import quorate\nimport prices_of_the_shop\nclass Stock(quorate.Object):\n    items: int = 0\n")
@@ -498,12 +526,12 @@ def test_other_modules_beside_the_file_are_other_code(tmp_path: Path, monkeypatc
     assert digests[0] == digests[1] != digests[2]
 
 
-def test_looking_at_what_an_older_class_wrote_is_no_change() -> None:
+def test_reading_state_written_by_an_older_class_causes_no_write() -> None:
     class Lamp(quorate.Object):
         is_on: bool = False
 
-    older = kind_of(Lamp)
-    data = older.write(older.blank("a"))
+    older = object_type_of(Lamp)
+    data = older.encode_state(older.create_default("a"))
 
     class Lamp(quorate.Object):  # type: ignore[no-redef]
         is_on: bool = False
@@ -515,17 +543,17 @@ def test_looking_at_what_an_older_class_wrote_is_no_change() -> None:
         lamp.colour = paint or lamp.colour  # type: ignore[attr-defined]
         return str(lamp.colour)  # type: ignore[attr-defined]
 
-    async def scene(node: Node) -> None:
+    async def scenario(node: FakeNode) -> None:
         name = ObjectName("lamp", "a")
         looked, painted = await node.run("look", {name: data}), await node.run("look", {name: data}, paint="red")
-        assert (looked.answer, looked.writes) == (b'"white"', ())
+        assert (looked.value, looked.writes) == (b'"white"', ())
         assert [write.target for write in painted.writes] == [name]
 
-    play(scene, Code([Lamp, look]))
+    run_scenario(scenario, UserCode([Lamp, look]))
 
 
-def test_a_file_with_the_name_of_a_module_of_pythons_is_refused(tmp_path: Path) -> None:
+def test_file_that_shadows_a_standard_module_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "queue.py"
     file.write_text("import quorate\nclass Queue(quorate.Object): ...\n")
-    with pytest.raises(CannotLoad, match="hides the module queue from everybody else"):
+    with pytest.raises(LoadError, match="would shadow the module queue"):
         load(file)

@@ -1,4 +1,4 @@
-"""HTTP requests that objects ask for."""
+"""Tests for the outbound HTTP requests that objects schedule."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import asyncio
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-from quorate.objects.protocol.messages import Send
-from quorate.objects.worker.environment import real_world
+from quorate.objects.protocol.messages import OutboundRequest
+from quorate.objects.worker.environment import real_environment
 
 
-def test_outbound_request_keeps_its_key_when_the_receiver_calls_it_too_old() -> None:
+def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
     keys: list[str] = []
 
     class Receiver(BaseHTTPRequestHandler):
+        """Records the idempotency key and rejects the request as too old."""
+
         def do_POST(self) -> None:
             keys.append(self.headers["idempotency-key"])
             self.rfile.read(int(self.headers["content-length"]))
@@ -30,11 +32,11 @@ def test_outbound_request_keeps_its_key_when_the_receiver_calls_it_too_old() -> 
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             url = f"http://127.0.0.1:{server.server_port}/stock/apples/add"
-            assert asyncio.run(_post(Send(1, url, b"{}", (("Idempotency-Key", "first"),)))) == 400
+            assert asyncio.run(_post(OutboundRequest(1, url, b"{}", (("Idempotency-Key", "first"),)))) == 400
         finally:
             server.shutdown()
     assert keys == ["first"]
 
 
-async def _post(send: Send) -> int:
-    return await real_world().post(send)
+async def _post(request: OutboundRequest) -> int:
+    return await real_environment().post(request)

@@ -1,4 +1,4 @@
-"""`Object.upgrade` receives plain values, and the values that it keeps do not change."""
+"""Tests for `Object.upgrade`, which receives plain values and must preserve those that it does not change."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.model.reflection import Kind, Misfit, kind_of
+from quorate.objects.model.reflection import ObjectType, SchemaMismatchError, object_type_of
 
 
 @dataclass
@@ -54,21 +54,25 @@ class Cat:
 
 @dataclass(eq=False)
 class Folder:
+    """A recursive type that can contain reference cycles."""
+
     children: list[Folder]
     parent: Folder | None = None
 
 
-def make_kind(hints: dict[str, Any], upgrade: Callable[[dict[str, Any]], object] | None = None) -> Kind[Any]:
+def make_object_type(
+    hints: dict[str, Any], upgrade: Callable[[dict[str, Any]], object] | None = None
+) -> ObjectType[Any]:
     body: dict[str, Any] = {"__annotations__": hints}
     if upgrade is not None:
         body["upgrade"] = classmethod(lambda cls, state, version: upgrade(state))
     version = {"version": 1 if upgrade is None else 2}
-    return kind_of(types.new_class("Thing", (quorate.Object,), version, lambda names: names.update(body)))
+    return object_type_of(types.new_class("Thing", (quorate.Object,), version, lambda names: names.update(body)))
 
 
-def stored(hints: dict[str, Any], **fields: Any) -> bytes:
-    kind = make_kind(hints)
-    return kind.write(kind.create("a", fields))
+def encode_state(hints: dict[str, Any], **fields: Any) -> bytes:
+    object_type = make_object_type(hints)
+    return object_type.encode_state(object_type.create("a", fields))
 
 
 DOG, NUMBERS = Dog(["rex"]), [1]
@@ -101,17 +105,19 @@ def test_value_is_plain_and_survives_a_rename(hint: Any, value: Any, plain: Any)
         assert repr(state["old"]) == repr(plain)
         state["new"] = state.pop("old")
 
-    data = stored({"dropped": list[tuple[int]], "old": hint}, dropped=[(0,)], old=value)
-    kind = make_kind({"new": hint}, upgrade)
-    upgraded = kind.read("a", 1, data)
+    data = encode_state({"dropped": list[tuple[int]], "old": hint}, dropped=[(0,)], old=value)
+    object_type = make_object_type({"new": hint}, upgrade)
+    upgraded = object_type.decode_state("a", 1, data)
     assert repr(upgraded.new) == repr(value)
-    assert kind.write(upgraded) == kind.write(kind.create("a", {"new": value})), "classes and sharing are the same"
+    assert object_type.encode_state(upgraded) == object_type.encode_state(object_type.create("a", {"new": value})), (
+        "classes and shared references are preserved"
+    )
 
 
 def test_changing_one_copy_of_a_shared_list_leaves_the_other() -> None:
     hints = {"items": list[int], "ordered": list[int]}
-    data = stored(hints, items=NUMBERS, ordered=NUMBERS)
-    upgraded = make_kind(hints, lambda state: state["items"].append(2)).read("a", 1, data)
+    data = encode_state(hints, items=NUMBERS, ordered=NUMBERS)
+    upgraded = make_object_type(hints, lambda state: state["items"].append(2)).decode_state("a", 1, data)
     assert (upgraded.items, upgraded.ordered) == ([1, 2], [1])
 
 
@@ -121,22 +127,24 @@ def test_changing_one_copy_of_a_shared_list_leaves_the_other() -> None:
 )
 def test_shared_value_is_shared_again(first: Any, second: Any, value: Any) -> None:
     hints = {"a": first, "b": second}
-    upgraded = make_kind(hints, lambda state: None).read("a", 1, stored(hints, a=value, b=value))
+    upgraded = make_object_type(hints, lambda state: None).decode_state("a", 1, encode_state(hints, a=value, b=value))
     assert upgraded.a is upgraded.b
 
 
 def test_reference_cycle_survives() -> None:
     root, hints = Folder([]), {"root": Folder, "current": Folder}
     root.children += [Folder([], root), Folder([], root)]
-    upgraded = make_kind(hints, lambda state: None).read("a", 1, stored(hints, root=root, current=root.children[1]))
+    upgraded = make_object_type(hints, lambda state: None).decode_state(
+        "a", 1, encode_state(hints, root=root, current=root.children[1])
+    )
     assert upgraded.current is upgraded.root.children[1]
     assert [child.parent for child in upgraded.root.children] == [upgraded.root] * 2
 
 
 def test_returning_a_new_state_is_an_error() -> None:
-    kind = make_kind({"price": int}, lambda state: {"price": 100 * state["price"]})
-    with pytest.raises(Misfit, match="change `state` in place"):
-        kind.read("a", 1, stored({"price": int}, price=1))
+    object_type = make_object_type({"price": int}, lambda state: {"price": 100 * state["price"]})
+    with pytest.raises(SchemaMismatchError, match="change `state` in place"):
+        object_type.decode_state("a", 1, encode_state({"price": int}, price=1))
 
 
 @pytest.mark.parametrize(
@@ -153,12 +161,12 @@ def test_returning_a_new_state_is_an_error() -> None:
     ],
 )
 def test_new_values_may_be_plain_or_typed(hint: Any, new: Any, expected: Any) -> None:
-    kind = make_kind({"field": hint}, lambda state: state.update(field=copy.deepcopy(new)))
+    object_type = make_object_type({"field": hint}, lambda state: state.update(field=copy.deepcopy(new)))
     if expected is None:
-        with pytest.raises(Misfit, match="Expected `Decimal`, got `int`"):
-            kind.read("a", 1, stored({}))
+        with pytest.raises(SchemaMismatchError, match="Expected `Decimal`, got `int`"):
+            object_type.decode_state("a", 1, encode_state({}))
     else:
-        assert repr(kind.read("a", 1, stored({})).field) == repr(expected)
+        assert repr(object_type.decode_state("a", 1, encode_state({})).field) == repr(expected)
 
 
 @dataclass
@@ -167,24 +175,26 @@ class Kennel:
 
 
 def test_value_keeps_its_class_inside_a_new_dataclass() -> None:
-    kind = make_kind({"kennel": Kennel}, lambda state: state.update(kennel=Kennel(state.pop("pets"))))
-    assert kind.read("a", 1, stored({"pets": list[Animal]}, pets=[DOG])).kennel == Kennel([DOG])
+    object_type = make_object_type({"kennel": Kennel}, lambda state: state.update(kennel=Kennel(state.pop("pets"))))
+    assert object_type.decode_state("a", 1, encode_state({"pets": list[Animal]}, pets=[DOG])).kennel == Kennel([DOG])
 
 
-def test_class_of_a_value_is_dropped_when_the_new_type_has_no_use_for_it() -> None:
-    data = stored({"point": dict[str, int], "pet": Animal}, point=Counter(x=1), pet=DOG)
-    upgraded = make_kind({"point": Point, "pet": dict[str, list[str]]}, lambda state: None).read("a", 1, data)
+def test_class_of_a_value_is_dropped_if_the_new_type_does_not_allow_it() -> None:
+    data = encode_state({"point": dict[str, int], "pet": Animal}, point=Counter(x=1), pet=DOG)
+    upgraded = make_object_type({"point": Point, "pet": dict[str, list[str]]}, lambda state: None).decode_state(
+        "a", 1, data
+    )
     assert (upgraded.point, upgraded.pet) == (Point(1), {"names": ["rex"]})
 
 
 def test_shared_value_from_an_earlier_build_is_never_guessed() -> None:
     def without_positions(hints: dict[str, Any], **fields: Any) -> bytes:
-        return msgspec.msgpack.encode(msgspec.msgpack.decode(stored(hints, **fields))[:2])
+        return msgspec.msgpack.encode(msgspec.msgpack.decode(encode_state(hints, **fields))[:2])
 
     hints = dict.fromkeys("abc", list[int])
-    kind = make_kind(hints, lambda state: None)
-    assert kind.read("a", 1, without_positions(hints, a=[], b=NUMBERS, c=NUMBERS)).c == [1]
+    object_type = make_object_type(hints, lambda state: None)
+    assert object_type.decode_state("a", 1, without_positions(hints, a=[], b=NUMBERS, c=NUMBERS)).c == [1]
     ambiguous = without_positions(hints, a=NUMBERS, b=[], c=NUMBERS)
-    assert make_kind(hints).read("a", 1, ambiguous).c == [1]
-    with pytest.raises(Misfit, match="change the object once with the previous version"):
-        kind.read("a", 1, ambiguous)
+    assert make_object_type(hints).decode_state("a", 1, ambiguous).c == [1]
+    with pytest.raises(SchemaMismatchError, match="change the object once with the previous version"):
+        object_type.decode_state("a", 1, ambiguous)

@@ -1,4 +1,4 @@
-"""The process beside a node: what runs wild in it is stopped, and it goes on."""
+"""Tests for the worker process that runs user code: runaway calls are stopped, and the worker recovers."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from typing import Any
 
 import pytest
 
-from quorate.objects.model.schema import read_offer
+from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.messages import (
+    BatchResult,
     Call,
-    Calls,
-    CallsDone,
+    CallBatch,
     Catalogue,
     FromWorker,
     ObjectName,
     Problem,
-    Run,
-    RunDone,
+    RunTransaction,
+    TransactionResult,
 )
 from quorate.runtime.log_config import LogConfig
 from quorate.services.objects.workers import supervisor
@@ -81,90 +81,90 @@ async def spin(t: quorate.Transaction) -> None:
 """
 
 
-class Beside:
-    """A worker, and what it says."""
+class WorkerHarness:
+    """Runs a worker process and receives its messages."""
 
     def __init__(self, file: Path, log_format: str = "text") -> None:
         self.worker = WorkerProcess(WorkerOptions(file, 0.4, 150 << 20, LogConfig(format=log_format), node=2))
-        self._kind = file.stem
-        self._heard: asyncio.Queue[FromWorker] = asyncio.Queue()
+        self._type_name = file.stem
+        self._received: asyncio.Queue[FromWorker] = asyncio.Queue()
 
     async def start(self) -> None:
-        await self.worker.start(self._heard.put_nowait)
-        await self.catalogue()
+        await self.worker.start(self._received.put_nowait)
+        await self.wait_for_catalogue()
 
-    async def catalogue(self) -> None:
-        assert isinstance(await self._heard.get(), Catalogue)
+    async def wait_for_catalogue(self) -> None:
+        assert isinstance(await self._received.get(), Catalogue)
 
-    async def call(self, work: int, method: str) -> CallsDone:
-        self.worker.send(Calls(work, ObjectName(self._kind, str(work)), 0, None, (Call(method, b"{}"),)))
-        done = await self._heard.get()
-        assert isinstance(done, CallsDone)
-        assert done.work == work
-        return done
+    async def call(self, work_id: int, method: str) -> BatchResult:
+        self.worker.send(CallBatch(work_id, ObjectName(self._type_name, str(work_id)), 0, None, (Call(method, b"{}"),)))
+        response = await self._received.get()
+        assert isinstance(response, BatchResult)
+        assert response.work_id == work_id
+        return response
 
-    async def run(self, work: int) -> RunDone:
-        self.worker.send(Run(work, "spin", b""))
-        done = await self._heard.get()
-        assert isinstance(done, RunDone)
-        return done
+    async def run(self, work_id: int) -> TransactionResult:
+        self.worker.send(RunTransaction(work_id, "spin", b""))
+        response = await self._received.get()
+        assert isinstance(response, TransactionResult)
+        return response
 
 
 @pytest.fixture
-def play(tmp_path: Path) -> Callable[[Callable[[Beside], Awaitable[None]]], None]:
+def run_scenario(tmp_path: Path) -> Callable[[Callable[[WorkerHarness], Awaitable[None]]], None]:
     file = tmp_path / "wild.py"
     file.write_text(CODE)
 
-    async def act(scene: Callable[[Beside], Awaitable[None]]) -> None:
-        beside = Beside(file)
-        await beside.start()
+    async def main(scenario: Callable[[WorkerHarness], Awaitable[None]]) -> None:
+        harness = WorkerHarness(file)
+        await harness.start()
         try:
-            await scene(beside)
+            await scenario(harness)
         finally:
-            await beside.worker.stop()
+            await harness.worker.stop()
 
-    return lambda scene: asyncio.run(act(scene))
+    return lambda scenario: asyncio.run(main(scenario))
 
 
-def test_what_runs_wild_is_stopped_and_blamed(
-    play: Callable[[Callable[[Beside], Awaitable[None]]], None], tmp_path: Path
+def test_runaway_call_is_stopped_and_fails(
+    run_scenario: Callable[[Callable[[WorkerHarness], Awaitable[None]]], None], tmp_path: Path
 ) -> None:
     file = tmp_path / "wild.py"
 
-    async def scene(beside: Beside) -> None:
-        await asyncio.to_thread(file.write_text, "1 / 0")  # edited: that is for the next start of the nodes
-        eaten = (await beside.call(1, "eat")).results[0].problem
-        assert eaten is not None
-        assert eaten.message == "Wild.eat wanted more memory than objects.max_memory_bytes allows"
+    async def scenario(harness: WorkerHarness) -> None:
+        await asyncio.to_thread(file.write_text, "1 / 0")  # an edit takes effect only when the node restarts
+        memory_problem = (await harness.call(1, "eat")).results[0].problem
+        assert memory_problem is not None
+        assert memory_problem.message == "Wild.eat needed more memory than objects.max_memory_bytes allows"
 
-        too_long = Problem("too_long", "TooLong", "it took longer than 0.4 s, and was stopped")
-        assert (await beside.call(2, "match")).problem == too_long
-        await beside.catalogue()
-        assert (await beside.run(3)).problem == too_long
-        await beside.catalogue()
+        too_long = Problem("too_long", "TooLong", "the call ran for more than 0.4 s and was stopped")
+        assert (await harness.call(2, "match")).problem == too_long
+        await harness.wait_for_catalogue()
+        assert (await harness.run(3)).problem == too_long
+        await harness.wait_for_catalogue()
 
-        died = (await beside.call(4, "die")).problem
-        assert died is not None
-        assert died.message == "it ended the process that it ran in (exit code 3)"
-        await beside.catalogue()
-        assert (await beside.call(5, "add")).results[0].answer == b"1"
+        exit_problem = (await harness.call(4, "die")).problem
+        assert exit_problem is not None
+        assert exit_problem.message == "the worker process exited during the call (exit code 3)"
+        await harness.wait_for_catalogue()
+        assert (await harness.call(5, "add")).results[0].value == b"1"
 
-        kept = (await beside.call(7, "keep")).results[0].problem
-        assert kept is not None
-        assert kept.name == "MemoryError"
-        await beside.catalogue()  # else there would be no memory for anybody
+        leak_problem = (await harness.call(7, "keep")).results[0].problem
+        assert leak_problem is not None
+        assert leak_problem.name == "MemoryError"
+        await harness.wait_for_catalogue()  # the process restarts, or the leak would leave no memory for other calls
 
-        confused = (await beside.call(6, "confuse")).problem
-        assert confused is not None
-        assert confused.message.startswith("it ended the process that it ran in")
-        await beside.catalogue()
+        stderr_problem = (await harness.call(6, "confuse")).problem
+        assert stderr_problem is not None
+        assert stderr_problem.message.startswith("the worker process exited during the call")
+        await harness.wait_for_catalogue()
 
-    play(scene)
+    run_scenario(scenario)
     child = (tmp_path / "wild.py.child").read_text()
     assert not (status := Path(f"/proc/{child}/status")).exists() or "zombie" in status.read_text()
 
 
-def test_code_logs_as_its_node_does(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_user_code_logs_in_the_format_of_its_node(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "speaker.py"
     file.write_text("""
 import logging, quorate
@@ -174,100 +174,115 @@ class Speaker(quorate.Object):
         1 / 0
 """)
 
-    async def scene() -> None:
-        beside = Beside(file, "json")
-        await beside.start()
-        await beside.call(1, "speak")
-        await beside.worker.stop()
+    async def scenario() -> None:
+        harness = WorkerHarness(file, "json")
+        await harness.start()
+        await harness.call(1, "speak")
+        await harness.worker.stop()
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
     sold, failed = map(json.loads, capfd.readouterr().err.splitlines())
     assert (sold["level"], sold["node"], sold["logger"], sold["message"]) == ("info", 2, "shop", "sold 3")
     assert failed["message"] == "Speaker.speak of '1' failed"
     assert failed["stacktrace"].endswith("ZeroDivisionError: division by zero")
 
 
-def test_a_process_that_cannot_be_started_is_started_later(
-    play: Callable[[Callable[[Beside], Awaitable[None]]], None], monkeypatch: pytest.MonkeyPatch
+def test_failed_process_start_is_retried(
+    run_scenario: Callable[[Callable[[WorkerHarness], Awaitable[None]]], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a method that has started thousands of others, say."""
+    """Starting a process can fail, for example after a method has spawned thousands of them."""
     start = asyncio.create_subprocess_exec
-    tries: list[str] = []
+    attempts: list[str] = []
 
-    async def scarcely(*command: str, **options: Any) -> asyncio.subprocess.Process:
-        tries.append(command[0])
-        if len(tries) < 3:
+    async def fail_twice(*command: str, **options: Any) -> asyncio.subprocess.Process:
+        attempts.append(command[0])
+        if len(attempts) < 3:
             raise BlockingIOError(11, "Resource temporarily unavailable")
         return await start(*command, **options)
 
-    monkeypatch.setattr(supervisor, "FIRST_PAUSE_S", 0.01)
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", scarcely)
+    monkeypatch.setattr(supervisor, "INITIAL_BACKOFF_S", 0.01)
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", fail_twice)
 
-    async def scene(beside: Beside) -> None:
-        assert (await beside.call(1, "add")).results[0].answer == b"1"
+    async def scenario(harness: WorkerHarness) -> None:
+        assert (await harness.call(1, "add")).results[0].value == b"1"
 
-    play(scene)
-    assert len(tries) == 3
+    run_scenario(scenario)
+    assert len(attempts) == 3
 
 
-def test_who_killed_the_process_is_guessed_only_the_second_time(tmp_path: Path) -> None:
-    """An operator's `kill -9`, say: all that was under way can run again."""
+def test_request_is_blamed_only_after_a_second_unexplained_kill(tmp_path: Path) -> None:
+    """The first kill may be an operator's `kill -9`, so all requests that were in flight are run again."""
     worker = WorkerProcess(WorkerOptions(tmp_path))
-    heard: list[FromWorker] = []
-    worker._heard = heard.append
+    received: list[FromWorker] = []
+    worker._on_message = received.append
 
-    def end(*under_way: Calls | Run, work: int = 0, why: str = "ProcessKilled") -> list[int]:
-        worker._under_way = {message.work: message for message in under_way}
-        heard.clear()
-        worker._blame(work, Problem("failed", why, ""))
-        return [message.work for message in heard if isinstance(message, CallsDone | RunDone)]
+    def blamed_work_ids(
+        *in_flight: CallBatch | RunTransaction, work_id: int = 0, error_name: str = "ProcessKilled"
+    ) -> list[int]:
+        worker._in_flight = {message.work_id: message for message in in_flight}
+        received.clear()
+        worker._fail_culprit(work_id, Problem("failed", error_name, ""))
+        return [message.work_id for message in received if isinstance(message, BatchResult | TransactionResult)]
 
     target = ObjectName("wild", "a")
-    assert end(Run(1, "pay", b"", "first"), Calls(2, target, 0, None, (Call("add", b"", "second"),))) == []
-    assert end(Run(3, "pay", b"", "third"), Calls(4, target, 0, None, (Call("add", b"", "second"),))) == [4]
-    assert end(Run(5, "pay", b"", "third"), Run(6, "pay", b"", "first"), work=6) == [6]
-    assert end(Run(7, "pay", b"", "third")) == []
-    assert end(Run(8, "pay", b"", "fourth"), why="TooLong") == [8], "a task that it has started"
+    assert (
+        blamed_work_ids(
+            RunTransaction(1, "pay", b"", "first"), CallBatch(2, target, 0, None, (Call("add", b"", "second"),))
+        )
+        == []
+    )
+    assert blamed_work_ids(
+        RunTransaction(3, "pay", b"", "third"), CallBatch(4, target, 0, None, (Call("add", b"", "second"),))
+    ) == [4]
+    assert blamed_work_ids(
+        RunTransaction(5, "pay", b"", "third"), RunTransaction(6, "pay", b"", "first"), work_id=6
+    ) == [6]
+    assert blamed_work_ids(RunTransaction(7, "pay", b"", "third")) == []
+    assert blamed_work_ids(RunTransaction(8, "pay", b"", "fourth"), error_name="TooLong") == [8], (
+        "the time limit was exceeded by an asyncio task that the transaction started"
+    )
 
 
-def test_nobody_waits_for_a_thread_of_the_file(tmp_path: Path) -> None:
+def test_worker_exits_without_waiting_for_user_threads(tmp_path: Path) -> None:
     file = tmp_path / "busy.py"
     file.write_text(CODE + "import threading\nthreading.Thread(target=threading.Event().wait).start()\n")
     command = [sys.executable, "-P", "-m", "quorate.objects.worker.main", str(file)]
-    said = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
-    assert "spin" in read_offer(said).transactions
+    output = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
+    assert "spin" in parse_schema(output).transactions
 
 
-def test_nobody_waits_for_a_method_that_takes_long(tmp_path: Path) -> None:
+def test_slow_method_does_not_block_other_calls(tmp_path: Path) -> None:
     file = tmp_path / "wild.py"
     file.write_text(CODE)
-    heard: list[FromWorker] = []
-    pair = WorkerPair(WorkerOptions(file, limit_s=30.0, memory_bytes=150 << 20))
+    received: list[FromWorker] = []
+    pair = WorkerPair(WorkerOptions(file, time_limit_s=30.0, memory_bytes=150 << 20))
 
-    def call(work: int, key: str, method: str) -> None:
-        pair.send(Calls(work, ObjectName("wild", key), 0, None, (Call(method, b"{}"),)))
+    def call(work_id: int, key: str, method: str) -> None:
+        pair.send(CallBatch(work_id, ObjectName("wild", key), 0, None, (Call(method, b"{}"),)))
 
-    def answers() -> dict[int, CallsDone | RunDone]:
-        return {done.work: done for done in heard if isinstance(done, CallsDone | RunDone)}
+    def responses() -> dict[int, BatchResult | TransactionResult]:
+        return {
+            response.work_id: response for response in received if isinstance(response, BatchResult | TransactionResult)
+        }
 
-    async def until_answered(*works: int) -> None:
-        while not answers().keys() >= {*works}:  # noqa: ASYNC110
+    async def wait_for_responses(*work_ids: int) -> None:
+        while not responses().keys() >= {*work_ids}:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
-    async def act() -> None:
-        await pair.start(heard.append)
-        while not heard:  # noqa: ASYNC110
+    async def main() -> None:
+        await pair.start(received.append)
+        while not received:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         call(1, "a", "sleep")
         call(2, "b", "add")
-        await until_answered(2)
+        await wait_for_responses(2)
         call(3, "c", "sleep")
         call(4, "d", "add")
-        await until_answered(4)
-        pair.send(Run(5, "doze", b"{}"))
+        await wait_for_responses(4)
+        pair.send(RunTransaction(5, "doze", b"{}"))
         call(6, "e", "add")
-        await until_answered(6)
+        await wait_for_responses(6)
         await pair.stop()
 
-    asyncio.run(act())
-    assert [*answers()] == [2, 4, 6]
+    asyncio.run(main())
+    assert [*responses()] == [2, 4, 6]

@@ -1,4 +1,4 @@
-"""What is written is what is read back; everything else is refused."""
+"""Tests for the typed codec: every value either round-trips exactly or is rejected."""
 
 from __future__ import annotations
 
@@ -15,120 +15,124 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.serialization import codec
-from quorate.serialization.codec import Codec
-from quorate.serialization.type_codecs import Unfit
+from quorate.serialization.codec import AttributesCodec
+from quorate.serialization.type_codecs import SerializationError
 from tests.support.codec_values import Case, Colour, Item, Job, Node, Place, Point, Row, Size, declarations, same
 
 
-def back(annotation: Any, value: Any) -> Any:
-    """What comes back.  It is written as the same bytes again."""
-    kept = Codec({"value": annotation}, "")
-    encoded = kept.encode({"value": value})
-    found = kept.decode(encoded)
-    assert kept.encode(found) == encoded
-    return found["value"]
+def round_trip(annotation: Any, value: Any) -> Any:
+    """Encode and decode `value`, check that the result encodes to the same bytes, and return it."""
+    attributes_codec = AttributesCodec({"value": annotation}, "")
+    encoded = attributes_codec.encode({"value": value})
+    decoded = attributes_codec.decode(encoded)
+    assert attributes_codec.encode(decoded) == encoded
+    return decoded["value"]
 
 
 @given(declarations, st.data())
-def test_what_a_declaration_allows_comes_back_as_it_was(case: Case, data: st.DataObject) -> None:
+def test_value_of_the_declared_type_round_trips(case: Case, data: st.DataObject) -> None:
     annotation, values = case
     value = data.draw(values)
-    assert same(back(annotation, value), value)
-    row = codec.Row({"value": annotation}, "")
-    assert same(row.decode(row.encode([value])), [value])
+    assert same(round_trip(annotation, value), value)
+    arguments_codec = codec.ArgumentsCodec({"value": annotation}, "")
+    assert same(arguments_codec.decode(arguments_codec.encode([value])), [value])
 
 
 @given(declarations, declarations, st.data())
-def test_any_other_value_comes_back_as_it_was_or_is_refused(case: Case, other: Case, data: st.DataObject) -> None:
+def test_value_of_another_type_round_trips_or_is_rejected(case: Case, other: Case, data: st.DataObject) -> None:
     value = data.draw(other[1])
     try:
-        found = back(case[0], value)
-    except Unfit:
+        decoded = round_trip(case[0], value)
+    except SerializationError:
         return
-    assert same(found, value)
+    assert same(decoded, value)
 
 
 @given(declarations, st.data())
-def test_what_is_kept_is_read_again_part_by_part(case: Case, data: st.DataObject) -> None:
+def test_encoded_state_is_verified_incrementally(case: Case, data: st.DataObject) -> None:
     annotation, values = case
-    one = data.draw(values)
+    value = data.draw(values)
     state = {
-        "one": one,
+        "one": value,
         "many": data.draw(st.lists(values, min_size=3, max_size=5)),
-        "again": one,
-        "by_name": {"a": one},
+        "again": value,
+        "by_name": {"a": value},
     }
     hints = {"one": annotation, "many": list[annotation], "again": annotation, "by_name": dict[str, annotation]}  # type: ignore[valid-type]
-    kept = Codec(hints, "")
+    attributes_codec = AttributesCodec(hints, "")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(codec, "PART_ITEMS", 2)
-        encoded, read_again = kept.encode_to_keep(state)
-        assert encoded == kept.encode(state)
-        steps = list(read_again)
+        patch.setattr(codec, "VERIFY_BATCH_SIZE", 2)
+        encoded, verification = attributes_codec.encode_and_verify(state)
+        assert encoded == attributes_codec.encode(state)
+        steps = list(verification)
     assert steps == sorted(steps) and steps[-1] == len(encoded)
 
 
-def test_what_would_come_back_as_something_else_is_noticed() -> None:
+def test_verification_detects_a_value_that_decodes_differently() -> None:
     @dataclasses.dataclass
     class Odd:
+        """A dataclass whose `__dict__` misreports its field, so that it does not round-trip."""
+
         number: int
 
         def __setattr__(self, name: str, value: int) -> None:
             object.__setattr__(self, name, value)
 
         def __getattribute__(self, name: str) -> Any:
-            found = object.__getattribute__(self, name)
-            return {"number": found["number"] * 2} if name == "__dict__" else found
+            attribute = object.__getattribute__(self, name)
+            return {"number": attribute["number"] * 2} if name == "__dict__" else attribute
 
-    kept = Codec({"odd": Odd}, "")
-    _, read_again = kept.encode_to_keep({"odd": Odd(1)})
-    with pytest.raises(Unfit, match="`odd` would come back as something else"):
-        list(read_again)
-
-
-# --- what objects keep -----------------------------------------------------------------------
+    attributes_codec = AttributesCodec({"odd": Odd}, "")
+    _, verification = attributes_codec.encode_and_verify({"odd": Odd(1)})
+    with pytest.raises(SerializationError, match="`odd` would be decoded as a different value"):
+        list(verification)
 
 
-def test_no_code_of_a_class_runs_when_its_objects_are_read() -> None:
+# --- object identity and behavior ----------------------------------------------------------------------
+
+
+def test_decoding_runs_no_user_code() -> None:
     job, item = Job("wash"), Item(3)
     assert (job.due, item.unit_price) == (1, 4)
-    assert back(tuple[Job, Item], (job, item)) == (job, item)
+    assert round_trip(tuple[Job, Item], (job, item)) == (job, item)
 
 
-def test_an_object_in_two_places_is_one_object_again() -> None:
+def test_shared_references_are_preserved() -> None:
     job = Job("wash")
-    jobs, by_name = back(tuple[list[Job], dict[str, Job]], ([job, job, Job("wash")], {"wash": job}))
+    jobs, by_name = round_trip(tuple[list[Job], dict[str, Job]], ([job, job, Job("wash")], {"wash": job}))
     assert jobs[0] is jobs[1] is by_name["wash"]
     assert jobs[0] is not jobs[2]
 
 
-def test_an_object_may_hold_itself() -> None:
+def test_object_may_refer_to_itself() -> None:
     node = Node(1)
     node.below.append(node)
-    found = back(Node[int], node)
-    assert found.below == [found]
+    decoded = round_trip(Node[int], node)
+    assert decoded.below == [decoded]
 
 
-def test_a_default_factory_still_makes_what_is_missing() -> None:
-    counts = back(dict[str, dict[str, int]], collections.defaultdict(collections.Counter))
+def test_default_factory_is_preserved() -> None:
+    counts = round_trip(dict[str, dict[str, int]], collections.defaultdict(collections.Counter))
     counts["a"].update("xyx")
     assert counts == {"a": {"x": 2, "y": 1}}
 
 
-# --- what is refused -------------------------------------------------------------------------
+# --- rejected values -----------------------------------------------------------------------------------
 
 
 class Name(str):
-    """May have attributes."""
+    """A `str` subclass, whose instances could carry attributes."""
 
 
 class Loose(Job):
+    """A subclass with an attribute that is not a dataclass field."""
+
     def __init__(self) -> None:
         super().__init__("loose")
         self.more = 1
 
 
-def redefined() -> tuple[type[Job], type[Job]]:
+def define_twice() -> tuple[type[Job], type[Job]]:
     def define() -> type[Job]:
         @dataclasses.dataclass
         class Twin(Job):
@@ -139,40 +143,40 @@ def redefined() -> tuple[type[Job], type[Job]]:
     return define(), define()
 
 
-OLD_TWIN, NEW_TWIN = redefined()
+OLD_TWIN, NEW_TWIN = define_twice()
 BERLIN = datetime.datetime(2026, 7, 1, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin"))
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "seen"),
+    ("annotation", "value", "message"),
     [
         (dict[str, list[int]], {"a": [1, "x"]}, r"Expected `int`, got `str` - at `value\['a'\]\[1\]`"),
         (list[int], (1, 2), "Expected `list`, got `tuple`"),
         (int, 1.0, "Expected `int`, got `float`"),
-        (str, Name("x"), "Expected `str`, got `Name`: Name has no plain form"),
+        (str, Name("x"), "Expected `str`, got `Name`: Name cannot be serialized"),
         (str, "\ud800", "surrogates not allowed"),
-        (dict[str, int], collections.defaultdict(lambda: 0), "default factory .*lambda.* cannot be written: .* int"),
-        (datetime.datetime, BERLIN, "give it in UTC .* the rules of time zones may differ"),
-        (Job, Loose(), "`Loose` has an attribute `more` that is no field"),
-        (list[Job], [OLD_TWIN("x")], "another, newer class `redefined.*Twin`"),
-        (tuple[int, int], Place("x", Point(1, 2)), "got `Place`, which may hold what can change"),
+        (dict[str, int], collections.defaultdict(lambda: 0), "default factory .*lambda.* cannot be serialized: .* int"),
+        (datetime.datetime, BERLIN, "use UTC .* time zone rules may differ"),
+        (Job, Loose(), "`Loose` has an attribute `more` that is not a field"),
+        (list[Job], [OLD_TWIN("x")], "a newer class is also named `define_twice.*Twin`"),
+        (tuple[int, int], Place("x", Point(1, 2)), "got `Place`, which may contain mutable values"),
         (tuple[int, int], (1, 2, 3), "Expected `tuple` of length 2, got 3"),
     ],
 )
-def test_a_value_that_could_not_come_back_is_refused_by_name(annotation: Any, value: Any, seen: str) -> None:
-    with pytest.raises(Unfit, match=seen):
-        back(annotation, value)
+def test_value_that_cannot_round_trip_is_rejected_with_a_reason(annotation: Any, value: Any, message: str) -> None:
+    with pytest.raises(SerializationError, match=message):
+        round_trip(annotation, value)
 
 
-def test_a_value_that_is_nested_too_deeply_is_refused() -> None:
+def test_too_deeply_nested_value_is_rejected() -> None:
     node = Node(0)
     for number in range(10_000):
         node = Node(number, [node])
-    with pytest.raises(Unfit, match="nested too deeply"):
-        back(Node[int], node)
+    with pytest.raises(SerializationError, match="nested too deeply"):
+        round_trip(Node[int], node)
 
 
-# --- what older versions wrote ---------------------------------------------------------------
+# --- data written by other versions --------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -185,21 +189,26 @@ def test_a_value_that_is_nested_too_deeply_is_refused() -> None:
         (dict[str, datetime.timedelta | None], {"a": datetime.timedelta(1), "b": None}),
     ],
 )
-def test_what_msgspec_itself_wrote_can_be_read(annotation: Any, value: Any) -> None:
-    assert same(Codec({"value": annotation}, "").decode(msgspec.msgpack.encode({"value": value})), {"value": value})
+def test_plain_msgspec_encoding_can_be_decoded(annotation: Any, value: Any) -> None:
+    assert same(
+        AttributesCodec({"value": annotation}, "").decode(msgspec.msgpack.encode({"value": value})), {"value": value}
+    )
 
 
 @pytest.mark.parametrize(
-    ("written", "seen"),
+    ("payload", "message"),
     [
         ({"value": {"name": "wash", "colour": 1}}, "unknown field `colour` - at `value`"),
         ({"value": {"due": 1}}, "missing required field `name` - at `value`"),
         ({"other": 1}, "unknown field `other`"),
-        ({"value": msgspec.msgpack.Ext(2, b"")}, "an extension of type 2: a newer version"),
-        ({"value": msgspec.msgpack.Ext(1, msgspec.msgpack.encode(("later",)))}, "got the mark `later`"),
-        ({"value": msgspec.msgpack.Ext(1, msgspec.msgpack.encode(("class", "Point", {})))}, "which no class is called"),
+        ({"value": msgspec.msgpack.Ext(2, b"")}, "extension type 2: the data was written by a newer version"),
+        ({"value": msgspec.msgpack.Ext(1, msgspec.msgpack.encode(("later",)))}, "got the marker `later`"),
+        (
+            {"value": msgspec.msgpack.Ext(1, msgspec.msgpack.encode(("class", "Point", {})))},
+            "which is not the name of any of its subclasses",
+        ),
     ],
 )
-def test_bytes_that_hold_something_else_are_refused_by_name(written: Mapping[str, Any], seen: str) -> None:
-    with pytest.raises(Unfit, match=seen):
-        Codec({"value": Job}, "").decode(msgspec.msgpack.encode(written))
+def test_mismatched_data_is_rejected_with_a_reason(payload: Mapping[str, Any], message: str) -> None:
+    with pytest.raises(SerializationError, match=message):
+        AttributesCodec({"value": Job}, "").decode(msgspec.msgpack.encode(payload))

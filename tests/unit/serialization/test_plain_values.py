@@ -1,4 +1,4 @@
-"""A migration that changes nothing returns the same state, for every supported declaration."""
+"""Tests that a migration that changes nothing preserves the state, for every supported type declaration."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.objects.model.reflection import _has_other_keys, types_in
-from quorate.serialization.codec import Codec
+from quorate.objects.model.reflection import _has_non_json_keys, walk_types
+from quorate.serialization.codec import AttributesCodec
 from quorate.serialization.plain_values import PlainState
 from tests.support.codec_values import Case, declarations, same
 
-of_objects = declarations.filter(lambda case: not any(map(_has_other_keys, types_in([case[0]]))))
-"""Objects allow only those dict keys that have a JSON form."""
+object_declarations = declarations.filter(lambda case: not any(map(_has_non_json_keys, walk_types([case[0]]))))
+"""The declarations that objects support: their dict keys must be representable in JSON."""
 
 
 def is_plain(value: Any) -> bool:
@@ -23,11 +23,11 @@ def is_plain(value: Any) -> bool:
 
 
 @settings(max_examples=30, suppress_health_check=[HealthCheck.too_slow])
-@given(of_objects, of_objects, st.data())
-def test_unchanged_state_is_plain_and_comes_back_as_it_was(first: Case, second: Case, data: st.DataObject) -> None:
+@given(object_declarations, object_declarations, st.data())
+def test_unchanged_state_is_plain_and_round_trips(first: Case, second: Case, data: st.DataObject) -> None:
     value = data.draw(second[1])
     fields = {"first": data.draw(first[1]), "second": value, "again": value}
-    codec = Codec({"first": first[0], "second": second[0], "again": second[0]}, "")
-    state = PlainState(*codec.encode_to_migrate(fields))
+    codec = AttributesCodec({"first": first[0], "second": second[0], "again": second[0]}, "")
+    state = PlainState(*codec.encode_for_migration(fields))
     assert is_plain(state.fields)
     assert same(codec.decode_migrated(state), fields)

@@ -1,4 +1,4 @@
-"""Stores compared part by part: equal ones come to equal checksums, and no difference stays unseen."""
+"""Tests for per-part store checksums: equal stores have equal checksums, and every difference is detected."""
 
 from __future__ import annotations
 
@@ -10,102 +10,105 @@ import pytest
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership.commands import Add, Member, Recover
 from quorate.services.membership.store import ClusterStore
-from quorate.services.objects.store.commands import Commit, answer_key
+from quorate.services.objects.store.commands import Commit, make_result_key
 from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from tests.support.etcd.store_helpers import put
 from tests.support.zookeeper.store_helpers import Writer
 
-MANY = 1200
-LARGE = bytes(700_000)
+ENTRY_COUNT = 1200
+LARGE_VALUE = bytes(700_000)
 
 
-def etcd() -> EtcdStore:
+def make_etcd_store() -> EtcdStore:
     store = EtcdStore()
-    for number in range(MANY):
+    for number in range(ENTRY_COUNT):
         put(store, b"/%d" % number, b"value")
     for number in range(3):
-        put(store, b"/large-%d" % number, LARGE)
+        put(store, b"/large-%d" % number, LARGE_VALUE)
     return store
 
 
-def zookeeper() -> ZooKeeperStore:
+def make_zookeeper_store() -> ZooKeeperStore:
     writer = Writer()
     for parent in (b"/a", b"/a/b", b"/c"):
         writer.create(parent)
-        for number in range(MANY // 3):
+        for number in range(ENTRY_COUNT // 3):
             writer.create(parent + b"/%d" % number, b"value")
     for number in range(3):
-        writer.create(b"/large-%d" % number, LARGE)
+        writer.create(b"/large-%d" % number, LARGE_VALUE)
     return writer.store
 
 
-def cluster() -> ClusterStore:
+def make_cluster_store() -> ClusterStore:
     store = ClusterStore()
     store.execute(Recover("c" * 32, Member(1, "a:1", "", "1" * 32, voter=True), [0, 1]))
     return store
 
 
-def objects() -> ObjectsStore:
+def make_objects_store() -> ObjectsStore:
     store = ObjectsStore()
-    writes = [(b"a\0%d" % number, b"value") for number in range(MANY)] + [
-        (b"b\0%d" % number, LARGE) for number in range(3)
+    writes = [(b"a\0%d" % number, b"value") for number in range(ENTRY_COUNT)] + [
+        (b"b\0%d" % number, LARGE_VALUE) for number in range(3)
     ]
-    answers = ((answer_key("1800000000000-request1"), b"told"),)
-    store.apply([msgspec.msgpack.encode(Commit((), tuple(writes), answers))], 1_800_000_000_000)
+    results = ((make_result_key("1800000000000-request1"), b"told"),)
+    store.apply([msgspec.msgpack.encode(Commit((), tuple(writes), results))], 1_800_000_000_000)
     return store
 
 
-def twin_of(store: Any) -> Any:
-    twin = type(store)()
-    loader = twin.restore()
-    for slice_ in store.snapshot():
-        loader.feed(slice_)
+def copy_via_snapshot(store: Any) -> Any:
+    replica = type(store)()
+    loader = replica.restore()
+    for chunk in store.snapshot():
+        loader.feed(chunk)
     loader.finish()
-    return twin
+    return replica
 
 
-def seen_by(store: Any, other: Any) -> list[bytes]:
-    """Parts of which the two do not come to the same."""
+def differing_parts(store: Any, other: Any) -> list[bytes]:
+    """Return the parts of `store` for which the two stores have different checksums."""
     return [part for part in store.parts() if store.checksum(part) != other.checksum(part)]
 
 
-@pytest.mark.parametrize(("make", "least"), [(etcd, 4), (zookeeper, 4), (objects, 4), (cluster, 1)])
-def test_equal_stores_have_equal_checksums(make: Any, least: int) -> None:
-    store = make()
-    twin = twin_of(store)
-    assert len([*store.parts()]) >= least
-    assert seen_by(store, twin) == seen_by(twin, store) == []
+@pytest.mark.parametrize(
+    ("make_store", "min_parts"),
+    [(make_etcd_store, 4), (make_zookeeper_store, 4), (make_objects_store, 4), (make_cluster_store, 1)],
+)
+def test_equal_stores_have_equal_checksums(make_store: Any, min_parts: int) -> None:
+    store = make_store()
+    replica = copy_via_snapshot(store)
+    assert len([*store.parts()]) >= min_parts
+    assert differing_parts(store, replica) == differing_parts(replica, store) == []
 
 
 @pytest.mark.parametrize("key", [b"/0", b"/1199", b"/700", b"/large-2"])
-def test_any_value_of_etcd_counts(key: bytes) -> None:
-    store = etcd()
-    twin = twin_of(store)
-    # As many writes, as many bytes.
+def test_checksum_covers_every_etcd_value(key: bytes) -> None:
+    store = make_etcd_store()
+    replica = copy_via_snapshot(store)
+    # Both stores get the same number of writes and bytes, so only the value differs.
     put(store, key, b"right")
-    put(twin, key, b"wrong")
-    assert len(seen_by(store, twin)) == 1
+    put(replica, key, b"wrong")
+    assert len(differing_parts(store, replica)) == 1
 
 
 @pytest.mark.parametrize("path", [b"/", b"/a", b"/a/b/399", b"/c/0", b"/large-2"])
-def test_any_znode_counts(path: bytes) -> None:
-    store = zookeeper()
-    twin = twin_of(store)
-    twin.tree.get(path).data_buffer += b"!"
-    assert len(seen_by(store, twin)) == 1
+def test_checksum_covers_every_znode(path: bytes) -> None:
+    store = make_zookeeper_store()
+    replica = copy_via_snapshot(store)
+    replica.tree.get(path).data_buffer += b"!"
+    assert len(differing_parts(store, replica)) == 1
 
 
-def test_it_counts_which_znodes_are_containers() -> None:
-    store = zookeeper()
-    twin = twin_of(store)
+def test_checksum_covers_the_set_of_container_znodes() -> None:
+    store = make_zookeeper_store()
+    replica = copy_via_snapshot(store)
     store.tree.containers[b"/a/b"] = None
-    twin.tree.containers[b"/c"] = None
-    assert seen_by(store, twin)
+    replica.tree.containers[b"/c"] = None
+    assert differing_parts(store, replica)
 
 
-def test_the_members_count() -> None:
-    store = cluster()
-    twin = twin_of(store)
-    twin.execute(Add(0, 2, "b:1"))
-    assert seen_by(store, twin) == [b""]
+def test_checksum_covers_cluster_members() -> None:
+    store = make_cluster_store()
+    replica = copy_via_snapshot(store)
+    replica.execute(Add(0, 2, "b:1"))
+    assert differing_parts(store, replica) == [b""]

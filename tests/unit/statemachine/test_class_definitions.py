@@ -1,4 +1,4 @@
-"""What a class may be, what becomes of its commands and its state, and what is refused with which words."""
+"""Tests for `quorate.StateMachine` classes: commands, snapshots, and the errors for invalid definitions."""
 
 from __future__ import annotations
 
@@ -16,59 +16,65 @@ import pytest
 
 import quorate
 from quorate.errors import InvalidCommand, StateMachineFailed
-from quorate.runtime.format_version import UnknownFormat
-from quorate.statemachine.store import Definition, Failed, Store, ask
+from quorate.runtime.format_version import UnknownFormatError
+from quorate.statemachine.store import CommandFailure, MachineDefinition, StateMachineStore, run_query
 from tests.support.sample_state_machine import SoldOut, Stock
 
 
-def restored(store: Store[Any], definition: Definition[Any] | None = None) -> Store[Any]:
-    """Another replica, from the snapshot of this one."""
-    other = Store(definition or store.definition)
+def restore_copy(
+    store: StateMachineStore[Any], definition: MachineDefinition[Any] | None = None
+) -> StateMachineStore[Any]:
+    """Return a new store restored from a snapshot of `store`."""
+    other = StateMachineStore(definition or store.definition)
     loader = other.restore()
-    for slice_ in store.snapshot():
-        loader.feed(slice_)
+    for chunk in store.snapshot():
+        loader.feed(chunk)
     loader.finish()
     return other
 
 
-def do(store: Store[Any], method: Callable[..., Any], *args: Any, at_ms: int = 0, **kwargs: Any) -> Any:
-    """One command, as a node would apply it."""
-    (result,) = store.apply([store.definition.commands.encode(method, args, kwargs)], at_ms)
+def apply_command(
+    store: StateMachineStore[Any], method: Callable[..., Any], *args: Any, at_ms: int = 0, **kwargs: Any
+) -> Any:
+    """Encode and apply one command as a node would, and return its result."""
+    (result,) = store.apply([store.definition.command_codec.encode(method, args, kwargs)], at_ms)
     return result
 
 
 # --- commands --------------------------------------------------------------------------------
 
 
-def test_a_command_is_carried_out_with_its_arguments_and_its_time() -> None:
-    store = Store(Definition(Stock))
-    assert do(store, Stock.add, "apples", 3, at_ms=1_000) == 3
-    assert do(store, Stock.add, count=2, item="apples", at_ms=2_000) == 5
-    assert do(store, Stock.add, "pears") == 1
-    assert (store.machine.items, store.commands) == ({"apples": 5, "pears": 1}, 3)
+def test_command_is_applied_with_its_arguments() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    assert apply_command(store, Stock.add, "apples", 3, at_ms=1_000) == 3
+    assert apply_command(store, Stock.add, count=2, item="apples", at_ms=2_000) == 5
+    assert apply_command(store, Stock.add, "pears") == 1
+    assert (store.machine.items, store.applied_count) == ({"apples": 5, "pears": 1}, 3)
 
 
-def test_an_error_that_is_declared_is_a_result() -> None:
-    store = Store(Definition(Stock))
-    result = do(store, Stock.take, "apples", 1)
-    assert isinstance(result, Failed)
+def test_command_error_is_returned_as_a_result() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    result = apply_command(store, Stock.take, "apples", 1)
+    assert isinstance(result, CommandFailure)
     assert isinstance(result.error, SoldOut) and result.error.args == ("apples", 1)
-    assert do(store, Stock.add, "apples") == 1
+    assert apply_command(store, Stock.add, "apples") == 1
 
 
-def test_any_other_error_stops_with_the_call_in_words() -> None:
-    store = Store(Definition(Stock))
-    do(store, Stock.add, "apples")
+def test_unexpected_exception_is_fatal_and_names_the_call() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    apply_command(store, Stock.add, "apples")
     with pytest.raises(
         StateMachineFailed, match=r"Stock\.share\('apples', 0\) raised ZeroDivisionError: .* quorate\.Com"
     ):
-        do(store, Stock.share, "apples", 0)
+        apply_command(store, Stock.share, "apples", 0)
     with pytest.raises(StateMachineFailed, match=r"Stock\.share\('x+\.\.\.\) raised KeyError") as failed:
-        do(store, Stock.share, "x" * 10_000, 1)
-    assert len(str(failed.value)) < 11_000, "the arguments are cut"
+        apply_command(store, Stock.share, "x" * 10_000, 1)
+    assert len(str(failed.value)) < 11_000, "the arguments are truncated"
 
 
 class Careless(quorate.StateMachine):
+    """A state machine whose commands fail in unusual ways."""
+
     count: int = 0
 
     @quorate.command
@@ -91,48 +97,51 @@ class Careless(quorate.StateMachine):
 
 
 @pytest.mark.parametrize(
-    ("command", "seen"),
+    ("command", "message"),
     [
         (Careless.leave, r"Careless\.leave\(\) raised SystemExit: 3"),
         (Careless.give_up, r"Careless\.give_up\(\) raised CancelledError"),
         (Careless.names, r"Careless\.names\(\) returned a dict_keys, which cannot be copied"),
     ],
 )
-def test_nothing_that_a_command_does_leaves_it_half_done(command: Callable[..., Any], seen: str) -> None:
-    with pytest.raises(StateMachineFailed, match=seen):
-        do(Store(Definition(Careless)), command)
+def test_base_exception_or_uncopyable_result_is_fatal(command: Callable[..., Any], message: str) -> None:
+    with pytest.raises(StateMachineFailed, match=message):
+        apply_command(StateMachineStore(MachineDefinition(Careless)), command)
 
 
-def test_what_a_command_returned_does_not_change_later() -> None:
-    store = Store(Definition(Stock))
-    do(store, Stock.add, "apples")
-    seen = do(store, Stock.everything)
-    do(store, Stock.add, "apples")
-    seen["pears"] = 7
-    assert (seen, store.machine.items) == ({"apples": 1, "pears": 7}, {"apples": 2})
+def test_command_result_is_a_copy() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    apply_command(store, Stock.add, "apples")
+    returned = apply_command(store, Stock.everything)
+    apply_command(store, Stock.add, "apples")
+    returned["pears"] = 7
+    assert (returned, store.machine.items) == ({"apples": 1, "pears": 7}, {"apples": 2})
 
 
-def test_a_parameter_may_be_named_as_one_of_submit(tmp_path: Path) -> None:
+def test_command_parameter_may_share_a_name_with_a_submit_parameter(tmp_path: Path) -> None:
     node = quorate.AsyncReplicated(Careless, node=0, members={0: "127.0.0.1:7000"}, data_dir=tmp_path)
     with pytest.raises(quorate.NodeStopped):
         asyncio.run(node.submit(Careless.say, command="echo"))
 
 
 class Unmarked(Stock):
-    """Changes what a command does; it need not be marked again."""
+    """Overrides a command without repeating the `@quorate.command` decorator."""
 
     def add(self, item: str, count: int = 1) -> int:
         return super().add(item, 2 * count)
 
 
-def test_a_command_may_be_overridden() -> None:
-    assert do(Store(Definition(Unmarked)), Stock.add, "apples", 3) == 6
+def test_command_may_be_overridden() -> None:
+    assert apply_command(StateMachineStore(MachineDefinition(Unmarked)), Stock.add, "apples", 3) == 6
 
 
 @pytest.mark.parametrize(
-    ("call", "seen"),
+    ("call", "message"),
     [
-        ((Stock.count, "apples"), r"Stock has no command count \(it has add, everything, share, take\): mark it"),
+        (
+            (Stock.count, "apples"),
+            r"Stock has no command count \(its commands: add, everything, share, take\): decorate it",
+        ),
         ((lambda stock: 1,), "Stock has no command <lambda>"),
         ((Stock.take, "apples"), r"Stock\.take: missing a required argument: 'count'"),
         ((Stock.take, "apples", 1, 2), r"Stock\.take: too many positional arguments"),
@@ -141,9 +150,9 @@ def test_a_command_may_be_overridden() -> None:
         ((Stock.take, "\ud800", 1), r"Stock\.take: .*surrogates not allowed"),
     ],
 )
-def test_what_is_no_command_is_not_submitted(call: tuple[Any, ...], seen: str) -> None:
-    with pytest.raises(InvalidCommand, match=seen):
-        do(Store(Definition(Stock)), *call)
+def test_invalid_command_is_rejected_before_submission(call: tuple[Any, ...], message: str) -> None:
+    with pytest.raises(InvalidCommand, match=message):
+        apply_command(StateMachineStore(MachineDefinition(Stock)), *call)
 
 
 class Colour(enum.Enum):
@@ -157,7 +166,7 @@ class Point:
 
 
 class Shapes(quorate.StateMachine):
-    """Types that have a plain form."""
+    """A state machine whose state and arguments use nested, serializable types."""
 
     points: dict[tuple[int, str], list[Point]]
     last: Point | None
@@ -174,15 +183,15 @@ class Shapes(quorate.StateMachine):
 
 
 def test_arguments_and_state_keep_their_types() -> None:
-    store = Store(Definition(Shapes))
-    do(store, Shapes.draw, (1, "a"), Point(7, Colour.RED), times=2)
-    other = restored(store)
+    store = StateMachineStore(MachineDefinition(Shapes))
+    apply_command(store, Shapes.draw, (1, "a"), Point(7, Colour.RED), times=2)
+    other = restore_copy(store)
     assert other.machine.points == {(1, "a"): [Point(7, Colour.RED)] * 2}
     assert other.machine.last == Point(7, Colour.RED)
 
 
 class Longer(quorate.StateMachine):
-    """`Stock` of a later version: another parameter, another attribute."""
+    """A later version of `Stock`, with an additional parameter and an additional attribute."""
 
     items: dict[str, int]
     changed_ms: int
@@ -198,49 +207,49 @@ class Longer(quorate.StateMachine):
         self.prices[item] = price
 
 
-def test_old_commands_and_snapshots_fit_a_class_that_got_more() -> None:
-    old, new = Store(Definition(Stock)), Definition(Longer)
-    do(old, Stock.add, "apples", 3)
-    store = restored(old, new)
+def test_old_commands_and_snapshots_work_with_an_extended_class() -> None:
+    old, new = StateMachineStore(MachineDefinition(Stock)), MachineDefinition(Longer)
+    apply_command(old, Stock.add, "apples", 3)
+    store = restore_copy(old, new)
     assert (store.machine.items, store.machine.prices) == ({"apples": 3}, {"apples": 5})
-    store.apply([old.definition.commands.encode(Stock.add, ("pears",), {})], 0)
+    store.apply([old.definition.command_codec.encode(Stock.add, ("pears",), {})], 0)
     assert store.machine.prices == {"apples": 5, "pears": 9}
     with pytest.raises(
         StateMachineFailed, match=r"a command in the log .* Longer has no command take; do the nodes run"
     ):
-        store.apply([old.definition.commands.encode(Stock.take, ("pears", 1), {})], 0)
-    with pytest.raises(StateMachineFailed, match=r"a snapshot does not fit Stock: .*unknown field `prices`"):
-        restored(store, Definition(Stock))
+        store.apply([old.definition.command_codec.encode(Stock.take, ("pears", 1), {})], 0)
+    with pytest.raises(StateMachineFailed, match=r"a snapshot is incompatible with Stock: .*unknown field `prices`"):
+        restore_copy(store, MachineDefinition(Stock))
 
 
 # --- snapshots -------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_the_state_with_its_time_and_its_order() -> None:
-    store = Store(Definition(Stock))
+def test_snapshot_preserves_state_time_and_dict_order() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
     for item in ("pears", "apples", "x" * 200_000):
-        do(store, Stock.add, item, at_ms=5_000)
-    other = restored(store)
-    assert list(other.machine.items) == list(store.machine.items), "the order of a dict is state"
-    assert (other.machine.now_ms, other.machine.changed_ms, other.commands) == (5_000, 5_000, 3)
+        apply_command(store, Stock.add, item, at_ms=5_000)
+    other = restore_copy(store)
+    assert list(other.machine.items) == list(store.machine.items), "dict order is part of the state"
+    assert (other.machine.now_ms, other.machine.changed_ms, other.applied_count) == (5_000, 5_000, 3)
     assert list(other.snapshot()) == list(store.snapshot())
 
 
-def test_a_snapshot_is_of_the_moment_when_it_was_begun() -> None:
-    store = Store(Definition(Stock))
-    do(store, Stock.add, "apples")
-    slices = store.snapshot()
-    do(store, Stock.add, "apples")
+def test_snapshot_captures_the_state_at_its_start() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    apply_command(store, Stock.add, "apples")
+    chunks = store.snapshot()
+    apply_command(store, Stock.add, "apples")
     loader = store.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
     assert store.machine.items == {"apples": 1}
 
 
-def test_half_a_snapshot_is_refused_and_changes_nothing() -> None:
-    store = Store(Definition(Stock))
-    do(store, Stock.add, "x" * 100_000)
+def test_truncated_snapshot_is_rejected_and_changes_nothing() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    apply_command(store, Stock.add, "x" * 100_000)
     before = list(store.snapshot())
     loader = store.restore()
     loader.feed(before[0])
@@ -251,7 +260,7 @@ def test_half_a_snapshot_is_refused_and_changes_nothing() -> None:
 
 
 class Own(quorate.StateMachine):
-    """Has snapshots of its own, so nothing is declared."""
+    """Implements `snapshot` and `restore`, so it needs no attribute declarations."""
 
     def __init__(self) -> None:
         self.seen = set[str]()
@@ -264,36 +273,38 @@ class Own(quorate.StateMachine):
         return ",".join(sorted(self.seen)).encode()
 
     def restore(self, data: bytes) -> None:
-        assert not self.seen, "restored on a new one"
+        assert not self.seen, "restore() must be called on a new instance"
         if data == b"b":
             raise KeyError("b")
         self.seen = set(data.decode().split(",")) if data else set()
 
 
-def test_a_class_may_have_snapshots_of_its_own() -> None:
-    store = Store(Definition(Own))
-    do(store, Own.see, "a")
-    assert restored(store).machine.seen == {"a"}
+def test_class_may_implement_custom_snapshots() -> None:
+    store = StateMachineStore(MachineDefinition(Own))
+    apply_command(store, Own.see, "a")
+    assert restore_copy(store).machine.seen == {"a"}
     store.machine.seen = {"b"}
     with pytest.raises(StateMachineFailed, match=r"Own\.restore\(\) raised KeyError: 'b'"):
-        restored(store)
+        restore_copy(store)
 
 
-def test_a_state_that_is_not_as_declared_has_no_snapshot() -> None:
-    store = Store(Definition(Stock))
+def test_snapshot_fails_if_the_state_violates_its_declaration() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
     store.machine.items["apples"] = object()  # type: ignore[assignment]
     with pytest.raises(
-        StateMachineFailed, match=r"the state of Stock cannot be written: .*`object` - at `items\['apples'\]`"
+        StateMachineFailed, match=r"the state of Stock cannot be serialized: .*`object` - at `items\['apples'\]`"
     ):
         store.snapshot()
     store.machine.items = {}
     store.machine.more = 1  # type: ignore[attr-defined]
-    with pytest.raises(StateMachineFailed, match=r"Stock\.more is not declared, .* write `more: <its type>`"):
+    with pytest.raises(StateMachineFailed, match=r"Stock\.more is not declared, .* add `more: <its type>`"):
         store.snapshot()
 
 
 @dataclasses.dataclass
 class Account:
+    """A dataclass whose constructor has a side effect: it takes the next account number."""
+
     owner: str
     number: int = dataclasses.field(init=False)
 
@@ -310,7 +321,7 @@ NUMBERS = itertools.count()
 
 
 class Bank(quorate.StateMachine):
-    """Holds what its declarations allow, and not only what they name."""
+    """Holds values whose runtime types are subclasses of the declared types."""
 
     accounts: dict[str, Account]
     oldest: list[Account]
@@ -332,75 +343,81 @@ class Bank(quorate.StateMachine):
         return account.number
 
 
-def test_what_a_state_holds_comes_back_as_it_was() -> None:
-    store = Store(Definition(Bank))
-    do(store, Bank.enter, Company("ann", ("x", "y")), 9)
-    machine = restored(store).machine
+def test_snapshot_preserves_subclasses_and_shared_references() -> None:
+    store = StateMachineStore(MachineDefinition(Bank))
+    apply_command(store, Bank.enter, Company("ann", ("x", "y")), 9)
+    machine = restore_copy(store).machine
     assert machine.accounts == store.machine.accounts and type(machine.accounts["ann"]) is Company
-    assert machine.oldest[0] is machine.accounts["ann"], "one object in two places"
+    assert machine.oldest[0] is machine.accounts["ann"], "the shared reference is preserved"
     assert machine.open["ann"] is True
     machine.visits["bob"] += 1
     assert machine.visits == {"ann": 1, "bob": 1}
 
 
-def test_arguments_are_the_callers_own() -> None:
+def test_arguments_are_decoded_without_rerunning_their_constructors() -> None:
     account = Account("ann")
-    definition = Definition(Bank)
-    command = definition.commands.encode(Bank.enter, (account, 9), {})
-    assert [Store(definition).apply([command], 0) for _ in range(3)] == [[account.number]] * 3
+    definition = MachineDefinition(Bank)
+    command = definition.command_codec.encode(Bank.enter, (account, 9), {})
+    assert [StateMachineStore(definition).apply([command], 0) for _ in range(3)] == [[account.number]] * 3
 
 
-def test_a_snapshot_is_read_again_before_its_last_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(Definition(Stock))
-    do(store, Stock.add, "apples")
-    slices = iter(store.snapshot())
-    next(slices)
-    monkeypatch.setattr("quorate.serialization.type_codecs.Dict.read_items", lambda self, plain, made: {})
-    with pytest.raises(StateMachineFailed, match="the state of Stock cannot be written: `items` would come back as"):
-        next(slices)
+def test_snapshot_is_verified_before_its_last_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    apply_command(store, Stock.add, "apples")
+    chunks = iter(store.snapshot())
+    next(chunks)
+    monkeypatch.setattr("quorate.serialization.type_codecs.DictCodec.decode_items", lambda self, plain, container: {})
+    with pytest.raises(
+        StateMachineFailed, match="the state of Stock cannot be serialized: `items` would be decoded as"
+    ):
+        next(chunks)
 
 
-def test_a_snapshot_of_its_own_is_read_again_too() -> None:
-    store = Store(Definition(Own))
-    do(store, Own.see, "b")
+def test_custom_snapshot_is_verified_too() -> None:
+    store = StateMachineStore(MachineDefinition(Own))
+    apply_command(store, Own.see, "b")
     with pytest.raises(StateMachineFailed, match=r"Own\.restore\(\) raised KeyError"):
         list(store.snapshot())
 
 
-def test_a_snapshot_of_a_later_format_is_refused_by_name() -> None:
-    store = Store(Definition(Stock))
-    do(store, Stock.add, "apples")
-    with pytest.raises(UnknownFormat, match=r"snapshot of Stock has format 3, and Quorate .* reads formats 1 and 2"):
+def test_snapshot_in_a_newer_format_is_rejected() -> None:
+    store = StateMachineStore(MachineDefinition(Stock))
+    apply_command(store, Stock.add, "apples")
+    with pytest.raises(
+        UnknownFormatError, match=r"snapshot of Stock has format 3, but Quorate .* reads formats 1 and 2"
+    ):
         store.restore().feed(msgspec.msgpack.encode((1, 0, 10, 3)))
     assert store.machine.items == {"apples": 1}
 
 
 class Spoiling(Stock):
+    """Has a command that stores a value of the wrong type."""
+
     @quorate.command
     def put(self, item: str, count: str) -> str:
         self.items[item] = count  # type: ignore[assignment]
         return count
 
 
-def test_a_command_that_spoils_the_state_is_told_and_no_other() -> None:
-    store = Store(Definition(Spoiling))
-    result = do(store, Spoiling.put, "apples", "three")
-    assert isinstance(result, Failed) and isinstance(result.error, quorate.InvalidState)
-    assert "carried out, but" in str(result.error) and "`str` - at `items['apples']`" in str(result.error)
-    assert do(store, Spoiling.add, "pears") == 1
+def test_only_the_command_that_invalidates_the_state_gets_an_error() -> None:
+    store = StateMachineStore(MachineDefinition(Spoiling))
+    result = apply_command(store, Spoiling.put, "apples", "three")
+    assert isinstance(result, CommandFailure) and isinstance(result.error, quorate.InvalidState)
+    assert "was applied, but" in str(result.error) and "`str` - at `items['apples']`" in str(result.error)
+    assert apply_command(store, Spoiling.add, "pears") == 1
     with pytest.raises(StateMachineFailed):
         store.snapshot()
     store.machine.items["apples"] = 3
-    assert do(store, Spoiling.add, "pears") == 2
-    assert restored(store).machine.items == {"apples": 3, "pears": 2}
-    assert isinstance(do(store, Spoiling.put, "apples", "four"), Failed)
+    assert apply_command(store, Spoiling.add, "pears") == 2
+    assert restore_copy(store).machine.items == {"apples": 3, "pears": 2}
+    assert isinstance(apply_command(store, Spoiling.put, "apples", "four"), CommandFailure)
 
 
-# --- what leaves the machine -----------------------------------------------------------------
+# --- errors and queries --------------------------------------------------------------------------------
 
 
 class Taken(quorate.CommandError):
-    """Has an argument, an attribute and a cause that are the state."""
+    """An error whose argument, attribute and cause all refer to the machine's state."""
 
     def __init__(self, seats: list[int], more: str) -> None:
         super().__init__(seats)
@@ -408,6 +425,8 @@ class Taken(quorate.CommandError):
 
 
 class Seats(quorate.StateMachine):
+    """Raises errors that refer to its own state."""
+
     taken: list[int]
 
     def __init__(self) -> None:
@@ -424,30 +443,30 @@ class Seats(quorate.StateMachine):
         raise Taken(self.taken, "more")
 
 
-def test_what_an_error_carries_is_a_copy() -> None:
-    store = Store(Definition(Seats))
-    error = do(store, Seats.take).error
-    with pytest.raises(Taken) as asked:
-        ask(store.machine, Seats.look)
-    for each in (error, asked.value):
-        assert each.args == ([1],) and each.seats is each.args[0]
-        each.seats.append(99)
+def test_error_arguments_and_attributes_are_copies() -> None:
+    store = StateMachineStore(MachineDefinition(Seats))
+    error = apply_command(store, Seats.take).error
+    with pytest.raises(Taken) as caught:
+        run_query(store.machine, Seats.look)
+    for raised in (error, caught.value):
+        assert raised.args == ([1],) and raised.seats is raised.args[0]
+        raised.seats.append(99)
     assert store.machine.taken == [1]
     assert error.__cause__ is error.__context__ is error.__traceback__ is None
 
 
 @pytest.mark.parametrize(
-    "question", [Stock.add, Unmarked.add, lambda stock, item: stock.add(item), lambda stock, item: stock.take(item, 0)]
+    "query", [Stock.add, Unmarked.add, lambda stock, item: stock.add(item), lambda stock, item: stock.take(item, 0)]
 )
-def test_a_query_may_not_call_a_command(question: Callable[..., Any]) -> None:
-    store = Store(Definition(Unmarked))
-    with pytest.raises(InvalidCommand, match=r"Stock|Unmarked\.\w+ is a command: submit it"):
-        ask(store.machine, question, "apples")
+def test_query_may_not_call_a_command(query: Callable[..., Any]) -> None:
+    store = StateMachineStore(MachineDefinition(Unmarked))
+    with pytest.raises(InvalidCommand, match=r"Stock|Unmarked\.\w+ is a command, so use submit\(\)"):
+        run_query(store.machine, query, "apples")
     assert store.machine.items == {}
-    assert do(store, Stock.add, "apples") == 2, "a command may again"
+    assert apply_command(store, Stock.add, "apples") == 2, "commands still work after the rejected query"
 
 
-# --- classes that are refused ----------------------------------------------------------------
+# --- invalid classes -----------------------------------------------------------------------------------
 
 
 class WithSet(quorate.StateMachine):
@@ -526,33 +545,36 @@ class NotDerived:
 
 
 @pytest.mark.parametrize(
-    ("machine", "seen"),
+    ("machine", "message"),
     [
-        (WithSet, r"WithSet\.seen: a set has no order .* use dict\[\.\.\., None\]"),
-        (WithAny, r"WithAny\.value: say what it holds"),
-        (WithBareDict, r"WithBareDict\.value: say what it holds"),
-        (WithObject, r"WithObject\.queue: deque has no plain form; use a dataclass"),
-        (WithinStruct, r"WithinStruct\.inner: a set has no order"),
-        (Shared, r"Shared\.items: its value in the class body would be one for all instances; set it in __init__"),
-        (Undeclared, r"Undeclared\.hidden is not declared, .* write `hidden: <its type>`"),
+        (WithSet, r"WithSet\.seen: a set's iteration order .* use dict\[\.\.\., None\]"),
+        (WithAny, r"WithAny\.value: the type is not specific enough"),
+        (WithBareDict, r"WithBareDict\.value: the type is not specific enough"),
+        (WithObject, r"WithObject\.queue: deque cannot be serialized; use a dataclass"),
+        (WithinStruct, r"WithinStruct\.inner: a set's iteration order"),
+        (
+            Shared,
+            r"Shared\.items: a mutable value in the class body would be shared by all instances; set it in __init__",
+        ),
+        (Undeclared, r"Undeclared\.hidden is not declared, .* add `hidden: <its type>`"),
         (Unset, r"Unset declares an attribute that it has not set: .*'value'"),
-        (Unknown, r"Unknown: its annotations name something that is not known .*Nowhere"),
+        (Unknown, r"Unknown: an annotation uses a name that is not defined .*Nowhere"),
         (OnlySnapshot, r"OnlySnapshot has only one of snapshot\(\) and restore\(\)"),
-        (TextSnapshot, r"TextSnapshot\.snapshot\(\) gave str, not bytes"),
+        (TextSnapshot, r"TextSnapshot\.snapshot\(\) returned str, not bytes"),
         (NoTypes, r"NoTypes\.put: the parameter value has no type"),
-        (AnyNumber, r"AnyNumber\.put: the parameter \*values: .* can be anything"),
-        (SetArgument, r"SetArgument\.put, parameter values: a set has no order"),
-        (NotDerived, r"NotDerived is not derived from quorate\.StateMachine"),
+        (AnyNumber, r"AnyNumber\.put: the variadic parameter \*values: .* is not supported"),
+        (SetArgument, r"SetArgument\.put, parameter values: a set's iteration order"),
+        (NotDerived, r"NotDerived is not a subclass of quorate\.StateMachine"),
     ],
 )
-def test_a_class_that_cannot_be_replicated_says_what_to_write(machine: Any, seen: str) -> None:
-    with pytest.raises(TypeError, match=seen):
-        Definition(machine)
+def test_invalid_class_is_rejected_with_advice(machine: Any, message: str) -> None:
+    with pytest.raises(TypeError, match=message):
+        MachineDefinition(machine)
 
 
-def test_a_command_is_done_when_it_returns() -> None:
+def test_async_command_is_rejected() -> None:
     async def later(self: Any) -> None:
         raise AssertionError("never run")
 
-    with pytest.raises(TypeError, match=r"later cannot be a command: .* no `async`"):
+    with pytest.raises(TypeError, match=r"later cannot be a command: .* cannot be `async`"):
         quorate.command(later)

@@ -1,4 +1,4 @@
-"""Nodes that replicate a user's class, over loopback, with durable folders, on each protocol."""
+"""Tests for nodes that replicate a user's class over loopback, with real data directories, on each protocol."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ import pytest
 
 import quorate
 from quorate.node.node import Node
-from quorate.node.replication.snapshotter import DamagedData
-from quorate.security.ca import Authority
-from quorate.services.api import Freshness, Reading
-from quorate.statemachine.frontend import CallerDoor
+from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.security.ca import CertificateAuthority
+from quorate.services.api import ReadInfo, ReadOptions
+from quorate.statemachine.frontend import InProcessFrontend
 from tests.support.fixtures.peer_addresses import Peers
 from tests.support.sample_state_machine import SoldOut, Stock
 from tests.unit.statemachine.test_class_definitions import Account, Bank, Company
 
-pytestmark = pytest.mark.processes  # for the sake of time, which is real here
+pytestmark = pytest.mark.processes  # these tests run in real time
 
 PROTOCOLS = ("raft", "paxos", "zab")
-LIMIT_S = 60.0
+TIMEOUT_S = 60.0
 
 
-def run(work: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(work, LIMIT_S))
+def run(coroutine: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(asyncio.wait_for(coroutine, TIMEOUT_S))
 
 
-async def follower_of(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.AsyncReplicated[Stock]:
-    await leader_of(cluster)
+async def wait_for_follower(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.AsyncReplicated[Stock]:
+    await wait_for_leader(cluster)
     return next(node for node in cluster if not node.is_leader)
 
 
-async def leader_of(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.AsyncReplicated[Stock]:
+async def wait_for_leader(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.AsyncReplicated[Stock]:
     while True:
         for node in cluster:
             if node.is_leader:
@@ -50,8 +50,8 @@ async def leader_of(cluster: list[quorate.AsyncReplicated[Stock]]) -> quorate.As
         await asyncio.sleep(0.01)
 
 
-async def snapshot_of(node: quorate.AsyncReplicated[Any]) -> None:
-    """Until one was taken of the class's state."""
+async def wait_for_snapshot(node: quorate.AsyncReplicated[Any]) -> None:
+    """Wait until the node has taken a snapshot of the state machine."""
     while True:
         (group,) = (group for group in node.status()["groups"] if group["service"] == "statemachine")
         if group["snapshot_index"]:
@@ -60,9 +60,10 @@ async def snapshot_of(node: quorate.AsyncReplicated[Any]) -> None:
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_any_node_takes_commands_and_reads(protocol: str) -> None:
-    async def shop() -> None:
-        # A busy machine may stop this process for a second. An election would leave outcomes unknown.
+def test_any_node_accepts_commands_and_queries(protocol: str) -> None:
+    async def scenario() -> None:
+        # A busy machine may pause this process for a second. The long timeout avoids an election, which would leave
+        # outcomes unknown.
         async with quorate.embedded_cluster(Stock, protocol=protocol, election_timeout_ms=2_000) as cluster:
             assert {node.status()["protocol"] for node in cluster} == {protocol}
             for number, node in enumerate(cluster, 1):
@@ -73,38 +74,38 @@ def test_any_node_takes_commands_and_reads(protocol: str) -> None:
                 with pytest.raises(SoldOut, match=r"'apples', 4"):
                     await node.submit(Stock.take, "apples", 4)
             results = await asyncio.gather(*(node.submit(Stock.add, "pears") for node in cluster for _ in range(50)))
-            assert sorted(results) == list(range(1, 151)), "each command is carried out once"
+            assert sorted(results) == list(range(1, 151)), "each command is applied exactly once"
             assert {node.query_local(lambda stock: stock.changed_ms > 0) for node in cluster} == {True}
 
-    run(shop())
+    run(scenario())
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_node_that_leads_is_stopped_and_comes_back(protocol: str) -> None:
-    async def shop() -> None:
+def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol) as cluster:
-            first = await leader_of(cluster)
+            first = await wait_for_leader(cluster)
             assert await first.submit(Stock.add, "apples", 2) == 2
             await first.stop()
-            with pytest.raises(quorate.NodeStopped, match="does not run"):
+            with pytest.raises(quorate.NodeStopped, match="is not running"):
                 await first.submit(Stock.add, "apples", 1)
             other = next(node for node in cluster if node is not first)
             assert await other.submit(Stock.take, "apples", 1) == 1
             await first.start()
             assert await first.query(Stock.count, "apples") == 1
 
-    run(shop())
+    run(scenario())
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_whole_cluster_goes_on_where_it_was_from_snapshot_and_log(protocol: str) -> None:
-    async def shop() -> None:
+def test_restarted_cluster_recovers_from_snapshot_and_log(protocol: str) -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol, snapshot_threshold_bytes=1 << 18) as cluster:
-            filling = "x" * 40_000
+            padding = "x" * 40_000
             for number in range(12):
-                await cluster[number % 3].submit(Stock.add, f"{number} {filling}")
+                await cluster[number % 3].submit(Stock.add, f"{number} {padding}")
             for node in cluster:
-                await snapshot_of(node)
+                await wait_for_snapshot(node)
             before = await cluster[0].query(lambda stock: (list(stock.items), stock.changed_ms))
             await asyncio.gather(*(node.stop() for node in cluster))
             await asyncio.gather(*(node.start() for node in cluster))
@@ -113,32 +114,32 @@ def test_a_whole_cluster_goes_on_where_it_was_from_snapshot_and_log(protocol: st
                 assert await node.query(lambda stock: (list(stock.items), stock.changed_ms)) == before
             assert await cluster[2].submit(Stock.add, "apples") == 1
 
-    run(shop())
+    run(scenario())
 
 
-def test_a_replica_that_a_query_has_changed_is_stopped_and_filled_anew() -> None:
-    async def shop() -> None:
+def test_replica_changed_by_a_query_is_stopped_and_resynced() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock) as cluster:
-            wrong = await follower_of(cluster)
-            await wrong.submit(Stock.add, "apples", 3)
-            wrong.query_local(lambda stock: stock.items.update(apples=300))
-            await wrong.submit(Stock.add, "pears")
-            with pytest.raises(DamagedData, match="voters hold different data"):
-                await wrong.wait_stopped()
-            await wrong.start()
-            await wrong.wait_ready()
-            assert await wrong.query(Stock.count, "apples") == 3
+            diverged = await wait_for_follower(cluster)
+            await diverged.submit(Stock.add, "apples", 3)
+            diverged.query_local(lambda stock: stock.items.update(apples=300))
+            await diverged.submit(Stock.add, "pears")
+            with pytest.raises(CorruptDataError, match="voters hold different data"):
+                await diverged.wait_stopped()
+            await diverged.start()
+            await diverged.wait_ready()
+            assert await diverged.query(Stock.count, "apples") == 3
 
-    run(shop())
+    run(scenario())
 
 
-def test_what_a_class_holds_is_the_same_after_a_restart_from_a_snapshot() -> None:
-    async def bank() -> None:
+def test_state_is_unchanged_after_a_restart_from_a_snapshot() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Bank, nodes=1, snapshot_threshold_bytes=1 << 18) as (node,):
             await node.submit(Bank.enter, Company("ann", ("x", "y")), 9)
             for number in range(12):
                 await node.submit(Bank.enter, Account(f"{number} {'x' * 40_000}"), number)
-            await snapshot_of(node)
+            await wait_for_snapshot(node)
             before = await node.query(vars)
             await node.stop()
             await node.start()
@@ -146,14 +147,16 @@ def test_what_a_class_holds_is_the_same_after_a_restart_from_a_snapshot() -> Non
             assert after == before and type(after["accounts"]["ann"]) is Company
             assert await node.submit(Bank.enter, Account("bob"), 3) > after["accounts"]["ann"].number
 
-    run(bank())
+    run(scenario())
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_command_that_raises_ends_who_leads_and_is_carried_out_once_the_class_is_mended(
+def test_failing_command_stops_the_leader_and_is_applied_after_a_fix(
     tmp_path: Path, peers: Peers, protocol: str
 ) -> None:
-    class Mended(Stock):
+    class Fixed(Stock):
+        """A version of `Stock` in which `share` does not divide by zero."""
+
         @quorate.command
         def share(self, item: str, among: int) -> int:
             return self.items[item] // among if among else 0
@@ -168,69 +171,71 @@ def test_a_command_that_raises_ends_who_leads_and_is_carried_out_once_the_class_
             for n in members
         ]
 
-    why = r"Stock\.share\('apples', 0\) raised ZeroDivisionError"
+    message = r"Stock\.share\('apples', 0\) raised ZeroDivisionError"
 
-    async def broken() -> None:
+    async def run_with_bug() -> None:
         cluster = cluster_of(Stock)
         await asyncio.gather(*(node.start() for node in cluster))
-        leader = await leader_of(cluster)
+        leader = await wait_for_leader(cluster)
         await leader.submit(Stock.add, "apples", 6)
-        with pytest.raises(quorate.OutcomeUnknown, match=why):
+        with pytest.raises(quorate.OutcomeUnknown, match=message):
             await leader.submit(Stock.share, "apples", 0)
-        with pytest.raises(quorate.StateMachineFailed, match=why):
+        with pytest.raises(quorate.StateMachineFailed, match=message):
             await leader.wait_stopped()
-        with pytest.raises(quorate.NodeStopped, match=why):
+        with pytest.raises(quorate.NodeStopped, match=message):
             await leader.submit(Stock.add, "apples")
-        with pytest.raises(quorate.NodeStopped, match=why):
+        with pytest.raises(quorate.NodeStopped, match=message):
             await leader.query(Stock.count, "apples")
-        with pytest.raises(quorate.NodeStopped, match=why):
+        with pytest.raises(quorate.NodeStopped, match=message):
             _ = [leadership async for leadership in leader.leadership_changes()]
         await asyncio.gather(*(node.stop() for node in cluster))
 
-    async def broken_still() -> None:
-        """Whoever leads comes to the same command."""
+    async def restart_with_bug() -> None:
+        """Check that any new leader fails on the same command."""
         cluster = cluster_of(Stock)
         await asyncio.gather(*(node.start() for node in cluster))
         waiting = [asyncio.create_task(node.wait_stopped()) for node in cluster]
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.gather(*(node.stop() for node in cluster))
-        ended = [task.exception() for task in waiting if task.done()]
-        assert any(isinstance(each, quorate.StateMachineFailed) for each in ended), ended
+        errors = [task.exception() for task in waiting if task.done()]
+        assert any(isinstance(error, quorate.StateMachineFailed) for error in errors), errors
         await asyncio.gather(*waiting, return_exceptions=True)
 
-    async def mended() -> None:
-        cluster = cluster_of(Mended)
+    async def restart_with_fix() -> None:
+        cluster = cluster_of(Fixed)
         await asyncio.gather(*(node.start() for node in cluster))
         assert await cluster[0].query(Stock.count, "apples") == 6
         assert await cluster[1].submit(Stock.share, "apples", 2) == 3
         await asyncio.gather(*(node.stop() for node in cluster))
 
-    run(broken())
-    run(broken_still())
-    run(mended())
+    run(run_with_bug())
+    run(restart_with_bug())
+    run(restart_with_fix())
 
 
-def test_an_only_node_tells_its_callers_of_its_limit_and_of_its_end() -> None:
-    async def shop() -> None:
+def test_single_node_reports_oversized_and_fatal_commands() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, nodes=1, max_command_bytes=100) as (node,):
             await node.submit(Stock.add, "apples")
-            with pytest.raises(quorate.InvalidCommand, match=r"a command of 1\d\d bytes: max_command_bytes is 100"):
+            with pytest.raises(
+                quorate.InvalidCommand, match=r"the command has 1\d\d bytes, but max_command_bytes is 100"
+            ):
                 await node.submit(Stock.add, "x" * 100)
             with pytest.raises(quorate.OutcomeUnknown, match="ZeroDivisionError"):
                 await node.submit(Stock.share, "apples", 0)
 
-    run(shop())
+    run(scenario())
 
 
-async def quorate_command(*words: str) -> None:
+async def quorate_command(*arguments: str) -> None:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "quorate", *words), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        *(sys.executable, "-m", "quorate", *arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
-    said, _ = await process.communicate()
-    assert process.returncode == 0, said.decode()
+    output, _ = await process.communicate()
+    assert process.returncode == 0, output.decode()
 
 
-def test_members_come_and_go_with_the_commands_of_every_cluster(tmp_path: Path, peers: Peers) -> None:
+def test_members_can_be_added_and_removed_with_the_cli(tmp_path: Path, peers: Peers) -> None:
     *addresses, first_admin, last_admin = peers(6)
     admins = {0: first_admin, 3: last_admin}
 
@@ -245,7 +250,7 @@ def test_members_come_and_go_with_the_commands_of_every_cluster(tmp_path: Path, 
             admin=admins.get(node),
         )
 
-    async def shop() -> None:
+    async def scenario() -> None:
         cluster = [node_of(node, addresses[:3]) for node in range(3)]
         await asyncio.gather(*(node.start() for node in cluster))
         await cluster[1].submit(Stock.add, "apples", 7)
@@ -262,16 +267,16 @@ def test_members_come_and_go_with_the_commands_of_every_cluster(tmp_path: Path, 
             assert await new.submit(Stock.add, "apples") == 8
             await asyncio.gather(*(node.stop() for node in cluster))
 
-    run(shop())
+    run(scenario())
 
 
-def test_reads_may_be_older_and_say_how_old() -> None:
-    async def shop() -> None:
+def test_readers_support_each_consistency_level_and_report_their_age() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock) as cluster:
-            follower = await follower_of(cluster)
-            leader = await leader_of(cluster)
+            follower = await wait_for_follower(cluster)
+            leader = await wait_for_leader(cluster)
             await leader.submit(Stock.add, "apples", 3)
-            # Whoever has written through one node sees it at every other one.
+            # With the session token, a write made through one node is visible on every other node.
             session = follower.reader("session", token=leader.token)
             assert await session.query(Stock.count, "apples") == 3 and session.token >= leader.token
             strong = follower.reader()
@@ -284,13 +289,13 @@ def test_reads_may_be_older_and_say_how_old() -> None:
             with pytest.raises(ValueError, match="newest"):
                 follower.reader("newest")  # type: ignore[arg-type]
 
-    run(shop())
+    run(scenario())
 
 
-def test_events_tell_of_leaders_and_of_changes() -> None:
-    async def shop() -> None:
+def test_event_streams_report_state_and_leadership_changes() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock) as cluster:
-            follower = await follower_of(cluster)
+            follower = await wait_for_follower(cluster)
             changed = asyncio.Event()
 
             async def watch_changes() -> None:
@@ -298,8 +303,8 @@ def test_events_tell_of_leaders_and_of_changes() -> None:
                     if follower.query_local(Stock.count, "apples") == 1:
                         changed.set()
 
-            watching = asyncio.create_task(watch_changes())
-            leader = await leader_of(cluster)
+            watch_task = asyncio.create_task(watch_changes())
+            leader = await wait_for_leader(cluster)
             await leader.submit(Stock.add, "apples")
             await changed.wait()
             stopped = None
@@ -310,37 +315,37 @@ def test_events_tell_of_leaders_and_of_changes() -> None:
                 elif leadership.leader not in (None, stopped):
                     break
             await follower.stop()
-            await watching
+            await watch_task
 
-    run(shop())
+    run(scenario())
 
 
-def test_without_a_quorum_nothing_is_done_and_nothing_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.statemachine.replicated.PATIENCE_S", 0.5)
+def test_requests_without_a_quorum_fail_instead_of_hanging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.statemachine.replicated.LEADER_WAIT_TIMEOUT_S", 0.5)
 
-    async def shop() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock) as cluster:
             await cluster[0].submit(Stock.add, "apples")
             await cluster[1].stop()
             await cluster[2].stop()
             with pytest.raises((quorate.Refused, quorate.OutcomeUnknown)):
                 await cluster[0].submit(Stock.add, "apples")
-            with pytest.raises(quorate.Refused, match="not carried out: no leader is known"):
+            with pytest.raises(quorate.Refused, match="the command was not applied: no leader is known"):
                 await cluster[0].submit(Stock.add, "apples")
-            with pytest.raises(quorate.Refused, match="not read: no leader could vouch"):
+            with pytest.raises(quorate.Refused, match="read failed: no leader confirmed"):
                 await cluster[0].query(Stock.count, "apples")
             assert cluster[0].query_local(Stock.count, "apples") == 1
 
-    run(shop())
+    run(scenario())
 
 
-def test_who_waits_when_the_node_is_stopped_is_told() -> None:
-    async def shop() -> None:
+def test_pending_requests_fail_when_the_node_is_stopped() -> None:
+    async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, election_timeout_ms=2_000) as cluster:
-            leader = await leader_of(cluster)
+            leader = await wait_for_leader(cluster)
             await leader.submit(Stock.add, "apples")
             await asyncio.gather(*(node.stop() for node in cluster if node is not leader))
-            # It has not noticed yet, so both wait for a quorum.
+            # The leader has not yet noticed that it lost its quorum, so both requests wait.
             waiting = [
                 asyncio.create_task(leader.submit(Stock.add, "apples")),
                 asyncio.create_task(leader.query(Stock.count, "apples")),
@@ -348,50 +353,53 @@ def test_who_waits_when_the_node_is_stopped_is_told() -> None:
             await asyncio.wait(waiting, timeout=0.05)
             await leader.stop()
             command, read = await asyncio.gather(*waiting, return_exceptions=True)
-            # Refused: on a very busy machine it has noticed.
+            # On a very busy machine, the leader may already have noticed, and then raises `Refused`.
             assert isinstance(command, quorate.OutcomeUnknown | quorate.Refused)
             assert isinstance(read, quorate.NodeStopped | quorate.Refused)
 
-    run(shop())
+    run(scenario())
 
 
-def test_before_its_cluster_is_formed_a_node_says_whom_it_waits_for(
+def test_error_names_the_missing_members_before_the_cluster_is_formed(
     tmp_path: Path, peers: Peers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.statemachine.replicated.PATIENCE_S", 0.3)
+    monkeypatch.setattr("quorate.statemachine.replicated.LEADER_WAIT_TIMEOUT_S", 0.3)
     members = dict(enumerate(peers(2)))
 
-    async def alone() -> None:
+    async def scenario() -> None:
         async with quorate.AsyncReplicated(Stock, node=0, members=members, data_dir=tmp_path) as node:
-            seen = r"a new cluster is formed once all its first members have met: node 1 \(127\.0\.0\.1:\d+\) missing"
-            with pytest.raises(quorate.Refused, match=seen):
+            message = (
+                r"a new cluster will be formed once all its founding members have met: node 1 \(127\.0\.0\.1:\d+\) "
+                r"missing"
+            )
+            with pytest.raises(quorate.Refused, match=message):
                 await node.submit(Stock.add, "apples")
-            with pytest.raises(quorate.Refused, match=seen):
+            with pytest.raises(quorate.Refused, match=message):
                 await node.query(Stock.count, "apples")
-            with pytest.raises(quorate.Refused, match=seen):
+            with pytest.raises(quorate.Refused, match=message):
                 node.query_local(Stock.count, "apples")
 
-    run(alone())
+    run(scenario())
 
 
-def test_nodes_with_different_protocols_say_so(tmp_path: Path, peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.statemachine.replicated.PATIENCE_S", 0.5)
+def test_protocol_mismatch_is_reported(tmp_path: Path, peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.statemachine.replicated.LEADER_WAIT_TIMEOUT_S", 0.5)
     members = dict(enumerate(peers(2)))
 
-    async def apart() -> None:
-        one = quorate.AsyncReplicated(Stock, node=0, members=members, data_dir=tmp_path / "0", protocol="paxos")
-        other = quorate.AsyncReplicated(Stock, node=1, members=members, data_dir=tmp_path / "1", protocol="zab")
-        async with one, other:
-            with pytest.raises(quorate.Refused, match="node 0 runs the protocol paxos, node 1 zab"):
-                await one.submit(Stock.add, "apples")
+    async def scenario() -> None:
+        paxos_node = quorate.AsyncReplicated(Stock, node=0, members=members, data_dir=tmp_path / "0", protocol="paxos")
+        zab_node = quorate.AsyncReplicated(Stock, node=1, members=members, data_dir=tmp_path / "1", protocol="zab")
+        async with paxos_node, zab_node:
+            with pytest.raises(quorate.Refused, match="node 0 runs the protocol paxos, but node 1 runs zab"):
+                await paxos_node.submit(Stock.add, "apples")
 
-    run(apart())
+    run(scenario())
 
 
-def test_a_program_without_an_event_loop(tmp_path: Path, peers: Peers) -> None:
+def test_blocking_api_works_without_an_event_loop(tmp_path: Path, peers: Peers) -> None:
     members = dict(enumerate(peers(1)))
     stock = quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path, protocol="zab")
-    with pytest.raises(quorate.NodeStopped, match="does not run"):
+    with pytest.raises(quorate.NodeStopped, match="is not running"):
         stock.submit(Stock.add, "apples")
     for count in (20, 40):
         with stock:
@@ -401,17 +409,17 @@ def test_a_program_without_an_event_loop(tmp_path: Path, peers: Peers) -> None:
             assert (stock.query(Stock.count, "apples"), stock.leader) == (count, 0)
             with pytest.raises(SoldOut):
                 stock.submit(Stock.take, "apples", 100)
-            with pytest.raises(RuntimeError, match="runs already"):
+            with pytest.raises(RuntimeError, match="is already running"):
                 stock.start()
             with pytest.raises(quorate.CannotStart, match="another process"):
                 quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path).start()
 
 
-def test_threads_whose_calls_are_under_way_when_the_node_is_stopped_are_told(tmp_path: Path, peers: Peers) -> None:
+def test_blocked_threads_get_an_error_when_the_node_is_stopped(tmp_path: Path, peers: Peers) -> None:
     members = dict(enumerate(peers(1)))
     stock = quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path)
 
-    def until_it_stops(calls: threading.Semaphore) -> None:
+    def query_until_stopped(calls: threading.Semaphore) -> None:
         with pytest.raises((quorate.NodeStopped, quorate.Refused, quorate.OutcomeUnknown)):
             while True:
                 stock.query(Stock.count, "apples")
@@ -419,7 +427,7 @@ def test_threads_whose_calls_are_under_way_when_the_node_is_stopped_are_told(tmp
 
     for _ in range(3):
         calls = threading.Semaphore(0)
-        threads = [threading.Thread(target=until_it_stops, args=(calls,), daemon=True) for _ in range(12)]
+        threads = [threading.Thread(target=query_until_stopped, args=(calls,), daemon=True) for _ in range(12)]
         with stock:
             stock.wait_ready(30)
             for thread in threads:
@@ -431,89 +439,91 @@ def test_threads_whose_calls_are_under_way_when_the_node_is_stopped_are_told(tmp
             assert not thread.is_alive()
 
 
-def test_a_read_that_is_answered_while_the_node_stops() -> None:
-    class Group:
-        """Its reads are answered at once."""
+def test_read_that_completes_while_the_node_stops_succeeds() -> None:
+    class FakeGroup:
+        """A group that completes reads immediately."""
 
-        def read(self, freshness: Freshness, done: Callable[[Reading | None], None]) -> None:
-            done(Reading(freshness.level, 0, 1))
+        def read(self, freshness: ReadOptions, done: Callable[[ReadInfo | None], None]) -> None:
+            done(ReadInfo(freshness.level, 0, 1))
 
-    async def stopped() -> None:
-        door = CallerDoor(cast("Any", Group()), lambda: None, lambda leadership: None)
-        reading = asyncio.create_task(door.read(Freshness()))
+    async def scenario() -> None:
+        frontend = InProcessFrontend(cast("Any", FakeGroup()), lambda: None, lambda leadership: None)
+        read_task = asyncio.create_task(frontend.read(ReadOptions()))
         await asyncio.sleep(0)
-        await door.stop()
-        assert await reading
+        await frontend.stop()
+        assert await read_task
 
-    run(stopped())
+    run(scenario())
 
 
-def test_nodes_speak_tls_and_know_a_secret(tmp_path: Path, peers: Peers) -> None:
-    authority = Authority.create(tmp_path, "Stock", 1)
+def test_tls_and_shared_secret_work_and_are_validated(tmp_path: Path, peers: Peers) -> None:
+    authority = CertificateAuthority.create(tmp_path, "Stock", 1)
     (tmp_path / "secret").write_text("s" * 32)
     (tmp_path / "secret").chmod(0o600)
     members = dict(enumerate(peers(2)))
 
-    def one(node: int, **changes: Any) -> quorate.AsyncReplicated[Stock]:
+    def make_node(node: int, **changes: Any) -> quorate.AsyncReplicated[Stock]:
         certificate = authority.issue("node", str(node), ["127.0.0.1"], 1)
         tls = (certificate, certificate.with_suffix(".key"), tmp_path / "ca.pem")
-        given: dict[str, Any] = {"tls": tls, "secret_file": tmp_path / "secret", **changes}
-        return quorate.AsyncReplicated(Stock, node=node, members=members, data_dir=tmp_path / f"{node}", **given)
+        options: dict[str, Any] = {"tls": tls, "secret_file": tmp_path / "secret", **changes}
+        return quorate.AsyncReplicated(Stock, node=node, members=members, data_dir=tmp_path / f"{node}", **options)
 
-    async def shop() -> None:
-        async with one(0) as zero, one(1):
+    async def scenario() -> None:
+        async with make_node(0) as zero, make_node(1):
             await zero.wait_ready()
             assert await zero.submit(Stock.add, "apples", 3) == 3
-        with pytest.raises(quorate.CannotStart, match=r"node-1\.pem is for quorate://Stock/node/1"):
-            await one(0, tls=(tmp_path / "node-1.pem", tmp_path / "node-1.key", tmp_path / "ca.pem")).start()
+        with pytest.raises(quorate.CannotStart, match=r"node-1\.pem is issued to quorate://Stock/node/1"):
+            await make_node(0, tls=(tmp_path / "node-1.pem", tmp_path / "node-1.key", tmp_path / "ca.pem")).start()
         (tmp_path / "secret").write_text("short")
-        with pytest.raises(quorate.CannotStart, match="has 5 characters, and needs at least 32"):
-            await one(0).start()
+        with pytest.raises(quorate.CannotStart, match="has 5 characters, but needs at least 32"):
+            await make_node(0).start()
         (tmp_path / "secret").chmod(0o644)
-        with pytest.raises(quorate.CannotStart, match="every user of this machine can read"):
-            await one(0).start()
+        with pytest.raises(quorate.CannotStart, match="is accessible to every user of this machine"):
+            await make_node(0).start()
 
-    run(shop())
+    run(scenario())
 
 
-def test_what_cannot_start_says_why(tmp_path: Path, peers: Peers) -> None:
-    good: dict[str, Any] = {"node": 0, "members": dict(enumerate(peers(1))), "data_dir": tmp_path / "data"}
-    for changed, seen in (
-        ({"protocol": "chubby"}, "protocol 'chubby': there are "),
-        ({"members": {}}, "members has 0 nodes: there can be 1 to 9"),
+def test_startup_errors_state_their_reason(tmp_path: Path, peers: Peers) -> None:
+    valid_options: dict[str, Any] = {"node": 0, "members": dict(enumerate(peers(1))), "data_dir": tmp_path / "data"}
+    for overrides, message in (
+        ({"protocol": "chubby"}, "unknown protocol 'chubby': use one of "),
+        ({"members": {}}, "members has 0 nodes: it must have 1 to 9"),
         ({"node": 7}, "node 7 is not in members, which lists 0"),
-        ({"members": {0: "0.0.0.0:7000"}}, "cannot connect to that"),
+        ({"members": {0: "0.0.0.0:7000"}}, "cannot connect to a wildcard address"),
         ({"members": {0: "a:1", 1: "a:1"}}, "two of the members have the same address"),
         ({"admin": "here"}, 'admin = "here": must be "host:port"'),
         ({"election_timeout_ms": 1}, "election_timeout_ms = 1: must be at least 50"),
         ({"name": "two words"}, "name 'two words': must be 1 to 64 letters"),
-        ({"members": {0: "10.0.0.1:7000"}}, r"other machines can connect.* Give tls=\(cert, key, ca\)"),
+        ({"members": {0: "10.0.0.1:7000"}}, r"other machines can connect.* Pass tls=\(cert, key, ca\)"),
     ):
-        with pytest.raises(quorate.CannotStart, match=seen):
-            quorate.AsyncReplicated(Stock, **{**good, **changed})
+        with pytest.raises(quorate.CannotStart, match=message):
+            quorate.AsyncReplicated(Stock, **{**valid_options, **overrides})
 
-    async def twice() -> None:
-        async with quorate.AsyncReplicated(Stock, **good) as node:
-            with pytest.raises(RuntimeError, match="runs already"):
+    async def scenario() -> None:
+        async with quorate.AsyncReplicated(Stock, **valid_options) as node:
+            with pytest.raises(RuntimeError, match="is already running"):
                 await node.start()
             with pytest.raises(quorate.CannotStart, match=r"cannot be used: .*another process"):
-                await quorate.AsyncReplicated(Stock, **good).start()
+                await quorate.AsyncReplicated(Stock, **valid_options).start()
             with pytest.raises(quorate.CannotStart, match=r"cannot start: .*address already in use"):
-                await quorate.AsyncReplicated(Stock, **{**good, "data_dir": tmp_path / "other"}).start()
+                await quorate.AsyncReplicated(Stock, **{**valid_options, "data_dir": tmp_path / "other"}).start()
             await node.wait_ready()
-        with pytest.raises(quorate.CannotStart, match="made with the protocol raft, these settings say zab"):
-            await quorate.AsyncReplicated(Stock, **good, protocol="zab").start()
+        with pytest.raises(quorate.CannotStart, match="uses the protocol raft, but the configuration specifies zab"):
+            await quorate.AsyncReplicated(Stock, **valid_options, protocol="zab").start()
         with pytest.raises(quorate.CannotStart, match="belongs to cluster 'Stock', not 'Shop'"):
-            await quorate.AsyncReplicated(Stock, **good, name="Shop").start()
+            await quorate.AsyncReplicated(Stock, **valid_options, name="Shop").start()
         (tmp_path / "file").write_text("")
         with pytest.raises(quorate.CannotStart, match="cannot be used"):
-            await quorate.AsyncReplicated(Stock, **{**good, "data_dir": tmp_path / "file"}).start()
+            await quorate.AsyncReplicated(Stock, **{**valid_options, "data_dir": tmp_path / "file"}).start()
 
-    run(twice())
+    run(scenario())
 
 
-def test_a_snapshot_that_does_not_fit_the_class_is_no_damage(tmp_path: Path, peers: Peers) -> None:
+def test_incompatible_snapshot_is_not_treated_as_corruption(tmp_path: Path, peers: Peers) -> None:
     class Texts(Stock):
+        """A version of `Stock` whose declared types do not match the existing snapshot."""
+
         items: dict[str, str]  # type: ignore[assignment]
 
     members = dict(enumerate(peers(1)))
@@ -523,39 +533,41 @@ def test_a_snapshot_that_does_not_fit_the_class_is_no_damage(tmp_path: Path, pee
             machine, node=0, members=members, data_dir=tmp_path, name="shop", snapshot_threshold_bytes=1 << 18
         )
 
-    async def shop() -> None:
+    async def scenario() -> None:
         async with node_with(Stock) as node:
             while not node.status()["groups"] or not node.status()["groups"][0]["snapshot_index"]:
                 await node.submit(Stock.add, "x" * 50_000)
         with pytest.raises(
-            quorate.StateMachineFailed, match="a snapshot does not fit Texts: Expected `str`, got `int`"
+            quorate.StateMachineFailed, match="a snapshot is incompatible with Texts: Expected `str`, got `int`"
         ):
             await node_with(Texts).start()
         async with node_with(Stock) as node:
             assert await node.query(lambda stock: sum(stock.items.values())) > 0
 
-    run(shop())
+    run(scenario())
 
 
-def test_a_state_that_cannot_be_written_is_told_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unserializable_state_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     class Careless(Stock):
+        """Has a command that stores a value that cannot be serialized."""
+
         @quorate.command
         def spoil(self) -> None:
             self.items["spoilt"] = object()  # type: ignore[assignment]
 
-    async def shop() -> None:
+    async def scenario() -> None:
         with caplog.at_level(logging.ERROR, "quorate"):
             async with quorate.embedded_cluster(Careless, nodes=1, snapshot_threshold_bytes=1 << 18) as (node,):
                 with pytest.raises(quorate.InvalidState, match=r"got `object` - at `items\['spoilt'\]`"):
                     await node.submit(Careless.spoil)
-                while "the state of Careless cannot be written" not in caplog.text:
+                while "the state of Careless cannot be serialized" not in caplog.text:
                     await node.submit(Careless.add, "x" * 50_000)
                 assert await node.submit(Careless.add, "apples") == 1
 
-    run(shop())
+    run(scenario())
 
 
-def assert_free(*addresses: str) -> None:
+def assert_ports_free(*addresses: str) -> None:
     for address in addresses:
         host, _, port = address.rpartition(":")
         socket.create_server((host, int(port))).close()
@@ -568,20 +580,20 @@ def test_interrupted_start_releases_ports_and_data(tmp_path: Path, peers: Peers,
 
     async def interrupt_at_each_step() -> None:
         for steps in itertools.count(1):
-            starting = asyncio.ensure_future(stock.start())
+            start_task = asyncio.ensure_future(stock.start())
             for _ in range(steps):
                 await asyncio.sleep(0)
-            if starting.done():
-                await starting
+            if start_task.done():
+                await start_task
                 await stock.stop()
                 return
             if how == "cancel":
-                starting.cancel()
+                start_task.cancel()
             else:
                 await stock.stop()
             with contextlib.suppress(asyncio.CancelledError, quorate.NodeStopped):
-                await starting
-            assert_free(peer, admin)
+                await start_task
+            assert_ports_free(peer, admin)
 
     run(interrupt_at_each_step())
 
@@ -606,6 +618,6 @@ def test_ctrl_c_stops_a_blocking_node_that_is_starting(
             stock.start()
     finally:
         signal.signal(signal.SIGINT, previous)
-    assert_free(peer)
+    assert_ports_free(peer)
     with stock:
-        stock.wait_ready(LIMIT_S)
+        stock.wait_ready(TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Classes in the simulator: a right one under all faults on each protocol, and bugs that users write."""
+"""Tests for user classes in the simulator: a correct class passes under all faults, and typical bugs are caught."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.simulation.user_code import Failed
 from tests.support.simulation.user_code import simulate as simulate_to_fail
 
 
-async def shop(world: ClientWorld) -> None:
+async def add_and_take(world: ClientWorld) -> None:
     async with CommandClient(Stock, world) as stock:
         while not world.stopping:
             try:
@@ -37,28 +37,31 @@ async def shop(world: ClientWorld) -> None:
             await asyncio.sleep(world.random.uniform(0.0, 0.1))
 
 
-async def count(world: ClientWorld) -> None:
+async def read_final_count(world: ClientWorld) -> None:
     async with CommandClient(Stock, world) as stock:
         with world.history.operation("count") as operation:
             operation.ok(await stock.query(Stock.count, "apples"))
 
 
-def nothing_is_made_or_lost(operations: Sequence[Operation]) -> Iterator[str]:
+def check_conservation(operations: Sequence[Operation]) -> Iterator[str]:
     change = {"add": 2, "take": -3, "count": 0}
-    known = sum(change[each.f] for each in operations if each.returned_at is not None)
-    in_doubt = [change[each.f] for each in operations if each.returned_at is None]
-    least, most = known + sum(min(it, 0) for it in in_doubt), known + sum(max(it, 0) for it in in_doubt)
-    (counted,) = (each.result for each in operations if each.f == "count")
-    if not (isinstance(counted, int) and max(least, 0) <= counted <= most):
-        yield f"there are {counted} apples: there should be {least} to {most}"
+    known = sum(change[operation.f] for operation in operations if operation.returned_at is not None)
+    in_doubt = [change[operation.f] for operation in operations if operation.returned_at is None]
+    minimum, maximum = (
+        known + sum(min(delta, 0) for delta in in_doubt),
+        known + sum(max(delta, 0) for delta in in_doubt),
+    )
+    (counted,) = (operation.result for operation in operations if operation.f == "count")
+    if not (isinstance(counted, int) and max(minimum, 0) <= counted <= maximum):
+        yield f"counted {counted} apples, expected {minimum} to {maximum}"
 
 
 @pytest.mark.parametrize("protocol", ["paxos", *thorough("raft", "zab")])
-def test_a_class_passes_under_all_faults(simulate: Simulate, protocol: str) -> None:
+def test_correct_class_passes_under_all_faults(simulate: Simulate, protocol: str) -> None:
     coverage = simulate(
-        client=shop,
-        finish=count,
-        check=nothing_is_made_or_lost,
+        client=add_and_take,
+        finish=read_final_count,
+        check=check_conservation,
         state_machine=Stock,
         protocol=protocol,
         seeds=1,
@@ -67,27 +70,31 @@ def test_a_class_passes_under_all_faults(simulate: Simulate, protocol: str) -> N
     assert coverage["add"] and coverage["take"] and coverage["sold out"]
 
 
-class Moody(Stock):
+class Nondeterministic(Stock):
+    """Uses randomness in a command, so its replicas diverge."""
+
     @quorate.command
     def add(self, item: str, count: int = 1) -> int:
         return super().add(item, random.choice([count, count + 1]))
 
 
 class Breaking(Stock):
+    """Raises an unexpected exception in a command."""
+
     @quorate.command
     def take(self, item: str, count: int) -> int:
         return 1 // 0
 
 
 @pytest.mark.parametrize(
-    ("machine", "check", "seen"),
+    ("machine", "check", "message"),
     [
-        (Moody, "state machine agreement", "gives b'"),
+        (Nondeterministic, "state machine agreement", "returned b'"),
         (Breaking, "state machine failed", r"Breaking.take('apples', 3) raised ZeroDivisionError"),
     ],
 )
-def test_a_wrong_class_is_caught(machine: type[Stock], check: str, seen: str) -> None:
+def test_buggy_class_is_caught(machine: type[Stock], check: str, message: str) -> None:
     with pytest.raises(Failed) as failed:
-        simulate_to_fail()(shop, state_machine=machine, seeds=1, duration_s=3, faults="none", shrink_tries=0)
+        simulate_to_fail()(add_and_take, state_machine=machine, seeds=1, duration_s=3, faults="none", shrink_tries=0)
     assert f"check    {check}" in str(failed.value)
-    assert seen in str(failed.value)
+    assert message in str(failed.value)

@@ -1,4 +1,4 @@
-"""`quorate.Server`, with real clients of both kinds."""
+"""Tests for `quorate.Server` with real etcd and ZooKeeper clients."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
 from quorate.wire.etcd import messages
 
-LIMIT_S = 30
+TIMEOUT_S = 30
 
 
 @contextmanager
 def zookeeper_client(address: str) -> Iterator[KazooClient]:
     client = KazooClient(address)
-    client.start(LIMIT_S)
+    client.start(TIMEOUT_S)
     try:
         yield client
     finally:
@@ -52,17 +52,17 @@ def test_zookeeper_session_timeout_is_at_least_four_seconds_by_default() -> None
         assert asyncio.run(granted_ms(server.zookeeper)) == 4_000
 
 
-def test_clients_of_both_kinds_are_served() -> None:
+def test_etcd_and_zookeeper_clients_are_served() -> None:
     with quorate.Server() as server:
         with quorate.Client(server.address) as client:
             client.put("a", "1")
-            found = client.get("a")
-            assert found is not None and found.value == b"1"
+            entry = client.get("a")
+            assert entry is not None and entry.value == b"1"
         with zookeeper_client(server.zookeeper) as client:
             assert client.create("/a", b"1") == "/a"
 
 
-def test_a_program_on_an_event_loop_can_use_it() -> None:
+def test_server_is_an_async_context_manager() -> None:
     async def use() -> None:
         async with quorate.Server() as server, EtcdClient([server.address], Random(1)) as client:
             put = await client.put(messages.PutRequest(key=b"a", value=b"1"))
@@ -71,7 +71,7 @@ def test_a_program_on_an_event_loop_can_use_it() -> None:
     asyncio.run(use())
 
 
-def test_expired_sessions_take_their_keys_along_and_watchers_are_told() -> None:
+def test_expire_sessions_deletes_leased_keys_and_notifies_watchers() -> None:
     async def use(server: quorate.Server) -> None:
         async with EtcdClient([server.address], Random(1)) as client:
             lease = (await client.lease_grant(messages.LeaseGrantRequest(TTL=3600))).ID
@@ -86,14 +86,14 @@ def test_expired_sessions_take_their_keys_along_and_watchers_are_told() -> None:
                 assert [event.type for event in response.events] == [messages.Event.DELETE]
                 break
             assert (await client.keep_alive(lease)).TTL == 0
-            later = (await client.lease_grant(messages.LeaseGrantRequest(TTL=3600))).ID
-            assert (await client.keep_alive(later)).TTL == 3600
+            new_lease = (await client.lease_grant(messages.LeaseGrantRequest(TTL=3600))).ID
+            assert (await client.keep_alive(new_lease)).TTL == 3600
 
     with quorate.Server() as server:
         asyncio.run(use(server))
 
 
-def test_a_client_of_zookeeper_whose_session_expires_hears_of_it() -> None:
+def test_zookeeper_client_is_notified_of_session_expiry() -> None:
     with quorate.Server() as server, zookeeper_client(server.zookeeper) as client:
         lost = threading.Event()
         client.add_listener(lambda state: lost.set() if state == KazooState.LOST else None)
@@ -101,10 +101,10 @@ def test_a_client_of_zookeeper_whose_session_expires_hears_of_it() -> None:
         server.expire_sessions()
         with zookeeper_client(server.zookeeper) as other:
             assert other.exists("/held") is None
-        assert lost.wait(LIMIT_S)
+        assert lost.wait(TIMEOUT_S)
 
 
-def test_it_goes_on_with_its_data_at_the_same_addresses() -> None:
+def test_restart_keeps_data_and_addresses() -> None:
     server = quorate.Server()
     with pytest.raises(quorate.NodeStopped, match="has not been started"):
         _ = server.address
@@ -118,7 +118,7 @@ def test_it_goes_on_with_its_data_at_the_same_addresses() -> None:
             assert client_of_another.get("a") is None
 
 
-def test_data_in_a_folder_outlives_the_server(tmp_path: Path) -> None:
+def test_data_directory_persists_across_servers(tmp_path: Path) -> None:
     for count in range(3):
         with quorate.Server(tmp_path / "data") as server, quorate.Client(server.address) as client:
             assert len([*client.scan("")]) == count
@@ -127,11 +127,11 @@ def test_data_in_a_folder_outlives_the_server(tmp_path: Path) -> None:
                 quorate.Server(tmp_path / "data").start()
 
 
-def test_ports_may_be_chosen_and_a_taken_one_is_named() -> None:
-    with closing(socket.socket()) as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
+def test_port_can_be_chosen_and_port_in_use_is_reported() -> None:
+    with closing(socket.socket()) as busy_socket:
+        busy_socket.bind(("127.0.0.1", 0))
+        busy_socket.listen()
+        port = busy_socket.getsockname()[1]
         for server in (quorate.Server(port=port), quorate.Server(zookeeper_port=port)):
             with pytest.raises(quorate.CannotStart, match=rf"{port}\D.*in use"):
                 server.start()
@@ -139,7 +139,7 @@ def test_ports_may_be_chosen_and_a_taken_one_is_named() -> None:
         assert port_of(server.address) == port
 
 
-def test_a_server_that_fails_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_raises_error_that_crashed_server(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(file: MemoryFile) -> None:
         raise OSError("broken")
 
@@ -152,24 +152,24 @@ def test_a_server_that_fails_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(quorate.NodeStopped, match="broken"):
         server.stop()
     server.stop()
-    with pytest.raises(quorate.NodeStopped, match="does not run"):
+    with pytest.raises(quorate.NodeStopped, match="is not running"):
         server.expire_sessions()
 
 
-def test_it_leaves_the_process_as_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_leaves_process_state_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def state() -> object:
         handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
         return handlers, gc.get_threshold(), gc.get_freeze_count(), logging.root.handlers
 
     monkeypatch.chdir(tmp_path)
     with quorate.Server():
-        """What is imported late is there now."""
-    before, threads, files = state(), set(threading.enumerate()), len(os.listdir("/dev/fd"))
+        """Start a server once so that lazy imports do not affect the comparison."""
+    before, threads, open_files = state(), set(threading.enumerate()), len(os.listdir("/dev/fd"))
     with quorate.Server() as server, quorate.Server("data"), zookeeper_client(server.zookeeper) as client:
         client.create("/a")
     assert state() == before
-    # Threads and files that earlier tests left may end meanwhile.
-    assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= files
+    # Threads and files left over from earlier tests may be closed in the meantime.
+    assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= open_files
     assert os.listdir() == ["data"]
 
 
@@ -183,8 +183,8 @@ def production_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_client_without_an_address_uses_the_fixture(
     production_environment: None, quorate_server: quorate.Server
 ) -> None:
-    with quorate.Client() as bare, quorate.Client(quorate_server.address) as explicit:
-        bare.put("key", "value")
+    with quorate.Client() as default_client, quorate.Client(quorate_server.address) as explicit:
+        default_client.put("key", "value")
         assert explicit.get("key") is not None
     with pytest.raises(ValueError, match="pass an address to Objects"):
         quorate.Objects()
@@ -192,11 +192,13 @@ def test_client_without_an_address_uses_the_fixture(
 
 def test_client_without_an_address_uses_the_server_of_a_test_case(production_environment: None) -> None:
     class Case(ServerTestCase):
+        """A test case that creates a client without an address."""
+
         def runTest(self) -> None:
             with self.assertRaisesRegex(ValueError, "use self.server"):
                 quorate.Client()
-            with quorate.Client(self.server.address) as explicit, quorate.Client() as bare:
-                bare.put("key", "value")
+            with quorate.Client(self.server.address) as explicit, quorate.Client() as default_client:
+                default_client.put("key", "value")
                 assert explicit.get("key") is not None
 
     result = unittest.TestResult()
@@ -210,7 +212,7 @@ def test_lock_is_not_held_once_expire_sessions_returns(quorate_server: quorate.S
         async with quorate.AsyncClient(quorate_server.address) as client:
             with pytest.raises(quorate.LockLost):
                 async with client.lock("printer") as lock:
-                    quorate_server.expire_sessions()  # blocks this loop, so the client cannot have read an event
+                    quorate_server.expire_sessions()  # This blocks the loop, so the client cannot have read an event.
                     held.append(lock.held)
 
     held: list[bool] = []
@@ -227,5 +229,5 @@ def test_cancelled_start_stops_the_server() -> None:
                 pytest.fail("the start was not cancelled")
 
     asyncio.run(cancel_start())
-    with pytest.raises(quorate.NodeStopped, match="does not run"):
+    with pytest.raises(quorate.NodeStopped, match="is not running"):
         server.expire_sessions()

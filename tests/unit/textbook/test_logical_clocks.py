@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quorate.textbook.logical_clocks import LamportClock, LamportStamp, Order, VectorClock
+from quorate.textbook.logical_clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
 
 PROCESSES = ("p", "q", "r", "s")
 
@@ -99,11 +99,11 @@ def test_vector_order_is_exactly_happens_before(steps: list[Step]) -> None:
     for a in range(len(steps)):
         for b in range(len(steps)):
             if a == b:
-                expected = Order.EQUAL
+                expected = CausalOrder.EQUAL
             elif before[a][b]:
-                expected = Order.BEFORE
+                expected = CausalOrder.BEFORE
             else:
-                expected = Order.AFTER if before[b][a] else Order.CONCURRENT
+                expected = CausalOrder.AFTER if before[b][a] else CausalOrder.CONCURRENT
             assert vectors[a].compare(vectors[b]) is expected
 
 
@@ -124,7 +124,7 @@ def test_lamport_numbers_alone_cannot_tell_concurrency() -> None:
     """The run of the essay's warning: 1 < 2, and still the events are concurrent."""
     steps = [Step("p", None), Step("q", None), Step("q", None)]
     assert lamport_stamps(steps)[0].time < lamport_stamps(steps)[2].time
-    assert vector_clocks(steps)[0].compare(vector_clocks(steps)[2]) is Order.CONCURRENT
+    assert vector_clocks(steps)[0].compare(vector_clocks(steps)[2]) is CausalOrder.CONCURRENT
 
 
 def test_a_receipt_goes_past_the_sender_or_just_ahead() -> None:
@@ -135,7 +135,7 @@ def test_a_receipt_goes_past_the_sender_or_just_ahead() -> None:
 
 
 counts = st.dictionaries(st.sampled_from(PROCESSES), st.integers(0, 3))
-MIRROR = {Order.BEFORE: Order.AFTER, Order.AFTER: Order.BEFORE}
+MIRROR = {CausalOrder.BEFORE: CausalOrder.AFTER, CausalOrder.AFTER: CausalOrder.BEFORE}
 
 
 @given(counts, counts, counts)
@@ -144,11 +144,14 @@ def test_vector_clocks_are_a_lattice(first: dict[str, int], second: dict[str, in
     assert a.merge(b) == b.merge(a)
     assert a.merge(b).merge(c) == a.merge(b.merge(c))
     assert a.merge(a) == a
-    assert a.compare(a.merge(b)) in (Order.BEFORE, Order.EQUAL)
-    if b.compare(c) in (Order.BEFORE, Order.EQUAL) and a.compare(c) in (Order.BEFORE, Order.EQUAL):
-        assert a.merge(b).compare(c) in (Order.BEFORE, Order.EQUAL)
+    assert a.compare(a.merge(b)) in (CausalOrder.BEFORE, CausalOrder.EQUAL)
+    if b.compare(c) in (CausalOrder.BEFORE, CausalOrder.EQUAL) and a.compare(c) in (
+        CausalOrder.BEFORE,
+        CausalOrder.EQUAL,
+    ):
+        assert a.merge(b).compare(c) in (CausalOrder.BEFORE, CausalOrder.EQUAL)
     assert b.compare(a) is MIRROR.get(a.compare(b), a.compare(b))
-    assert (a.compare(b) is Order.EQUAL) == (a == b)
+    assert (a.compare(b) is CausalOrder.EQUAL) == (a == b)
 
 
 @given(counts)

@@ -1,4 +1,4 @@
-"""Our own messages beside those that protobuf's compiler makes of `etcd.proto`: same bytes, same values."""
+"""Tests that our etcd messages have the same bytes and values as those generated from `etcd.proto`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from quorate.wire.etcd import messages, protobuf
 from quorate.wire.etcd.messages import Compare, KeyValue, MalformedMessage, PutRequest, RangeResponse, TxnRequest
 
 BEYOND_ETCD_PROTO = {"AuthenticateRequest", "AuthenticateResponse"}
-"""No server of ours takes them: `test_etcd_users` shows them to etcd."""
+"""These messages are left out of the comparison. `tests/unit/client/etcd/test_tls_and_auth.py` checks them against a
+real etcd.
+"""
 NAMES = sorted(set(messages.__all__) - BEYOND_ETCD_PROTO - {"MalformedMessage"})
 
-PATIENT = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
-SIZES = {
+NO_DEADLINE = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+SCALAR_STRATEGIES = {
     FieldDescriptor.TYPE_INT64: st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(-2, 300),
     FieldDescriptor.TYPE_UINT64: st.integers(0, (1 << 64) - 1) | st.integers(0, 300),
     FieldDescriptor.TYPE_BOOL: st.booleans(),
@@ -30,22 +32,22 @@ SIZES = {
 
 def values(field: FieldDescriptor, depth: int) -> st.SearchStrategy[Any]:
     if field.message_type is not None:
-        one: st.SearchStrategy[Any] = pairs(field.message_type.name, depth - 1)
+        element: st.SearchStrategy[Any] = pairs(field.message_type.name, depth - 1)
     elif field.enum_type is not None:
-        one = st.sampled_from([value.number for value in field.enum_type.values])
+        element = st.sampled_from([value.number for value in field.enum_type.values])
     else:
-        one = SIZES[field.type]
-    return st.lists(one, max_size=2) if field.is_repeated else one
+        element = SCALAR_STRATEGIES[field.type]
+    return st.lists(element, max_size=2) if field.is_repeated else element
 
 
 @st.composite
 def pairs(draw: st.DrawFn, name: str, depth: int = 2) -> tuple[Any, ProtobufMessage]:
-    """The same message in both ways, with its fields named in any order."""
+    """Generate one message in both implementations, with its fields passed in any order."""
     descriptor = pb.DESCRIPTOR.message_types_by_name[name]
     fields = [field for field in descriptor.fields if depth or field.message_type is None]
     chosen = draw(st.lists(st.sampled_from(fields), unique_by=lambda field: field.name)) if fields else []
     ours: dict[str, Any] = {}
-    theirs: dict[str, Any] = {}
+    reference: dict[str, Any] = {}
     oneofs = set()
     for field in chosen:
         if field.containing_oneof is not None:
@@ -54,43 +56,46 @@ def pairs(draw: st.DrawFn, name: str, depth: int = 2) -> tuple[Any, ProtobufMess
             oneofs.add(field.containing_oneof.name)
         value = draw(values(field, depth))
         if field.message_type is None:
-            ours[field.name] = theirs[field.name] = value
+            ours[field.name] = reference[field.name] = value
         elif field.is_repeated:
-            ours[field.name], theirs[field.name] = [one for one, _ in value], [other for _, other in value]
+            ours[field.name], reference[field.name] = (
+                [our_item for our_item, _ in value],
+                [reference_item for _, reference_item in value],
+            )
         else:
-            ours[field.name], theirs[field.name] = value
-    return getattr(messages, name)(**ours), getattr(pb, name)(**theirs)
+            ours[field.name], reference[field.name] = value
+    return getattr(messages, name)(**ours), getattr(pb, name)(**reference)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_both_write_the_same_bytes_and_read_each_other(name: str) -> None:
-    @settings(PATIENT, max_examples=30)
+def test_encoding_and_decoding_match_protobuf(name: str) -> None:
+    @settings(NO_DEADLINE, max_examples=30)
     @given(pairs(name))
     def check(pair: tuple[Any, Any]) -> None:
-        ours, theirs = pair
+        ours, reference = pair
         data = ours.SerializeToString()
-        assert data == theirs.SerializeToString(deterministic=True)
+        assert data == reference.SerializeToString(deterministic=True)
         assert type(ours).FromString(data) == ours
-        assert_same(type(ours).FromString(data), theirs)
+        assert_same(type(ours).FromString(data), reference)
 
     check()
 
 
-def assert_same(ours: Any, theirs: Any) -> None:
-    """Every field, also those that are not there."""
-    for field in theirs.DESCRIPTOR.fields:
-        one, other = getattr(ours, field.name), getattr(theirs, field.name)
+def assert_same(ours: Any, reference: Any) -> None:
+    """Assert that all fields are equal, including the absent ones."""
+    for field in reference.DESCRIPTOR.fields:
+        value, reference_value = getattr(ours, field.name), getattr(reference, field.name)
         if field.has_presence:
-            assert ours.HasField(field.name) == theirs.HasField(field.name)
+            assert ours.HasField(field.name) == reference.HasField(field.name)
         if field.message_type is None:
-            assert one == (list(other) if field.is_repeated else other)
+            assert value == (list(reference_value) if field.is_repeated else reference_value)
         elif field.is_repeated:
-            for item, its_twin in zip(one, other, strict=True):
-                assert_same(item, its_twin)
-        elif theirs.HasField(field.name):
-            assert_same(one, other)
+            for item, reference_item in zip(value, reference_value, strict=True):
+                assert_same(item, reference_item)
+        elif reference.HasField(field.name):
+            assert_same(value, reference_value)
         else:
-            assert one == type(one)()
+            assert value == type(value)()
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -100,41 +105,43 @@ def test_enums_have_the_same_values(name: str) -> None:
             assert getattr(getattr(messages, name), value.name) == value.number
 
 
-@PATIENT
+@NO_DEADLINE
 @given(st.binary(max_size=60), st.sampled_from(["RangeResponse", "TxnResponse", "WatchResponse", "StatusResponse"]))
-def test_any_bytes_are_read_or_refused(data: bytes, name: str) -> None:
+def test_arbitrary_bytes_decode_or_raise_malformed_message(data: bytes, name: str) -> None:
     try:
         getattr(messages, name).FromString(data)
     except MalformedMessage:
         return
 
 
-@PATIENT
+@NO_DEADLINE
 @given(pairs("RangeResponse"), st.data())
-def test_a_message_that_was_cut_is_refused_or_another(pair: tuple[Any, Any], data: st.DataObject) -> None:
-    whole = pair[0].SerializeToString()
-    size = data.draw(st.integers(0, len(whole)))
-    if size == len(whole):
+def test_truncated_message_is_handled_as_in_protobuf(pair: tuple[Any, Any], data: st.DataObject) -> None:
+    encoded = pair[0].SerializeToString()
+    size = data.draw(st.integers(0, len(encoded)))
+    if size == len(encoded):
         return
     try:
-        pb.RangeResponse.FromString(whole[:size])
+        pb.RangeResponse.FromString(encoded[:size])
     except Exception:
         with pytest.raises(MalformedMessage):
-            RangeResponse.FromString(whole[:size])
+            RangeResponse.FromString(encoded[:size])
     else:
-        assert_same(RangeResponse.FromString(whole[:size]), pb.RangeResponse.FromString(whole[:size]))
+        assert_same(RangeResponse.FromString(encoded[:size]), pb.RangeResponse.FromString(encoded[:size]))
 
 
 def test_unknown_fields_are_skipped() -> None:
-    class Later(protobuf.Message):
+    class NewerMessage(protobuf.Message):
+        """A message from a newer schema, with fields that `KeyValue` does not have."""
+
         key: bytes = protobuf.octets(1)
         number: int = protobuf.int64(90)
         name: str = protobuf.text(91)
         inner: KeyValue = protobuf.message(92, KeyValue)
 
-    later = Later(key=b"k", number=-1, name="n" * 200, inner=KeyValue(key=b"i")).SerializeToString()
-    fixed = b"\x99\x06" + b"8" * 8 + b"\x9d\x06" + b"4" * 4  # numbers of a fixed width, field 99
-    assert KeyValue.FromString(fixed + later + b"\x28\x01") == KeyValue.FromString(later) == KeyValue(key=b"k")
+    newer = NewerMessage(key=b"k", number=-1, name="n" * 200, inner=KeyValue(key=b"i")).SerializeToString()
+    fixed = b"\x99\x06" + b"8" * 8 + b"\x9d\x06" + b"4" * 4  # Fixed-width numbers in field 99.
+    assert KeyValue.FromString(fixed + newer + b"\x28\x01") == KeyValue.FromString(newer) == KeyValue(key=b"k")
 
 
 @pytest.mark.parametrize(
@@ -144,13 +151,13 @@ def test_unknown_fields_are_skipped() -> None:
         b"\x80" * 12,
     ],
 )
-def test_malformed_bytes_are_refused(data: bytes) -> None:
+def test_malformed_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(MalformedMessage, match=r"KeyValue|ten bytes|wire type"):
         KeyValue.FromString(data)
 
 
-def test_nothing_wrong_is_sent() -> None:
-    with pytest.raises(TypeError, match="PutRequest has no size"):
+def test_invalid_field_names_and_values_raise() -> None:
+    with pytest.raises(TypeError, match="PutRequest has no field size"):
         PutRequest(key=b"k", size=1).SerializeToString()  # type: ignore[call-arg]
     with pytest.raises(TypeError):
         PutRequest(key="k").SerializeToString()  # type: ignore[arg-type]
@@ -158,7 +165,7 @@ def test_nothing_wrong_is_sent() -> None:
         PutRequest(lease=1 << 64).SerializeToString()
 
 
-def test_what_is_absent_reads_as_empty() -> None:
+def test_absent_fields_read_as_defaults() -> None:
     compare = Compare(create_revision=0)
     assert compare.HasField("create_revision")
     assert not compare.HasField("version")

@@ -1,3 +1,5 @@
+"""Tests for encoding and decoding ZooKeeper's Jute records."""
+
 from __future__ import annotations
 
 import contextlib
@@ -10,7 +12,7 @@ from hypothesis import strategies as st
 from quorate.wire.zookeeper import protocol
 from quorate.wire.zookeeper.jute import NULL, JuteError, Reader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
-    AccessRule,
+    AclEntry,
     AuthPacket,
     ConnectRequest,
     ConnectResponse,
@@ -43,7 +45,7 @@ RECORDS: list[tuple[Callable[[Reader], object], object, bytes]] = [
         ConnectResponse(6000, 7, b"p" * 16),
         WatcherEvent(3, b"/a"),
         Stat(1, 2, 3, 4, 5, -6, 7, 8, 9, 10, 11),
-        AccessRule(31, b"world", b"anyone"),
+        AclEntry(31, b"world", b"anyone"),
         PathAndWatch(b"/a", True),
         AuthPacket(b"digest", b"user:password"),
         PathAndMode(b"/a", 1),
@@ -52,7 +54,7 @@ RECORDS: list[tuple[Callable[[Reader], object], object, bytes]] = [
 RECORDS += [
     (decode_set_watches, WATCHES, WATCHES.encode(Op.SET_WATCHES)),
     (decode_set_watches2, WATCHES2, WATCHES2.encode(Op.SET_WATCHES2)),
-    (read_acl, protocol.ANYONE, protocol.pack_acl(protocol.ANYONE)),
+    (read_acl, protocol.OPEN_ACL_UNSAFE, protocol.pack_acl(protocol.OPEN_ACL_UNSAFE)),
     (
         read_multi_results,
         [protocol.MultiResult(Op.DELETE), protocol.MultiResult(Op.ERROR, -101)],
@@ -65,23 +67,23 @@ RECORDS += [
 
 
 @pytest.mark.parametrize(("decode", "value", "data"), RECORDS)
-def test_record_comes_back(decode: Callable[[Reader], object], value: object, data: bytes) -> None:
+def test_record_round_trips(decode: Callable[[Reader], object], value: object, data: bytes) -> None:
     reader = Reader(data)
     assert decode(reader) == value
-    assert reader.left() == 0
+    assert reader.remaining() == 0
 
 
 @pytest.mark.parametrize(("decode", "value", "data"), RECORDS)
-def test_truncated_record_is_refused(decode: Callable[[Reader], object], value: object, data: bytes) -> None:
+def test_truncated_record_is_rejected(decode: Callable[[Reader], object], value: object, data: bytes) -> None:
     for size in range(len(data)):
         if decode in (ConnectRequest.decode, ConnectResponse.decode) and size == len(data) - 1:
-            continue  # the older form, without readOnly
+            continue  # This is the valid older format, without `readOnly`.
         with pytest.raises(JuteError):
             decode(Reader(data[:size]))
 
 
 @given(st.binary(max_size=200), st.sampled_from([decode for decode, _, _ in RECORDS]))
-def test_random_bytes_raise_nothing_but_jute_errors(data: bytes, decode: Callable[[Reader], object]) -> None:
+def test_random_bytes_raise_only_jute_errors(data: bytes, decode: Callable[[Reader], object]) -> None:
     with contextlib.suppress(JuteError):
         decode(Reader(data))
 
@@ -92,8 +94,8 @@ def test_connect_request_without_read_only_flag() -> None:
     assert ConnectRequest.decode(Reader(request.encode())) == request
 
 
-def test_known_bytes_of_a_connect_request() -> None:
-    # As kazoo 2.10 sends it for a new session of 10 s.
+def test_connect_request_encoding_matches_kazoo() -> None:
+    # kazoo 2.10 sends these bytes for a new session with a timeout of 10 s.
     sent = bytes.fromhex("00000000" + "00" * 8 + "00002710" + "00" * 8 + "00000010" + "00" * 16 + "00")
     assert ConnectRequest(0, 10_000, 0, bytes(16)).encode() == sent
 
@@ -114,11 +116,11 @@ def test_error_names_what_was_expected_and_found() -> None:
         Reader(b"\xff\xff\xff\xfe").string("path")
 
 
-def test_huge_count_is_refused_before_anything_is_made() -> None:
+def test_huge_count_is_rejected_before_allocation() -> None:
     with pytest.raises(JuteError, match="count of paths"):
         Reader(b"\x7f\xff\xff\xff" + bytes(100)).strings("paths")
 
 
 @given(st.lists(st.binary(max_size=5)))
-def test_strings_come_back(values: list[bytes]) -> None:
+def test_string_list_round_trips(values: list[bytes]) -> None:
     assert Reader(pack_strings(values)).strings("values") == values

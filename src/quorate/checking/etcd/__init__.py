@@ -1,13 +1,14 @@
-"""The promise of etcd's API, checked on what clients saw: keys, transactions, watches, leases, locks.
+"""Checks client histories against etcd's API guarantees for keys, transactions, watches, leases and locks.
 
-Everything hangs on the revision.  Each change of the keyspace has one of its own, without gaps, and the header of every
-answer says up to which revision the answering member had applied them.  So an answer is not "some recent state" but the
-state as of one known revision, and it is either the right one or not: no search is needed.
+The checks rely on revisions. Every change to the keyspace has its own revision, without gaps, and every response header
+reports the revision that the responding member had applied. A response therefore describes the state at one known
+revision and can be verified without a search.
 
-The order of all changes is put together of what clients know: a write that was answered says at which revision it was
-done, and a watch of the whole keyspace says what happened at every other one.  Each of those must have exactly one
-cause: a write of unknown outcome, whose values nobody else writes, or the end of a lease, which takes all of its keys.
-Then every answer is held against a plain model of the keyspace (`model`) as of its revision, field by field.
+The sequence of changes is reconstructed from what the clients observed. An acknowledged write reports its revision, and
+a watch on the whole keyspace supplies the events of all other revisions. Each of those must have exactly one cause:
+either a write with an unknown outcome, identified by its unique values, or the end of a lease, which deletes all of its
+keys. Every response is then compared, field by field, with a simple reference model (`model`) at its revision.
 
-Times are true times: a client's clock plays no part.  `promise.findings` runs all checks.
+All times are the simulator's true time, so client clocks do not matter. Read `check` first: `find_violations` runs all
+the checks.
 """

@@ -1,32 +1,42 @@
-"""All checks of the promise of etcd's API at once."""
+"""Entry point that runs all checks of etcd's API guarantees on a history."""
 
 from __future__ import annotations
 
 from quorate.checking.etcd.leases import check_leases
 from quorate.checking.etcd.locks import check_locks
-from quorate.checking.etcd.order import rebuild
-from quorate.checking.etcd.records import Finding, History
-from quorate.checking.etcd.responses import check_answers, check_connections, check_real_time, check_refusals
-from quorate.checking.etcd.revision_bounds import Evidence
+from quorate.checking.etcd.order import rebuild_order
+from quorate.checking.etcd.records import EtcdViolation, History
+from quorate.checking.etcd.responses import check_connections, check_errors, check_real_time, check_responses
+from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.checking.etcd.watches import check_watches
 
 
-def findings(history: History) -> list[Finding]:
-    """Everything that contradicts the promise, the earliest first; empty where it was kept.
+def find_violations(history: History) -> list[EtcdViolation]:
+    """Check a history against etcd's API guarantees.
 
-    There must be a watch of the whole keyspace from revision 1 on that came to the end, or writes of unknown outcome
-    are found to be holes in the order.
+    Args:
+        history: A finished history. It must include a watch on the whole keyspace from revision 1 to the last revision.
+            Otherwise, writes with unknown outcomes are reported as gaps in the sequence of revisions.
+
+    Returns:
+        The violations, earliest first. The list is empty if the history is valid.
+
+    Example:
+        ```python
+        for violation in find_violations(history):
+            print(violation.check, violation.message)
+        ```
     """
-    evidence = Evidence(history)
-    order = rebuild(history, evidence)
-    found = [
-        *order.findings,
-        *check_real_time(history, evidence),
+    bounds = RevisionBounds(history)
+    order = rebuild_order(history, bounds)
+    violations = [
+        *order.violations,
+        *check_real_time(history, bounds),
         *check_connections(history),
-        *check_answers(history, evidence, order),
-        *check_refusals(history, evidence, order),
-        *check_watches(history, evidence, order),
-        *check_leases(history, evidence, order),
+        *check_responses(history, bounds, order),
+        *check_errors(history, bounds, order),
+        *check_watches(history, bounds, order),
+        *check_leases(history, bounds, order),
         *check_locks(history, order),
     ]
-    return sorted(found, key=lambda finding: finding.at)
+    return sorted(violations, key=lambda violation: violation.at)

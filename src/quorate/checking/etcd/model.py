@@ -1,9 +1,9 @@
-"""The keyspace as etcd's documents say it is, in the plainest way: what every request must be answered with.
+"""A simple reference model of etcd's keyspace that computes the expected response to each request.
 
-Every version of every key is kept, by revision, and nothing is ever forgotten: what a compaction allows to be refused
-is for `answers` to say.  Answers are made without headers, at all depths.
+The model keeps every version of every key and never compacts. `responses` checks which requests may fail because of a
+compaction. The model's responses have no headers, not even inside transactions.
 
-Source: etcd's documentation, "API reference" and "Data model"; behaviour of etcd 3.4.
+Sources: "API reference" and "Data model" in etcd's documentation, and the behavior of etcd 3.4.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Final
 
-from quorate.checking.etcd.records import EVERYTHING
+from quorate.checking.etcd.records import ALL_KEYS
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import (
     Compare,
@@ -32,149 +32,154 @@ from quorate.wire.etcd.messages import (
 )
 
 FIRST_REVISION: Final = 1
-"""Of the empty keyspace."""
+"""The revision of the empty keyspace."""
 
 
-class Impossible(Exception):
-    """The request must have been refused, and why."""
+class RequestRejectedError(Exception):
+    """The reference model rejects the request. `error` is the error that etcd must return."""
 
     def __init__(self, error: EtcdError) -> None:
         super().__init__(error.message)
         self.error = error
 
 
-def is_within(name: bytes, key: bytes, range_end: bytes) -> bool:
-    """Whether a range has the key `name` in it."""
+def is_in_range(item_key: bytes, key: bytes, range_end: bytes) -> bool:
+    """Return whether `item_key` is in the etcd key range given by `key` and `range_end`."""
     if not range_end:
-        return name == key
-    return key <= name and (range_end == EVERYTHING or name < range_end)
+        return item_key == key
+    return key <= item_key and (range_end == ALL_KEYS or item_key < range_end)
 
 
-class Past:
-    """The keyspace at each revision."""
+class VersionedKeyspace:
+    """An in-memory model of the keyspace that can be read at any revision."""
 
     def __init__(self) -> None:
         self.revision = FIRST_REVISION
         self._changes: list[tuple[Event, ...]] = []
-        """From the second revision on."""
-        self._names: list[bytes] = []
+        """The events of each revision, starting with revision 2."""
+        self._sorted_keys: list[bytes] = []
         self._revisions: dict[bytes, list[int]] = {}
         self._versions: dict[bytes, list[KeyValue | None]] = {}
-        """Beside `_revisions`; None where the key was deleted."""
+        """Parallel to `_revisions`. `None` marks a deletion."""
 
     def add(self, events: Iterable[Event]) -> None:
-        """What happened at the next revision; each event with `prev_kv`."""
+        """Append the events of the next revision. Each event must include the key's previous value, if any, as
+        `prev_kv`.
+        """
         self.revision += 1
         changes = tuple(events)
         self._changes.append(changes)
         for event in changes:
-            name = event.kv.key
-            if name not in self._versions:
-                insort(self._names, name)
-                self._revisions[name], self._versions[name] = [], []
-            self._revisions[name].append(self.revision)
-            self._versions[name].append(event.kv if event.type == Event.PUT else None)
+            item_key = event.kv.key
+            if item_key not in self._versions:
+                insort(self._sorted_keys, item_key)
+                self._revisions[item_key], self._versions[item_key] = [], []
+            self._revisions[item_key].append(self.revision)
+            self._versions[item_key].append(event.kv if event.type == Event.PUT else None)
 
     def changes(self, revision: int) -> tuple[Event, ...]:
         return self._changes[revision - FIRST_REVISION - 1] if revision > FIRST_REVISION else ()
 
-    def get(self, name: bytes, revision: int) -> KeyValue | None:
-        place = bisect_right(self._revisions.get(name, ()), revision)
-        return self._versions[name][place - 1] if place else None
+    def get(self, item_key: bytes, revision: int) -> KeyValue | None:
+        index = bisect_right(self._revisions.get(item_key, ()), revision)
+        return self._versions[item_key][index - 1] if index else None
 
     def find(self, key: bytes, range_end: bytes, revision: int) -> list[KeyValue]:
-        """In the order of keys."""
+        """Return the key-value pairs in the range at `revision`, sorted by key."""
         if not range_end:
-            names = [key]
+            keys = [key]
         else:
-            end = len(self._names) if range_end == EVERYTHING else bisect_left(self._names, range_end)
-            names = self._names[bisect_left(self._names, key) : end]
-        return [found for name in names if (found := self.get(name, revision)) is not None]
+            end = len(self._sorted_keys) if range_end == ALL_KEYS else bisect_left(self._sorted_keys, range_end)
+            keys = self._sorted_keys[bisect_left(self._sorted_keys, key) : end]
+        return [item for item_key in keys if (item := self.get(item_key, revision)) is not None]
 
-    def attached(self, lease: int, revision: int) -> list[bytes]:
-        """The keys of a lease, in their order."""
-        return [found.key for found in self.find(EVERYTHING, EVERYTHING, revision) if found.lease == lease]
+    def lease_keys(self, lease: int, revision: int) -> list[bytes]:
+        """Return the sorted keys that are attached to `lease` at `revision`."""
+        return [item.key for item in self.find(ALL_KEYS, ALL_KEYS, revision) if item.lease == lease]
 
-    def draft(self, revision: int) -> Draft:
-        """What may be changed on top of a revision."""
-        return Draft(self, revision)
+    def begin(self, revision: int) -> ModelTransaction:
+        """Begin a transaction on top of `revision`."""
+        return ModelTransaction(self, revision)
 
-    def end_of_lease(self, lease: int, revision: int) -> list[Event]:
-        """What the end of a lease would do as the next revision."""
-        draft = self.draft(revision)
-        for name in self.attached(lease, revision):
-            draft.delete(DeleteRangeRequest(key=name))
-        return draft.events
+    def lease_end_events(self, lease: int, revision: int) -> list[Event]:
+        """Return the events that ending `lease` would produce in the revision after `revision`."""
+        txn = self.begin(revision)
+        for item_key in self.lease_keys(lease, revision):
+            txn.delete(DeleteRangeRequest(key=item_key))
+        return txn.events
 
 
-class Draft:
-    """One request as the next revision after `base`.  It sees what it has changed itself."""
+class ModelTransaction:
+    """Executes one request on top of a revision without modifying the keyspace. It sees its own writes."""
 
-    def __init__(self, past: Past, base: int) -> None:
-        self._past = past
-        self._base = base
-        self._own: dict[bytes, KeyValue | None] = {}
+    def __init__(self, keyspace: VersionedKeyspace, base_revision: int) -> None:
+        self._keyspace = keyspace
+        self._base_revision = base_revision
+        self._writes: dict[bytes, KeyValue | None] = {}
         self.events: list[Event] = []
-        """What it changed so far, in order, each with `prev_kv`."""
+        """The changes made so far, in order and with `prev_kv`."""
 
     def find(self, key: bytes, range_end: bytes) -> list[KeyValue]:
-        """In the order of keys."""
-        found = {item.key: item for item in self._past.find(key, range_end, self._base)}
-        for name, item in self._own.items():
-            if is_within(name, key, range_end):
+        """Return the key-value pairs in the range, including this transaction's writes, sorted by key."""
+        matches = {item.key: item for item in self._keyspace.find(key, range_end, self._base_revision)}
+        for item_key, item in self._writes.items():
+            if is_in_range(item_key, key, range_end):
                 if item is None:
-                    found.pop(name, None)
+                    matches.pop(item_key, None)
                 else:
-                    found[name] = item
-        return [item for _, item in sorted(found.items())]
+                    matches[item_key] = item
+        return [item for _, item in sorted(matches.items())]
 
     def range(self, request: RangeRequest) -> RangeResponse:
-        """As of the draft, or of the revision asked for."""
+        """Read at the requested revision, or from this transaction's view if the request names none."""
         if request.revision > 0:
-            return answer_range(request, self._past.find(request.key, request.range_end, request.revision))
-        return answer_range(request, self.find(request.key, request.range_end))
+            return build_range_response(request, self._keyspace.find(request.key, request.range_end, request.revision))
+        return build_range_response(request, self.find(request.key, request.range_end))
 
     def put(self, request: PutRequest) -> PutResponse:
-        """Raises Impossible."""
-        found = self.find(request.key, b"")
-        before = found[0] if found else None
-        if before is None and (request.ignore_value or request.ignore_lease):
-            raise Impossible(EtcdError.KEY_NOT_FOUND)
-        revision = self._base + 1
-        made = KeyValue(
+        """Apply a put. Raise `RequestRejectedError` if it keeps the value or lease of a key that does not exist."""
+        matches = self.find(request.key, b"")
+        previous = matches[0] if matches else None
+        if previous is None and (request.ignore_value or request.ignore_lease):
+            raise RequestRejectedError(EtcdError.KEY_NOT_FOUND)
+        revision = self._base_revision + 1
+        updated = KeyValue(
             key=request.key,
-            value=before.value if before and request.ignore_value else request.value,
-            lease=before.lease if before and request.ignore_lease else request.lease,
-            create_revision=before.create_revision if before else revision,
+            value=previous.value if previous and request.ignore_value else request.value,
+            lease=previous.lease if previous and request.ignore_lease else request.lease,
+            create_revision=previous.create_revision if previous else revision,
             mod_revision=revision,
-            version=before.version + 1 if before else 1,
+            version=previous.version + 1 if previous else 1,
         )
-        self._own[request.key] = made
-        self.events.append(Event(type=Event.PUT, kv=made).replaced(prev_kv=before))
-        return PutResponse().replaced(prev_kv=before if request.prev_kv else None)
+        self._writes[request.key] = updated
+        self.events.append(Event(type=Event.PUT, kv=updated).replaced(prev_kv=previous))
+        return PutResponse().replaced(prev_kv=previous if request.prev_kv else None)
 
     def delete(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
-        found = self.find(request.key, request.range_end)
-        for item in found:
-            self._own[item.key] = None
-            tombstone = KeyValue(key=item.key, mod_revision=self._base + 1)
+        matches = self.find(request.key, request.range_end)
+        for item in matches:
+            self._writes[item.key] = None
+            tombstone = KeyValue(key=item.key, mod_revision=self._base_revision + 1)
             self.events.append(Event(type=Event.DELETE, kv=tombstone, prev_kv=item))
-        return DeleteRangeResponse(deleted=len(found), prev_kvs=found if request.prev_kv else [])
+        return DeleteRangeResponse(deleted=len(matches), prev_kvs=matches if request.prev_kv else [])
 
     def txn(self, request: TxnRequest) -> TxnResponse:
-        """Raises Impossible.  All compares, of nested transactions too, are of the state before the first change."""
-        return self._do(request, self._branches(request))
+        """Apply a transaction, or raise `RequestRejectedError`.
 
-    def _branches(self, request: TxnRequest) -> list[bool]:
-        """Which way each transaction goes, in the order in which they are come to."""
-        succeeded = all(self._holds(compare) for compare in request.compare)
+        All comparisons, including those of nested transactions, are evaluated before the first change.
+        """
+        return self._execute(request, self._choose_branches(request))
+
+    def _choose_branches(self, request: TxnRequest) -> list[bool]:
+        """Return whether the transaction and each nested one succeeds, in execution order."""
+        succeeded = all(self._evaluate(compare) for compare in request.compare)
         branches = [succeeded]
         for op in request.success if succeeded else request.failure:
             if op.HasField("request_txn"):
-                branches += self._branches(op.request_txn)
+                branches += self._choose_branches(op.request_txn)
         return branches
 
-    def _do(self, request: TxnRequest, branches: list[bool]) -> TxnResponse:
+    def _execute(self, request: TxnRequest, branches: list[bool]) -> TxnResponse:
         succeeded = branches.pop(0)
         responses = []
         for op in request.success if succeeded else request.failure:
@@ -185,28 +190,31 @@ class Draft:
             elif op.HasField("request_delete_range"):
                 responses.append(ResponseOp(response_delete_range=self.delete(op.request_delete_range)))
             else:
-                responses.append(ResponseOp(response_txn=self._do(op.request_txn, branches)))
+                responses.append(ResponseOp(response_txn=self._execute(op.request_txn, branches)))
         return TxnResponse(succeeded=succeeded, responses=responses)
 
-    def _holds(self, compare: Compare) -> bool:
-        """Of a range, it must hold for every key; of no key at all, values never compare, and numbers are 0."""
-        found = self.find(compare.key, compare.range_end)
-        if not found:
-            return compare.target != Compare.VALUE and _compares(compare, KeyValue())
-        return all(_compares(compare, item) for item in found)
+    def _evaluate(self, compare: Compare) -> bool:
+        """Return whether the comparison holds for every key in its range.
+
+        If the range is empty, a value comparison fails and the numeric fields count as 0.
+        """
+        matches = self.find(compare.key, compare.range_end)
+        if not matches:
+            return compare.target != Compare.VALUE and _compare_item(compare, KeyValue())
+        return all(_compare_item(compare, item) for item in matches)
 
 
-def _compares(compare: Compare, item: KeyValue) -> bool:
+def _compare_item(compare: Compare, item: KeyValue) -> bool:
     if compare.target == Compare.VALUE:
         order = (item.value > compare.value) - (item.value < compare.value)
     else:
-        one, other = {
+        actual, expected = {
             Compare.VERSION: (item.version, compare.version),
             Compare.CREATE: (item.create_revision, compare.create_revision),
             Compare.MOD: (item.mod_revision, compare.mod_revision),
             Compare.LEASE: (item.lease, compare.lease),
         }[compare.target]
-        order = (one > other) - (one < other)
+        order = (actual > expected) - (actual < expected)
     if compare.result == Compare.EQUAL:
         return order == 0
     if compare.result == Compare.NOT_EQUAL:
@@ -225,11 +233,11 @@ _SORT_KEYS: Final = MappingProxyType(
 )
 
 
-def answer_range(request: RangeRequest, found: list[KeyValue]) -> RangeResponse:
-    """`found` is all that is in the range, in the order of keys.  Equal ones stay in that order."""
+def build_range_response(request: RangeRequest, matches: list[KeyValue]) -> RangeResponse:
+    """Filter, sort and limit `matches`, the whole range in key order. Items that sort equally stay in key order."""
     if request.count_only:
-        return RangeResponse(count=len(found))
-    items = [item for item in found if _passes(request, item)]
+        return RangeResponse(count=len(matches))
+    items = [item for item in matches if _passes_filters(request, item)]
     if request.sort_order != RangeRequest.NONE or request.sort_target != RangeRequest.KEY:
         items.sort(key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == RangeRequest.DESCEND)
     more = 0 < request.limit < len(items)
@@ -237,10 +245,10 @@ def answer_range(request: RangeRequest, found: list[KeyValue]) -> RangeResponse:
         items = items[: request.limit]
     if request.keys_only:
         items = [item.replaced(value=b"") for item in items]
-    return RangeResponse(kvs=items, more=more, count=len(found))
+    return RangeResponse(kvs=items, more=more, count=len(matches))
 
 
-def _passes(request: RangeRequest, item: KeyValue) -> bool:
+def _passes_filters(request: RangeRequest, item: KeyValue) -> bool:
     return not (
         (request.min_mod_revision and item.mod_revision < request.min_mod_revision)
         or (request.max_mod_revision and item.mod_revision > request.max_mod_revision)

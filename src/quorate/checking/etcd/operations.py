@@ -1,6 +1,7 @@
-"""The calls that are linearizable, as operations of a key-value store (`quorate.checking.models.KV`).
+"""Converts an etcd history to key-value operations for the generic linearizability checker.
 
-A witness that does not rest on what servers say of revisions.
+This provides an independent check that does not trust the revisions that servers report. The model is
+`quorate.checking.models.KV`.
 """
 
 from __future__ import annotations
@@ -22,56 +23,57 @@ from quorate.wire.etcd.messages import (
 )
 
 
-def operations(history: History) -> list[Operation]:
-    """Of the calls that belong to a process: writes of one key, and linearizable reads of one as it is now.
+def to_kv_operations(history: History) -> list[Operation]:
+    """Return operations for the calls that have a `process`: single-key writes and linearizable reads of the current
+    value.
 
-    A transaction is an operation on each key that it puts or deletes on success, each as a process of its own: one key
-    at a time is looked at.  On a key that it compares (its value; or that it is not there), it is a compare-and-set
-    from that; on others it is a write, or nothing where it failed.  A read without an answer says nothing.
+    Keys are checked independently, so each put in a transaction's success branch becomes an operation with its own
+    process. If the transaction compares that key (with a value, or for absence), the put becomes a compare-and-set.
+    Otherwise it becomes a plain put, which is omitted if the transaction failed. Reads without a response are omitted.
     """
-    found: list[Operation] = []
+    operations: list[Operation] = []
     for line, call in enumerate(history.calls, 1):
         if call.process and call.error is None:
-            found.extend(_operations(call, line))
-    return found
+            operations.extend(_call_operations(call, line))
+    return operations
 
 
-def _operations(call: Call, line: int) -> Iterator[Operation]:
+def _call_operations(call: Call, line: int) -> Iterator[Operation]:
     request, response = call.request, call.response
     if isinstance(request, RangeRequest):
         if isinstance(response, RangeResponse):
             value = response.kvs[0].value.decode() if response.kvs else None
-            yield _operation(call, line, "get", request.key, None, value)
+            yield _make_operation(call, line, "get", request.key, None, value)
     elif isinstance(request, PutRequest):
-        yield _operation(call, line, "put", request.key, request.value.decode(), None)
+        yield _make_operation(call, line, "put", request.key, request.value.decode(), None)
     elif isinstance(request, DeleteRangeRequest):
         deleted = isinstance(response, DeleteRangeResponse) and response.deleted > 0
-        yield _operation(call, line, "delete", request.key, None, deleted)
+        yield _make_operation(call, line, "delete", request.key, None, deleted)
     elif isinstance(request, TxnRequest):
         succeeded = response.succeeded if isinstance(response, TxnResponse) else None
-        compared = {compare.key: compare for compare in request.compare}
-        for number, op in enumerate(request.success):
-            yield from _part(call, op, compared, succeeded, (line, number))
+        compares_by_key = {compare.key: compare for compare in request.compare}
+        for op_index, op in enumerate(request.success):
+            yield from _txn_operations(call, op, compares_by_key, succeeded, (line, op_index))
 
 
-def _part(
-    call: Call, op: RequestOp, compared: dict[bytes, Compare], succeeded: bool | None, place: tuple[int, int]
+def _txn_operations(
+    call: Call, op: RequestOp, compares_by_key: dict[bytes, Compare], succeeded: bool | None, location: tuple[int, int]
 ) -> Iterator[Operation]:
-    """`succeeded` is None where that is unknown."""
-    line, number = place
+    """Yield the operation for one put in a transaction. `succeeded` is `None` if the outcome is unknown."""
+    line, op_index = location
     if not op.HasField("request_put"):
         return
     key, value = op.request_put.key, op.request_put.value.decode()
-    compare = compared.get(key)
+    compare = compares_by_key.get(key)
     if compare is not None:
         old = compare.value.decode() if compare.target == Compare.VALUE else None
-        yield _operation(call, line, "cas", key, [old, value], bool(succeeded), number)
+        yield _make_operation(call, line, "cas", key, [old, value], bool(succeeded), op_index)
     elif succeeded is not False:
-        yield _operation(call, line, "put", key, value, None, number)
+        yield _make_operation(call, line, "put", key, value, None, op_index)
 
 
-def _operation(
-    call: Call, line: int, f: str, key: bytes, argument: JsonValue, result: JsonValue, number: int | None = None
+def _make_operation(
+    call: Call, line: int, f: str, key: bytes, argument: JsonValue, result: JsonValue, op_index: int | None = None
 ) -> Operation:
-    process = call.process if number is None else f"{call.process}/{number}"
+    process = call.process if op_index is None else f"{call.process}/{op_index}"
     return Operation(process, f, key.decode(), argument, result, call.invoked_at, call.returned_at, line)

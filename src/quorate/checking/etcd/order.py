@@ -1,10 +1,12 @@
-"""The order of all changes, put together of what clients know; and that each has exactly one cause.
+"""Reconstructs the sequence of etcd revisions from client observations and checks that each has exactly one cause.
 
-At each revision, in turn: the write that was answered with it did what the model says it does to the state before.
-Where no write was, a watch of the whole keyspace says what happened; that must be just what one write of unknown
-outcome would do, or the end of one lease.  A write of unknown outcome may have happened at any revision that was not
-shown to anybody before it was sent, but only once: so where several could have done the same (deletions have no values
-of their own), each revision needs one of its own.
+Revisions are replayed in order. If an acknowledged write reported the revision, its response must match the model's
+response for the previous state. Otherwise, a watch on the whole keyspace supplies the events, which must be exactly the
+effect of one write with an unknown outcome or of the end of one lease.
+
+A write with an unknown outcome may have taken effect at any revision that no client had observed when it was sent, but
+only once. Deletions carry no unique value, so several writes may explain the same revision. Each revision must then be
+matched to a different write.
 """
 
 from __future__ import annotations
@@ -13,10 +15,17 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from quorate.checking.etcd.descriptions import call_text, events_text, finding, is_change, is_write, puts_of
-from quorate.checking.etcd.model import Impossible, Past
-from quorate.checking.etcd.records import EVERYTHING, Call, Finding, History, Request, Response
-from quorate.checking.etcd.revision_bounds import Evidence
+from quorate.checking.etcd.descriptions import (
+    call_violation,
+    collect_puts,
+    format_call,
+    format_events,
+    is_change,
+    is_write,
+)
+from quorate.checking.etcd.model import RequestRejectedError, VersionedKeyspace
+from quorate.checking.etcd.records import ALL_KEYS, Call, EtcdViolation, History, Request, Response
+from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.wire.etcd.messages import (
     DeleteRangeRequest,
     Event,
@@ -30,213 +39,232 @@ from quorate.wire.etcd.messages import (
 
 
 @dataclass(slots=True)
-class Order:
-    """What `rebuild` made out."""
+class RevisionOrder:
+    """The keyspace at every revision as reconstructed by `rebuild_order`, and the violations found while doing so."""
 
-    past: Past = field(default_factory=Past)
-    ended: dict[int, int] = field(default_factory=dict)
-    """Lease to the revision at which its end took its keys, where nothing else can have."""
-    seen: dict[Call, int] = field(default_factory=dict)
-    """Writes of unknown outcome that were done, and at which revision; of several that may have been, one."""
-    findings: list[Finding] = field(default_factory=list)
+    keyspace: VersionedKeyspace = field(default_factory=VersionedKeyspace)
+    lease_end_revisions: dict[int, int] = field(default_factory=dict)
+    """Maps each lease to the revision at which its end deleted its keys, if no write could explain that revision."""
+    inferred_revisions: dict[Call, int] = field(default_factory=dict)
+    """Maps writes with unknown outcomes to the revisions that they explain. If several assignments are possible, this
+    is one of them.
+    """
+    violations: list[EtcdViolation] = field(default_factory=list)
 
 
 def without_headers(response: Response) -> Response:
-    """A copy that can be compared with the model's answers."""
-    bare = response.replaced(header=None)
-    if isinstance(bare, TxnResponse):
-        bare.responses = [_without_headers_within(op) for op in bare.responses]
-    return bare
+    """Return a copy of `response` without any headers, for comparison with the model's responses."""
+    stripped = response.replaced(header=None)
+    if isinstance(stripped, TxnResponse):
+        stripped.responses = [_op_without_headers(op) for op in stripped.responses]
+    return stripped
 
 
-def _without_headers_within(op: ResponseOp) -> ResponseOp:
-    for kind in ("response_range", "response_put", "response_delete_range", "response_txn"):
-        if op.HasField(kind):
-            return op.replaced(**{kind: without_headers(getattr(op, kind))})
+def _op_without_headers(op: ResponseOp) -> ResponseOp:
+    for field_name in ("response_range", "response_put", "response_delete_range", "response_txn"):
+        if op.HasField(field_name):
+            return op.replaced(**{field_name: without_headers(getattr(op, field_name))})
     return op
 
 
-def effect(past: Past, request: Request, base: int) -> tuple[Response, list[Event]]:
-    """What a write answers, and does, as the next revision after `base`.  Raises Impossible."""
-    draft = past.draft(base)
+def apply_write(keyspace: VersionedKeyspace, request: Request, base_revision: int) -> tuple[Response, list[Event]]:
+    """Return the expected response and events of a write that follows `base_revision`.
+
+    Raises:
+        RequestRejectedError: etcd must reject the write in that state.
+    """
+    txn = keyspace.begin(base_revision)
     response: Response
     if isinstance(request, PutRequest):
-        response = draft.put(request)
+        response = txn.put(request)
     elif isinstance(request, DeleteRangeRequest):
-        response = draft.delete(request)
+        response = txn.delete(request)
     else:
         assert isinstance(request, TxnRequest), request
-        response = draft.txn(request)
-    return response, draft.events
+        response = txn.txn(request)
+    return response, txn.events
 
 
-def rebuild(history: History, evidence: Evidence) -> Order:
-    builder = _Builder(history, evidence)
-    for revision in range(builder.order.past.revision + 1, evidence.latest + 1):
-        builder.step(revision)
-    builder.match()
+def rebuild_order(history: History, bounds: RevisionBounds) -> RevisionOrder:
+    """Replay all revisions up to the highest one observed, and find the cause of each."""
+    builder = _OrderBuilder(history, bounds)
+    for revision in range(builder.order.keyspace.revision + 1, bounds.latest + 1):
+        builder.add_revision(revision)
+    builder.assign_unknown_writes()
     return builder.order
 
 
-class _Builder:
-    def __init__(self, history: History, evidence: Evidence) -> None:
-        self.order = Order()
-        self._evidence = evidence
-        self._done: dict[int, Call] = {}
-        """Changes that were answered, by revision."""
-        self._writers: dict[bytes, Call] = {}
-        """Writes of unknown outcome by the values that they put."""
-        self._nameless: list[Call] = []
-        """Those of unknown outcome that may do something without a value of their own."""
-        self._revoked: defaultdict[int, list[int]] = defaultdict(list)
-        """Leases that were revoked, by the revision in the answer."""
-        self._open: dict[int, list[Call]] = {}
-        """Revisions without an answer: who may have done it."""
-        self._observed = _observed(history)
-        for call in history.calls:
-            self._sort_in(call)
+class _OrderBuilder:
+    """Builds a `RevisionOrder` one revision at a time, attributing each revision to a write or the end of a lease."""
 
-    def _sort_in(self, call: Call) -> None:
+    def __init__(self, history: History, bounds: RevisionBounds) -> None:
+        self.order = RevisionOrder()
+        self._bounds = bounds
+        self._acknowledged: dict[int, Call] = {}
+        """Acknowledged changes, by revision."""
+        self._unknown_by_value: dict[bytes, Call] = {}
+        """Writes with unknown outcomes, by the values that they put."""
+        self._unidentifiable: list[Call] = []
+        """Writes with unknown outcomes that may take effect without putting a unique value."""
+        self._revoked: defaultdict[int, list[int]] = defaultdict(list)
+        """Revoked leases, by the revision in the response."""
+        self._candidates_by_revision: dict[int, list[Call]] = {}
+        """For each revision without an acknowledged write, the writes that could have caused it."""
+        self._observed_events = _watched_events(history)
+        for call in history.calls:
+            self._classify(call)
+
+    def _classify(self, call: Call) -> None:
         if isinstance(call.request, LeaseRevokeRequest) and call.response is not None:
             self._revoked[call.revision].append(call.request.ID)
         elif is_change(call):
-            other = self._done.setdefault(call.revision, call)
+            other = self._acknowledged.setdefault(call.revision, call)
             if other is not call:
-                text = f"was done at revision {call.revision}, as was {call_text(other).removesuffix(',')}"
-                self.order.findings.append(finding("writes", call, text))
+                message = f"was applied at revision {call.revision}, and so was {format_call(other).removesuffix(',')}"
+                self.order.violations.append(call_violation("writes", call, message))
         elif call.is_unknown() and is_write(call.request):
-            self._writers.update((put.value, call) for put in puts_of(call.request) if put.value)
+            self._unknown_by_value.update((put.value, call) for put in collect_puts(call.request) if put.value)
             if not isinstance(call.request, PutRequest) or not call.request.value:
-                self._nameless.append(call)
+                self._unidentifiable.append(call)
 
-    # --- one revision ------------------------------------------------------------------------
+    # --- Replaying one revision ------------------------------------------------------------------------
 
-    def step(self, revision: int) -> None:
-        past = self.order.past
-        observed = self._observed.get(revision)
-        call = self._done.get(revision)
+    def add_revision(self, revision: int) -> None:
+        keyspace = self.order.keyspace
+        observed = self._observed_events.get(revision)
+        call = self._acknowledged.get(revision)
         if call is not None:
-            past.add(self._answered(call, revision))
+            keyspace.add(self._replay_acknowledged(call, revision))
             return
         if observed is None:
             for lease in self._revoked.get(revision, ()):
-                if past.attached(lease, revision - 1):
-                    past.add(past.end_of_lease(lease, revision - 1))
-                    self.order.ended[lease] = revision
+                if keyspace.lease_keys(lease, revision - 1):
+                    keyspace.add(keyspace.lease_end_events(lease, revision - 1))
+                    self.order.lease_end_revisions[lease] = revision
                     return
-            self._blame(revision, "what happened is not known to anybody: no write has it, and no watch was told of it")
-            past.add(())
+            self._report(revision, "its changes are unknown: no write returned this revision and no watch received it")
+            keyspace.add(())
             return
-        self._explain(revision, observed)
-        past.add(_with_past(past, observed, revision))
+        self._find_cause(revision, observed)
+        keyspace.add(_with_prev_kv(keyspace, observed, revision))
 
-    def _answered(self, call: Call, revision: int) -> Sequence[Event]:
-        """What a write did, as it was answered."""
+    def _replay_acknowledged(self, call: Call, revision: int) -> Sequence[Event]:
+        """Check an acknowledged write's response against the model, and return the write's events."""
         assert call.response is not None
         try:
-            response, events = effect(self.order.past, call.request, revision - 1)
-        except Impossible as impossible:
-            text = f"was done at revision {revision}, though then it must fail: {impossible}"
-            self.order.findings.append(finding("writes", call, text))
-            return _with_past(self.order.past, self._observed.get(revision, ()), revision)
-        answered = without_headers(call.response)
-        if answered != response:
-            text = f"was answered at revision {revision} with <{_one_line(answered)}>, expected <{_one_line(response)}>"
-            self.order.findings.append(finding("writes", call, text))
+            response, events = apply_write(self.order.keyspace, call.request, revision - 1)
+        except RequestRejectedError as rejection:
+            message = f"was applied at revision {revision}, but should have failed: {rejection}"
+            self.order.violations.append(call_violation("writes", call, message))
+            return _with_prev_kv(self.order.keyspace, self._observed_events.get(revision, ()), revision)
+        actual = without_headers(call.response)
+        if actual != response:
+            message = f"returned <{_one_line(actual)}> at revision {revision}, expected <{_one_line(response)}>"
+            self.order.violations.append(call_violation("writes", call, message))
         return events
 
-    def _explain(self, revision: int, observed: tuple[Event, ...]) -> None:
-        past = self.order.past
+    def _find_cause(self, revision: int, observed: tuple[Event, ...]) -> None:
+        keyspace = self.order.keyspace
         puts = [event for event in observed if event.type == Event.PUT]
-        writer = self._writers.get(puts[0].kv.value) if puts else None
-        # A value may be kept by a put that ignores it, so its writer need not be who put it there.
-        candidates = self._nameless if writer is None else [writer, *self._nameless]
-        fitting = [call for call in dict.fromkeys(candidates) if self._fits(call, revision, observed)]
-        lease = self._lease_that_ends(revision, observed)
-        if fitting:
+        writer = self._unknown_by_value.get(puts[0].kv.value) if puts else None
+        # A put with `ignore_value` keeps the old value, so the call that wrote the value need not be the cause.
+        candidates = self._unidentifiable if writer is None else [writer, *self._unidentifiable]
+        matching = [call for call in dict.fromkeys(candidates) if self._can_explain(call, revision, observed)]
+        lease = self._find_ended_lease(revision, observed)
+        if matching:
             if not lease:
-                self._open[revision] = fitting
+                self._candidates_by_revision[revision] = matching
         elif lease:
-            self.order.ended[lease] = revision
+            self.order.lease_end_revisions[lease] = revision
         else:
-            what = events_text(observed)
-            if puts or not any(item.lease for item in _before(past, observed, revision)):
-                self._blame(revision, f"nobody asked for what happened: {what}")
+            description = format_events(observed)
+            if puts or not any(item.lease for item in _previous_values(keyspace, observed, revision)):
+                self._report(revision, f"no request explains these events: {description}")
             else:
-                self._blame(revision, f"neither did anybody ask for it nor is it the end of a lease: {what}", "leases")
+                self._report(
+                    revision, f"neither a request nor the end of a lease explains these events: {description}", "leases"
+                )
 
-    def _fits(self, call: Call, revision: int, observed: tuple[Event, ...]) -> bool:
-        if self._evidence.before(call.invoked_at) >= revision:
+    def _can_explain(self, call: Call, revision: int, observed: tuple[Event, ...]) -> bool:
+        if self._bounds.lower_bound(call.invoked_at) >= revision:
             return False
         try:
-            _, events = effect(self.order.past, call.request, revision - 1)
-        except Impossible:
+            _, events = apply_write(self.order.keyspace, call.request, revision - 1)
+        except RequestRejectedError:
             return False
-        return [_bare(event) for event in events] == [_bare(event) for event in observed]
+        return [_event_identity(event) for event in events] == [_event_identity(event) for event in observed]
 
-    def _lease_that_ends(self, revision: int, observed: tuple[Event, ...]) -> int:
-        """The lease of which all keys are deleted, and nothing else; 0 where it is none."""
+    def _find_ended_lease(self, revision: int, observed: tuple[Event, ...]) -> int:
+        """Return the lease whose keys are exactly those that `observed` deletes, or 0 if there is none or there are
+        puts.
+        """
         if any(event.type == Event.PUT for event in observed):
             return 0
-        leases = {item.lease for item in _before(self.order.past, observed, revision)}
+        leases = {item.lease for item in _previous_values(self.order.keyspace, observed, revision)}
         lease = leases.pop() if len(leases) == 1 else 0
-        gone = sorted(event.kv.key for event in observed)
-        return lease if lease and self.order.past.attached(lease, revision - 1) == gone else 0
+        deleted_keys = sorted(event.kv.key for event in observed)
+        return lease if lease and self.order.keyspace.lease_keys(lease, revision - 1) == deleted_keys else 0
 
-    def _blame(self, revision: int, text: str, check: str = "writes") -> None:
-        at = self._evidence.first_seen(revision)
-        self.order.findings.append(Finding(check, f"revision {revision}: {text}", at))
+    def _report(self, revision: int, message: str, check: str = "writes") -> None:
+        at = self._bounds.first_seen(revision)
+        self.order.violations.append(EtcdViolation(check, f"revision {revision}: {message}", at))
 
-    # --- each cause once ---------------------------------------------------------------------
+    # --- Matching revisions to writes ------------------------------------------------------------------
 
-    def match(self) -> None:
-        """Give each revision that has none a write of its own (augmenting paths, as of Kuhn)."""
-        taken: dict[Call, int] = {}
+    def assign_unknown_writes(self) -> None:
+        """Match each unacknowledged revision to a distinct write, using Kuhn's augmenting path algorithm."""
+        assigned: dict[Call, int] = {}
 
-        def place(revision: int, tried: set[Call]) -> bool:
-            for call in self._open[revision]:
-                if call not in tried:
-                    tried.add(call)
-                    if call not in taken or place(taken[call], tried):
-                        taken[call] = revision
+        def assign(revision: int, visited: set[Call]) -> bool:
+            for call in self._candidates_by_revision[revision]:
+                if call not in visited:
+                    visited.add(call)
+                    if call not in assigned or assign(assigned[call], visited):
+                        assigned[call] = revision
                         return True
             return False
 
-        for revision in self._open:
-            if not place(revision, set()):
-                who = "; ".join(call_text(call).removesuffix(",") for call in self._open[revision])
-                self._blame(revision, f"who may have done it has been done at another revision already: {who}")
-        self.order.seen = taken
+        for revision in self._candidates_by_revision:
+            if not assign(revision, set()):
+                candidates = "; ".join(
+                    format_call(call).removesuffix(",") for call in self._candidates_by_revision[revision]
+                )
+                self._report(
+                    revision, f"every write that could explain it was already applied at another revision: {candidates}"
+                )
+        self.order.inferred_revisions = assigned
 
 
-def _observed(history: History) -> dict[int, tuple[Event, ...]]:
-    """What the watches of the whole keyspace told of each revision; the first one counts."""
-    told: dict[int, tuple[Event, ...]] = {}
+def _watched_events(history: History) -> dict[int, tuple[Event, ...]]:
+    """Return the events of each revision as seen by unfiltered watches on the whole keyspace. The first report is
+    used.
+    """
+    events_by_revision: dict[int, tuple[Event, ...]] = {}
     for watch in history.watches:
-        if (watch.request.key, watch.request.range_end) == (EVERYTHING, EVERYTHING) and not watch.request.filters:
+        if (watch.request.key, watch.request.range_end) == (ALL_KEYS, ALL_KEYS) and not watch.request.filters:
             for delivery in watch.deliveries:
                 by_revision: defaultdict[int, list[Event]] = defaultdict(list)
                 for event in delivery.response.events:
                     by_revision[event.kv.mod_revision].append(event)
                 for revision, events in by_revision.items():
-                    told.setdefault(revision, tuple(events))
-    return told
+                    events_by_revision.setdefault(revision, tuple(events))
+    return events_by_revision
 
 
-def _before(past: Past, events: Sequence[Event], revision: int) -> Iterator[KeyValue]:
-    """What the keys held before, of those that were there."""
+def _previous_values(keyspace: VersionedKeyspace, events: Sequence[Event], revision: int) -> Iterator[KeyValue]:
+    """Yield the previous key-value pair for each event whose key existed before `revision`."""
     for event in events:
-        item = past.get(event.kv.key, revision - 1)
+        item = keyspace.get(event.kv.key, revision - 1)
         if item is not None:
             yield item
 
 
-def _with_past(past: Past, events: Sequence[Event], revision: int) -> list[Event]:
-    """Events with what was there before, whatever the watch told of that."""
-    return [event.replaced(prev_kv=past.get(event.kv.key, revision - 1)) for event in events]
+def _with_prev_kv(keyspace: VersionedKeyspace, events: Sequence[Event], revision: int) -> list[Event]:
+    """Return the events with `prev_kv` taken from the model instead of from the watch."""
+    return [event.replaced(prev_kv=keyspace.get(event.kv.key, revision - 1)) for event in events]
 
 
-def _bare(event: Event) -> tuple[object, ...]:
+def _event_identity(event: Event) -> tuple[object, ...]:
     return event.type, event.kv.SerializeToString()
 
 

@@ -1,7 +1,8 @@
-"""What clients of etcd's API record of their doings, for the checks of this package.
+"""Record types for the history of etcd client calls, watches and locks that this package checks.
 
-Requests and answers are kept as they are on the wire.  Records are written while a run goes on: a call is begun with
-what was asked, and completed with the answer.  A call that has neither `response` nor `error` is of unknown outcome.
+Requests and responses are stored as wire messages. Clients fill in the records during a run: they create a call when
+they send the request and complete it when the response arrives. A call with neither `response` nor `error` has an
+unknown outcome.
 """
 
 from __future__ import annotations
@@ -55,38 +56,38 @@ Response: TypeAlias = (
     | LeaseTimeToLiveResponse
     | LeaseLeasesResponse
 )
-EVERYTHING: Final = b"\0"
-"""As key and as end of a range: the whole keyspace."""
+ALL_KEYS: Final = b"\0"
+"""Selects the whole keyspace when used as both `key` and `range_end`."""
 
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One request.  No value is ever written by two calls, but for the empty one."""
+    """One etcd request and its outcome. No two calls may write the same value, except for the empty value."""
 
     client: str
     request: Request
     invoked_at: float
     process: str = ""
-    """Whose operation it is in the history of linearizable operations; empty for what is none of them."""
+    """The call's process in the linearizability history, or empty if the call is not part of that history."""
     connection: int = 0
-    """Unlike any other connection of the history; 0 where there was no answer."""
+    """A connection ID that is unique within the history, or 0 if there was no response."""
     returned_at: float | None = None
     response: Response | None = None
     error: EtcdError | None = None
-    """It certainly was not done."""
+    """Set only if the request definitely had no effect."""
 
     def is_unknown(self) -> bool:
         return self.response is None and self.error is None
 
     @property
     def revision(self) -> int:
-        """In the header of the answer; 0 where there is none."""
+        """The revision in the response header, or 0 if there is no response."""
         return 0 if self.response is None else self.response.header.revision
 
 
 @dataclass(slots=True, eq=False)
 class KeepAlive:
-    """A keep-alive that was answered.  `ttl_s` is 0 where the server knows no such lease."""
+    """A lease keep-alive that received a response. `ttl_s` is 0 if the server did not know the lease."""
 
     client: str
     lease: int
@@ -97,10 +98,10 @@ class KeepAlive:
 
 
 @dataclass(slots=True, eq=False)
-class Delivery:
-    """One answer on a watch; the parts of a fragmented one are one.
+class WatchDelivery:
+    """One response received on a watch, with its fragments merged.
 
-    `created` begins a new watch at the server, after a connection was lost.
+    A response with `created` set marks the start of a server-side watch, for example after a reconnection.
     """
 
     at: float
@@ -109,34 +110,34 @@ class Delivery:
 
 @dataclass(slots=True, eq=False)
 class Watch:
-    """A watch as its user sees it: it goes on over as many connections as it takes."""
+    """A watch from the application's point of view, which continues across reconnections."""
 
     client: str
     request: WatchCreateRequest
-    """As the user asked."""
-    asked_at: float
-    deliveries: list[Delivery] = field(default_factory=list)
+    """The application's original request."""
+    requested_at: float
+    deliveries: list[WatchDelivery] = field(default_factory=list)
     cancelled: bool = False
-    """Its user gave it up."""
+    """Whether the application cancelled the watch."""
 
 
 @dataclass(slots=True, eq=False)
-class Hold:
-    """A claim on a lock was seen to be the oldest, in a list of the claims as of `held_revision`."""
+class LockAcquisition:
+    """A client's observation that its claim on a lock was the oldest one at `held_revision`."""
 
     lock: bytes
-    """What all claims begin with."""
+    """The key prefix shared by all claims on the lock."""
     claim: bytes
     client: str
     token: int
-    """The claim's create revision."""
+    """The fencing token, which is the claim's create revision."""
     held_revision: int
     at: float
 
 
 @dataclass(slots=True, eq=False)
-class Use:
-    """A holder came to the resource that the lock guards; it takes a token unless it has seen a higher one."""
+class ResourceAccess:
+    """An access to the resource that a lock guards. The resource rejects a token if it has seen a higher one."""
 
     lock: bytes
     client: str
@@ -147,23 +148,27 @@ class Use:
 
 @dataclass(slots=True, eq=False)
 class History:
-    """All that the clients of one run recorded.  Calls stand in the order in which they were made."""
+    """Everything that the etcd clients of one run recorded. Calls are in invocation order."""
 
     calls: list[Call] = field(default_factory=list)
     keep_alives: list[KeepAlive] = field(default_factory=list)
     watches: list[Watch] = field(default_factory=list)
-    holds: list[Hold] = field(default_factory=list)
-    uses: list[Use] = field(default_factory=list)
+    acquisitions: list[LockAcquisition] = field(default_factory=list)
+    accesses: list[ResourceAccess] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """A promise was broken.  `check` is a short stable name; `text` says what was seen; `at` when, in true time.
+class EtcdViolation:
+    """A violation of one of etcd's guarantees.
 
-    `client` is the name of the one that saw it, where it was one.
+    Attributes:
+        check: Short, stable name of the check that failed.
+        message: Description of what was observed.
+        at: True time of the observation, in seconds.
+        client: Name of the client that observed it, or empty if there is no single one.
     """
 
     check: str
-    text: str
+    message: str
     at: float = 0.0
     client: str = ""

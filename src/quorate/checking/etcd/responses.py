@@ -1,15 +1,15 @@
-"""Every answer is the right one as of the revision in its header, and that revision is new enough."""
+"""Checks that each etcd response is correct for the revision in its header, and that the revision is not stale."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from quorate.checking.etcd.descriptions import events_text, finding, is_change, is_write
-from quorate.checking.etcd.model import FIRST_REVISION, Impossible
-from quorate.checking.etcd.order import Order, effect, without_headers
-from quorate.checking.etcd.records import Call, Finding, History, Response
-from quorate.checking.etcd.revision_bounds import Evidence
+from quorate.checking.etcd.descriptions import call_violation, format_events, is_change, is_write
+from quorate.checking.etcd.model import FIRST_REVISION, RequestRejectedError
+from quorate.checking.etcd.order import RevisionOrder, apply_write, without_headers
+from quorate.checking.etcd.records import Call, EtcdViolation, History, Response
+from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import (
     CompactionRequest,
@@ -18,169 +18,199 @@ from quorate.wire.etcd.messages import (
     RangeResponse,
 )
 
-MOST_SHOWN: Final = 300
-"""Letters of an answer in a finding."""
+MAX_REPORTED_CHARS: Final = 300
+"""Maximum number of characters of a response to include in a violation report."""
 
 
-def check_real_time(history: History, evidence: Evidence) -> Iterator[Finding]:
-    """What is asked for after something was shown to anybody is not older than that; a change is newer.
+def check_real_time(history: History, bounds: RevisionBounds) -> Iterator[EtcdViolation]:
+    """Check that each response is at least as new as every revision observed before the request was sent.
 
-    Only a serializable read may be older, and the list of leases, which any member gives as it knows it.
+    A change must have a strictly higher revision. Serializable reads and lease listings are exempt, because members
+    serve them from local state.
     """
     for call in history.calls:
-        if call.response is None or _may_be_old(call):
+        if call.response is None or _may_be_stale(call):
             continue
-        before = evidence.before(call.invoked_at)
+        min_revision = bounds.lower_bound(call.invoked_at)
         if is_change(call):
-            if call.revision <= before:
-                text = f"was done at revision {call.revision}, though {before} had been shown before it was sent"
-                yield finding("linearizable writes", call, text)
-        elif call.revision < before:
-            text = f"was answered as of revision {call.revision}, though {before} had been shown before it was sent"
-            yield finding("linearizable reads", call, text)
+            if call.revision <= min_revision:
+                text = (
+                    f"was applied at revision {call.revision}, but revision {min_revision} was observed before it was "
+                    "sent"
+                )
+                yield call_violation("linearizable writes", call, text)
+        elif call.revision < min_revision:
+            text = (
+                f"was served at revision {call.revision}, but revision {min_revision} was observed before it was sent"
+            )
+            yield call_violation("linearizable reads", call, text)
 
 
-def _may_be_old(call: Call) -> bool:
+def _may_be_stale(call: Call) -> bool:
     request = call.request
     return isinstance(request, LeaseLeasesRequest) or (isinstance(request, RangeRequest) and request.serializable)
 
 
-def check_connections(history: History) -> Iterator[Finding]:
-    """On one connection, which is with one life of one member, revisions never go back."""
-    answered = sorted(
+def check_connections(history: History) -> Iterator[EtcdViolation]:
+    """Check that revisions never decrease on a connection, which is served by one incarnation of one member."""
+    by_return = sorted(
         (call for call in history.calls if call.response is not None), key=lambda call: call.returned_at or 0.0
     )
-    by_start = sorted(answered, key=lambda call: call.invoked_at)
-    highest: dict[int, int] = {}
-    ended = 0
-    for call in by_start:
-        while ended < len(answered) and (answered[ended].returned_at or 0.0) < call.invoked_at:
-            former = answered[ended]
-            highest[former.connection] = max(highest.get(former.connection, 0), former.revision)
-            ended += 1
-        before = highest.get(call.connection, 0)
-        if call.revision < before:
-            text = f"was answered as of revision {call.revision}, after {before} on the same connection"
-            yield finding("monotonic reads", call, text)
+    by_invocation = sorted(by_return, key=lambda call: call.invoked_at)
+    highest_by_connection: dict[int, int] = {}
+    returned_count = 0
+    for call in by_invocation:
+        while returned_count < len(by_return) and (by_return[returned_count].returned_at or 0.0) < call.invoked_at:
+            earlier = by_return[returned_count]
+            highest_by_connection[earlier.connection] = max(
+                highest_by_connection.get(earlier.connection, 0), earlier.revision
+            )
+            returned_count += 1
+        min_revision = highest_by_connection.get(call.connection, 0)
+        if call.revision < min_revision:
+            text = f"was served at revision {call.revision}, after revision {min_revision} on the same connection"
+            yield call_violation("monotonic reads", call, text)
 
 
-def check_answers(history: History, evidence: Evidence, order: Order) -> Iterator[Finding]:
-    """The answers of all but changes, which `order.rebuild` has held against the model already."""
+def check_responses(history: History, bounds: RevisionBounds, order: RevisionOrder) -> Iterator[EtcdViolation]:
+    """Compare responses with the model, except those of changes, which `order.rebuild_order` has already checked."""
     for call in history.calls:
         request, response = call.request, call.response
         if response is None:
             continue
         if call.revision < FIRST_REVISION:
-            yield finding("answers", call, f"was answered as of revision {call.revision}")
+            yield call_violation("answers", call, f"returned the invalid revision {call.revision}")
         elif isinstance(request, RangeRequest):
             assert isinstance(response, RangeResponse)
             yield from _check_range(call, request, response, order)
         elif is_write(request) and not is_change(call):
             yield from _check_no_change(call, response, order)
         elif isinstance(request, CompactionRequest) and request.revision > call.revision:
-            yield finding("compaction", call, f"was done as of revision {call.revision}")
+            yield call_violation(
+                "compaction", call, f"succeeded although the current revision was only {call.revision}"
+            )
 
 
-def _check_range(call: Call, request: RangeRequest, response: RangeResponse, order: Order) -> Iterator[Finding]:
+def _check_range(
+    call: Call, request: RangeRequest, response: RangeResponse, order: RevisionOrder
+) -> Iterator[EtcdViolation]:
     if request.revision > call.revision:
-        yield finding("reads", call, f"was answered as of revision {call.revision}")
+        yield call_violation("reads", call, f"succeeded although the current revision was only {call.revision}")
         return
-    expected = order.past.draft(call.revision).range(request)
-    answered = without_headers(response)
-    if answered != expected:
-        yield finding("reads", call, _difference(call, answered, expected))
+    expected = order.keyspace.begin(call.revision).range(request)
+    actual = without_headers(response)
+    if actual != expected:
+        yield call_violation("reads", call, _format_mismatch(call, actual, expected))
 
 
-def _check_no_change(call: Call, response: Response, order: Order) -> Iterator[Finding]:
+def _check_no_change(call: Call, response: Response, order: RevisionOrder) -> Iterator[EtcdViolation]:
     try:
-        expected, events = effect(order.past, call.request, call.revision)
-    except Impossible as impossible:
-        text = f"was answered as of revision {call.revision}, though then it must fail: {impossible}"
-        yield finding("writes", call, text)
+        expected, events = apply_write(order.keyspace, call.request, call.revision)
+    except RequestRejectedError as rejection:
+        text = f"succeeded at revision {call.revision}, but should have failed: {rejection}"
+        yield call_violation("writes", call, text)
         return
-    answered = without_headers(response)
+    actual = without_headers(response)
     if events:
-        yield finding("writes", call, f"changed nothing as of revision {call.revision}, expected {events_text(events)}")
-    elif answered != expected:
-        yield finding("writes", call, _difference(call, answered, expected))
+        yield call_violation(
+            "writes", call, f"changed nothing at revision {call.revision}, expected {format_events(events)}"
+        )
+    elif actual != expected:
+        yield call_violation("writes", call, _format_mismatch(call, actual, expected))
 
 
-def _difference(call: Call, answered: Response, expected: Response) -> str:
-    return f"was answered as of revision {call.revision} with <{_short(answered)}>, expected <{_short(expected)}>"
+def _format_mismatch(call: Call, actual: Response, expected: Response) -> str:
+    return f"returned <{_format_response(actual)}> at revision {call.revision}, expected <{_format_response(expected)}>"
 
 
-def _short(response: Response) -> str:
+def _format_response(response: Response) -> str:
     text = " ".join(str(response).split())
-    return text if len(text) <= MOST_SHOWN else text[:MOST_SHOWN] + "..."
+    return text if len(text) <= MAX_REPORTED_CHARS else text[:MAX_REPORTED_CHARS] + "..."
 
 
-# --- refusals ------------------------------------------------------------------------------------
+# --- Error responses ---------------------------------------------------------------------------------------
 
 
-def check_refusals(history: History, evidence: Evidence, order: Order) -> Iterator[Finding]:
-    """What was refused for the state that it found can have found such a state; leases are `leases`' affair."""
+def check_errors(history: History, bounds: RevisionBounds, order: RevisionOrder) -> Iterator[EtcdViolation]:
+    """Check that each state-dependent error matches a state that the request could have seen.
+
+    Also check that reads of compacted revisions fail. Lease errors are checked in `leases`.
+    """
     compactions = [call for call in history.calls if isinstance(call.request, CompactionRequest)]
     for call in history.calls:
         if call.error is EtcdError.COMPACTED:
             yield from _check_compacted(call, compactions)
         elif call.error is EtcdError.FUTURE_REVISION:
-            asked = call.request.revision if isinstance(call.request, RangeRequest | CompactionRequest) else 0
-            before = evidence.before(call.invoked_at)
-            if asked <= before and not _may_be_old(call):
-                yield finding("answers", call, f"was refused as of the future, though {before} had been shown before")
+            requested_revision = (
+                call.request.revision if isinstance(call.request, RangeRequest | CompactionRequest) else 0
+            )
+            min_revision = bounds.lower_bound(call.invoked_at)
+            if requested_revision <= min_revision and not _may_be_stale(call):
+                yield call_violation(
+                    "answers",
+                    call,
+                    f"was rejected as a future revision, but revision {min_revision} had already been observed",
+                )
         elif call.error is EtcdError.KEY_NOT_FOUND:
-            if not _may_be_refused(call, evidence, order):
-                yield finding("answers", call, "was refused, as if there were no such key")
+            if not _may_be_rejected(call, bounds, order):
+                yield call_violation("answers", call, "was rejected with key not found, but the key existed")
         elif isinstance(call.request, RangeRequest) and call.response is not None:
             yield from _check_not_compacted(call, call.request, compactions)
 
 
-def _check_compacted(call: Call, compactions: list[Call]) -> Iterator[Finding]:
-    """Somebody asked for a compaction that explains it."""
+def _check_compacted(call: Call, compactions: list[Call]) -> Iterator[EtcdViolation]:
+    """Check that some compaction request explains a "compacted" error."""
     request = call.request
     if isinstance(request, RangeRequest):
-        least = request.revision + 1
+        min_compact_revision = request.revision + 1
     elif isinstance(request, CompactionRequest):
-        least = request.revision
+        min_compact_revision = request.revision
     else:
-        least = 0
-    if not any(may_be_compacted(other, call.returned_at or 0.0) >= least for other in compactions if other is not call):
-        yield finding("compaction", call, "was refused as compacted, and nobody asked for that")
+        min_compact_revision = 0
+    if not any(
+        possible_compact_revision(other, call.returned_at or 0.0) >= min_compact_revision
+        for other in compactions
+        if other is not call
+    ):
+        yield call_violation("compaction", call, "was rejected as compacted, but no client requested such a compaction")
 
 
-def may_be_compacted(compaction: Call, by: float) -> int:
-    """Up to which revision a request may have compacted by a time; 0 where it has not."""
+def possible_compact_revision(compaction: Call, time: float) -> int:
+    """Return the revision that `compaction` may have compacted by `time`, or 0 if it failed or had not been sent."""
     assert isinstance(compaction.request, CompactionRequest)
-    return compaction.request.revision if compaction.error is None and compaction.invoked_at < by else 0
+    return compaction.request.revision if compaction.error is None and compaction.invoked_at < time else 0
 
 
-def _check_not_compacted(call: Call, request: RangeRequest, compactions: list[Call]) -> Iterator[Finding]:
+def _check_not_compacted(call: Call, request: RangeRequest, compactions: list[Call]) -> Iterator[EtcdViolation]:
     if request.serializable or not request.revision:
         return
     for other in compactions:
         if other.response is not None and (other.returned_at or 0.0) < call.invoked_at:
             assert isinstance(other.request, CompactionRequest)
             if other.request.revision > request.revision:
-                text = f"was answered, though {other.request.revision} had been compacted before it was sent"
-                yield finding("compaction", call, text)
+                text = (
+                    f"succeeded although the compaction at revision {other.request.revision} finished before it was "
+                    "sent"
+                )
+                yield call_violation("compaction", call, text)
                 return
 
 
-def _may_be_refused(call: Call, evidence: Evidence, order: Order) -> bool:
-    """Whether one of the states that it may have found refuses it."""
+def _may_be_rejected(call: Call, bounds: RevisionBounds, order: RevisionOrder) -> bool:
+    """Return whether the model rejects the call with the same error at some revision that the call could have seen."""
 
-    def refuses(revision: int) -> bool:
+    def is_rejected_at(revision: int) -> bool:
         try:
-            effect(order.past, call.request, revision)
-        except Impossible as impossible:
-            return impossible.error is call.error
+            apply_write(order.keyspace, call.request, revision)
+        except RequestRejectedError as rejection:
+            return rejection.error is call.error
         return False
 
-    return any_state(call, evidence, refuses)
+    return holds_at_any_revision(call, bounds, is_rejected_at)
 
 
-def any_state(call: Call, evidence: Evidence, holds: Callable[[int], bool]) -> bool:
-    """Whether something holds at one of the revisions that an answered call may have found."""
-    first = max(FIRST_REVISION, evidence.before(call.invoked_at))
-    last = max(first, evidence.until(call.returned_at or call.invoked_at))
-    return any(holds(revision) for revision in range(first, last + 1))
+def holds_at_any_revision(call: Call, bounds: RevisionBounds, predicate: Callable[[int], bool]) -> bool:
+    """Return whether `predicate` holds at some revision that a completed call could have seen."""
+    first = max(FIRST_REVISION, bounds.lower_bound(call.invoked_at))
+    last = max(first, bounds.upper_bound(call.returned_at or call.invoked_at))
+    return any(predicate(revision) for revision in range(first, last + 1))

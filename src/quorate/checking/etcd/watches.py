@@ -1,132 +1,164 @@
-"""Watches: every event in its range once, in the order of revisions, over however many connections.
+"""Checks that an etcd watch receives each event in its range exactly once and in order, even across reconnections.
 
-What a watch has been told is always an unbroken part of the order of changes, from where it began.  The events of one
-revision come together.  A notification of progress says that nothing up to its revision is still to come.
+The events that a watch has received must always be a gapless part of the sequence of changes, beginning at its start
+revision. The events of one revision must arrive together. A progress notification guarantees that all events up to its
+revision have been delivered.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from quorate.checking.etcd.descriptions import events_text, name_of
-from quorate.checking.etcd.model import Past, is_within
-from quorate.checking.etcd.order import Order
-from quorate.checking.etcd.records import Call, Delivery, Finding, History, Watch
-from quorate.checking.etcd.responses import may_be_compacted
-from quorate.checking.etcd.revision_bounds import Evidence
-from quorate.client.etcd.watch import NO_WATCH
+from quorate.checking.etcd.descriptions import format_events, format_key_range
+from quorate.checking.etcd.model import VersionedKeyspace, is_in_range
+from quorate.checking.etcd.order import RevisionOrder
+from quorate.checking.etcd.records import Call, EtcdViolation, History, Watch, WatchDelivery
+from quorate.checking.etcd.responses import possible_compact_revision
+from quorate.checking.etcd.revision_bounds import RevisionBounds
+from quorate.client.etcd.watch import NO_WATCH_ID
 from quorate.wire.etcd.messages import CompactionRequest, Event, WatchCreateRequest
 
 
-def check_watches(history: History, evidence: Evidence, order: Order) -> Iterator[Finding]:
+def check_watches(history: History, bounds: RevisionBounds, order: RevisionOrder) -> Iterator[EtcdViolation]:
+    """Yield the first violation, if any, of each watch in the history."""
     compactions = [call for call in history.calls if isinstance(call.request, CompactionRequest)]
     for watch in history.watches:
-        yield from _Reader(watch, order.past, evidence, compactions).findings()
+        yield from _WatchChecker(watch, order.keyspace, bounds, compactions).violations()
 
 
-def due(request: WatchCreateRequest, past: Past, first: int, last: int) -> Iterator[Event]:
-    """What a watch is to be told of the revisions from `first` to `last`, each event with what was before."""
-    for revision in range(first, min(last, past.revision) + 1):
-        for event in past.changes(revision):
-            if is_within(event.kv.key, request.key, request.range_end) and not _is_filtered(request, event):
+def expected_events(request: WatchCreateRequest, keyspace: VersionedKeyspace, first: int, last: int) -> Iterator[Event]:
+    """Yield the events, with `prev_kv`, that a watch must receive for the revisions `first` to `last` inclusive."""
+    for revision in range(first, min(last, keyspace.revision) + 1):
+        for event in keyspace.changes(revision):
+            if is_in_range(event.kv.key, request.key, request.range_end) and not _is_filtered(request, event):
                 yield event
 
 
 def _is_filtered(request: WatchCreateRequest, event: Event) -> bool:
-    unwanted = WatchCreateRequest.NOPUT if event.type == Event.PUT else WatchCreateRequest.NODELETE
-    return unwanted in request.filters
+    filter_type = WatchCreateRequest.NOPUT if event.type == Event.PUT else WatchCreateRequest.NODELETE
+    return filter_type in request.filters
 
 
-class _Reader:
-    """Goes through what one watch was told."""
+class _WatchChecker:
+    """Compares the responses that one watch received with the events of the reference model.
 
-    def __init__(self, watch: Watch, past: Past, evidence: Evidence, compactions: Sequence[Call]) -> None:
+    Each `_check_...` method returns a description of the problem, or an empty string if there is none.
+    """
+
+    def __init__(
+        self, watch: Watch, keyspace: VersionedKeyspace, bounds: RevisionBounds, compactions: Sequence[Call]
+    ) -> None:
         self._watch = watch
-        self._past = past
-        self._evidence = evidence
+        self._keyspace = keyspace
+        self._bounds = bounds
         self._compactions = compactions
-        self._next = watch.request.start_revision
-        """The first revision of which it has not been told; 0 while that is open."""
-        self._resumes_at = self._next
-        """From where it goes on over another connection, which an answer to a request for progress does not move."""
+        self._next_revision = watch.request.start_revision
+        """The first revision not yet delivered, or 0 while the start revision is unknown."""
+        self._resume_revision = self._next_revision
+        """The revision from which the watch would resume after reconnecting. Requested progress notifications do not
+        advance it.
+        """
 
-    def findings(self) -> Iterator[Finding]:
-        """Up to the first thing that is wrong: what follows from that is of no interest."""
+    def violations(self) -> Iterator[EtcdViolation]:
+        """Yield only the first violation, since later ones are likely to be its consequences."""
         for delivery in self._watch.deliveries:
-            trouble = self._trouble(delivery)
-            if trouble:
-                what = self._watch.request
-                name = f"watch of {name_of(what.key, what.range_end)} of {self._watch.client}"
-                text = f"{name}, set at {self._watch.asked_at:.6f} s from revision {what.start_revision}, {trouble}"
-                yield Finding("watches", text, delivery.at, self._watch.client)
+            problem = self._check_delivery(delivery)
+            if problem:
+                request = self._watch.request
+                name = f"watch on {format_key_range(request.key, request.range_end)} by {self._watch.client}"
+                message = (
+                    f"{name}, created at {self._watch.requested_at:.6f} s with start revision "
+                    f"{request.start_revision}, {problem}"
+                )
+                yield EtcdViolation("watches", message, delivery.at, self._watch.client)
                 return
 
-    def _trouble(self, delivery: Delivery) -> str:
+    def _check_delivery(self, delivery: WatchDelivery) -> str:
         response = delivery.response
-        if response.created and not self._next:
-            self._next = self._resumes_at = response.header.revision + 1
+        if response.created and not self._next_revision:
+            self._next_revision = self._resume_revision = response.header.revision + 1
         if response.canceled:
-            return self._wrong_end(delivery)
+            return self._check_cancellation(delivery)
         if response.events:
-            return self._wrong_events(delivery)
+            return self._check_events(delivery)
         if response.created:
             return ""
-        missing = next(due(self._watch.request, self._past, self._next, response.header.revision), None)
+        missing = next(
+            expected_events(self._watch.request, self._keyspace, self._next_revision, response.header.revision), None
+        )
         if missing is not None:
-            at = missing.kv.mod_revision
-            return f"was told of progress up to {response.header.revision}, and not of revision {at}"
-        self._next = max(self._next, response.header.revision + 1)
-        if response.watch_id != NO_WATCH:
-            self._resumes_at = self._next
+            missed_revision = missing.kv.mod_revision
+            return (
+                f"received a progress notification for revision {response.header.revision}, but missed revision "
+                f"{missed_revision}"
+            )
+        self._next_revision = max(self._next_revision, response.header.revision + 1)
+        if response.watch_id != NO_WATCH_ID:
+            self._resume_revision = self._next_revision
         return ""
 
-    def _wrong_events(self, delivery: Delivery) -> str:
+    def _check_events(self, delivery: WatchDelivery) -> str:
         response = delivery.response
-        told = list(response.events)
-        last = max(event.kv.mod_revision for event in told)
+        received = list(response.events)
+        last = max(event.kv.mod_revision for event in received)
         if last > response.header.revision:
-            return f"was told of revision {last} under a header of revision {response.header.revision}"
-        # Clients may take the header for the place reached; of the fragments of a response, the last one's.
-        reached = last if response.fragment else response.header.revision
-        expected = list(due(self._watch.request, self._past, self._next, reached))
-        text = f"from revision {self._next} on, was told of {events_text(told)}, expected {events_text(expected)}"
-        if len(told) != len(expected):
-            return text
-        for event, right in zip(told, expected, strict=True):
-            if (event.type, event.kv) != (right.type, right.kv):
-                return text
-            if problem := self._wrong_previous(event, right, delivery.at):
+            return f"received an event of revision {last} in a response with header revision {response.header.revision}"
+        # Clients may treat the header revision as the watch's progress, but only in the last fragment of a response.
+        covered_revision = last if response.fragment else response.header.revision
+        expected = list(expected_events(self._watch.request, self._keyspace, self._next_revision, covered_revision))
+        message = (
+            f"starting at revision {self._next_revision}, received {format_events(received)}, expected "
+            f"{format_events(expected)}"
+        )
+        if len(received) != len(expected):
+            return message
+        for event, expected_event in zip(received, expected, strict=True):
+            if (event.type, event.kv) != (expected_event.type, expected_event.kv):
+                return message
+            if problem := self._check_prev_kv(event, expected_event, delivery.at):
                 return problem
-        self._next = reached + 1
-        self._resumes_at = last + 1
+        self._next_revision = covered_revision + 1
+        self._resume_revision = last + 1
         return ""
 
-    def _wrong_previous(self, event: Event, right: Event, at: float) -> str:
-        """What was before is as of the revision before; where that may be compacted, it may be missing."""
-        had = event.HasField("prev_kv")
-        text = f"was told of revision {event.kv.mod_revision} and before it <{' '.join(str(event.prev_kv).split())}>"
+    def _check_prev_kv(self, event: Event, expected_event: Event, at: float) -> str:
+        """Check that `prev_kv` is the value at the previous revision. It may be missing if that revision may have been
+        compacted.
+        """
+        has_prev_kv = event.HasField("prev_kv")
+        message = f"received revision {event.kv.mod_revision} with prev_kv <{' '.join(str(event.prev_kv).split())}>"
         if not self._watch.request.prev_kv:
-            return f"{text}, for which it did not ask" if had else ""
-        if had:
+            return f"{message}, which it did not request" if has_prev_kv else ""
+        if has_prev_kv:
             return (
                 ""
-                if right.HasField("prev_kv") and event.prev_kv == right.prev_kv
-                else f"{text}, expected " + (f"<{' '.join(str(right.prev_kv).split())}>")
+                if expected_event.HasField("prev_kv") and event.prev_kv == expected_event.prev_kv
+                else f"{message}, expected " + (f"<{' '.join(str(expected_event.prev_kv).split())}>")
             )
-        may_be_gone = self._compacted_by(at) >= event.kv.mod_revision
-        return "" if may_be_gone or not right.HasField("prev_kv") else f"{text}, though there was something"
+        may_be_compacted = self._max_compact_revision(at) >= event.kv.mod_revision
+        return (
+            ""
+            if may_be_compacted or not expected_event.HasField("prev_kv")
+            else f"{message}, although the key had a previous value"
+        )
 
-    def _wrong_end(self, delivery: Delivery) -> str:
+    def _check_cancellation(self, delivery: WatchDelivery) -> str:
         response = delivery.response
         if not response.compact_revision:
             return "" if self._watch.cancelled else f"was cancelled by the server: {response.cancel_reason}"
-        if not any(may_be_compacted(call, delivery.at) == response.compact_revision for call in self._compactions):
-            return f"was cancelled as compacted at {response.compact_revision}, which nobody asked for"
-        if self._resumes_at >= response.compact_revision:
+        if not any(
+            possible_compact_revision(call, delivery.at) == response.compact_revision for call in self._compactions
+        ):
             return (
-                f"was cancelled as compacted at {response.compact_revision}, and was to go on from {self._resumes_at}"
+                f"was cancelled as compacted at revision {response.compact_revision}, but no client requested that "
+                "compaction"
+            )
+        if self._resume_revision >= response.compact_revision:
+            return (
+                f"was cancelled as compacted at revision {response.compact_revision}, but could have resumed from "
+                f"revision {self._resume_revision}"
             )
         return ""
 
-    def _compacted_by(self, at: float) -> int:
-        return max((may_be_compacted(call, at) for call in self._compactions), default=0)
+    def _max_compact_revision(self, at: float) -> int:
+        return max((possible_compact_revision(call, at) for call in self._compactions), default=0)

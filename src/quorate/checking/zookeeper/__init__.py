@@ -1,11 +1,12 @@
-"""ZooKeeper's promise, checked on what clients saw: linearizable writes, ordered sessions, watches, ephemerals, locks.
+"""Checks client histories against ZooKeeper's guarantees for writes, sessions, watches, ephemeral nodes and locks.
 
-Everything hangs on the zxid.  The log gives each write (and each refusal of one) a zxid of its own, and the header of
-every reply says up to which zxid the answering server had applied the log.  So a reply is not "some recent state" but
-the state as of one known zxid, and it is either the right one or not: no search is needed.  What a client does not know
-(writes of unknown outcome, the end of a session that was left to expire) is a *doubt*, bounded from both sides, and no
-check holds anything against a server that a doubt explains.
+The checks rely on zxids. The log gives every write its own zxid, even one that is rejected, and every reply header
+reports the zxid that the responding server had applied. A reply therefore describes the state at one known zxid and can
+be verified without a search.
 
-Times are true times: a client's clock plays no part.  The checks are functions of a finished `History`; all together
-take time in proportion to n log n.  `promise.findings` runs them all.
+Clients do not learn everything: a write may have an unknown outcome, and an abandoned session expires at an unknown
+zxid. The checks bound such events from both sides and report nothing that one of them could explain.
+
+All times are the simulator's true time, so client clocks do not matter. The checks are functions of a finished
+`History` and take O(n log n) time in total. Read `check` first: `find_violations` runs them all.
 """

@@ -1,4 +1,4 @@
-"""All checks of ZooKeeper's promise at once."""
+"""Entry point that runs all checks of ZooKeeper's guarantees on a history."""
 
 from __future__ import annotations
 
@@ -11,27 +11,40 @@ from quorate.checking.zookeeper.order import (
     check_session_ids,
     check_sessions,
 )
-from quorate.checking.zookeeper.records import Finding, History
-from quorate.checking.zookeeper.replay import Replay
+from quorate.checking.zookeeper.records import History, ZooKeeperViolation
+from quorate.checking.zookeeper.replay import TreeReplay
 from quorate.checking.zookeeper.watches import check_watches
-from quorate.checking.zookeeper.writes import resolve
+from quorate.checking.zookeeper.writes import resolve_writes
 
 
-def findings(history: History) -> list[Finding]:
-    """Everything that contradicts ZooKeeper's promise, the earliest first; empty where it was kept."""
-    writes = resolve(history)
-    replay = Replay(history, writes)
+def find_violations(history: History) -> list[ZooKeeperViolation]:
+    """Check a history against ZooKeeper's guarantees.
+
+    Args:
+        history: The finished history of one cluster.
+
+    Returns:
+        The violations, earliest first. The list is empty if the history is valid.
+
+    Example:
+        ```python
+        for violation in find_violations(history):
+            print(violation.check, violation.message)
+        ```
+    """
+    writes = resolve_writes(history)
+    replay = TreeReplay(history, writes)
     replay.run()
-    found = [
-        *writes.findings,
+    violations = [
+        *writes.violations,
         *check_real_time(history),
         *check_sessions(history),
         *check_session_ids(history),
         *check_expiry(history),
         *check_sequences(history),
         *check_gaps(history),
-        *replay.findings,
-        *check_watches(history, writes, replay.gone),
+        *replay.violations,
+        *check_watches(history, writes, replay.removals),
         *check_locks(history),
     ]
-    return sorted(found, key=lambda finding: finding.at)
+    return sorted(violations, key=lambda violation: violation.at)

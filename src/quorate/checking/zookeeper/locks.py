@@ -1,73 +1,87 @@
-"""Locks by ephemeral sequential claims, fenced by the zxid of the claim: one holder at a time."""
+"""Checks mutual exclusion and fencing for ZooKeeper locks that are built on ephemeral sequential nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise
 
-from quorate.checking.zookeeper.records import Finding, History, Hold, Use
+from quorate.checking.zookeeper.records import History, LockAcquisition, ResourceAccess, ZooKeeperViolation
 
 
-def check_locks(history: History) -> Iterator[Finding]:
-    """In the order of zxids no two claims hold a lock at once, and holders' tokens grow.
+def check_locks(history: History) -> Iterator[ZooKeeperViolation]:
+    """Check that a lock has at most one holder at any zxid, and that fencing tokens increase.
 
-    A claim holds from the list in which it was seen to be first until it is gone: deleted by its holder, or vanished
-    with its session, which then is not served any more.  The next claim that is seen to be first has a higher number,
-    so a higher czxid, and the list that shows it does not contain the former one.  So when a claim is first as of
-    zxid z, the former holder's claim was deleted, or its session has had no answer as of z or later: a holder whose
-    session is alive is not robbed.  A former holder that does not know may still come to the resource, in real time;
-    the resource refuses its token as soon as it has seen the next one.
+    Each contender creates a node, its *claim*, whose czxid is the fencing token. A claim holds the lock from the
+    listing in which it was first until its holder deletes it or its session ends. The next holder has a higher sequence
+    number, and so a higher czxid, and its listing does not contain the previous claim. If a claim is first at zxid z,
+    then either the previous claim was deleted by z, or its session received no reply at z or later. In other words, a
+    live session never loses its lock.
+
+    A former holder that has not noticed losing the lock may still access the resource, which must reject it once it has
+    seen a higher token.
     """
-    served: dict[int, int] = {}
+    last_zxids: dict[int, int] = {}
     for call in history.calls:
-        if call.is_judged():
-            served[call.session] = max(served.get(call.session, 0), call.zxid)
-    by_lock: dict[str, list[Hold]] = {}
+        if call.has_reliable_zxid():
+            last_zxids[call.session] = max(last_zxids.get(call.session, 0), call.zxid)
+    by_lock: dict[str, list[LockAcquisition]] = {}
     claims: dict[int, str] = {}
-    for hold in history.holds:
-        by_lock.setdefault(hold.lock, []).append(hold)
-        claim = claims.setdefault(hold.token, hold.claim)
-        if claim != hold.claim:
-            yield Finding("locks", f"{claim} and {hold.claim} have the same token 0x{hold.token:x}", hold.at)
-    for holds in by_lock.values():
-        holds.sort(key=lambda hold: hold.held_zxid)
-        for former, hold in pairwise(holds):
-            yield from _overlap(former, hold, served.get(former.session, 0))
-    yield from _uses(history.uses, {hold.token: hold.session for hold in history.holds})
+    for acquisition in history.acquisitions:
+        by_lock.setdefault(acquisition.lock, []).append(acquisition)
+        claim = claims.setdefault(acquisition.token, acquisition.claim)
+        if claim != acquisition.claim:
+            yield ZooKeeperViolation(
+                "locks", f"{claim} and {acquisition.claim} have the same token 0x{acquisition.token:x}", acquisition.at
+            )
+    for acquisitions in by_lock.values():
+        acquisitions.sort(key=lambda acquisition: acquisition.held_zxid)
+        for previous, acquisition in pairwise(acquisitions):
+            yield from _check_no_overlap(previous, acquisition, last_zxids.get(previous.session, 0))
+    yield from _check_accesses(
+        history.accesses, {acquisition.token: acquisition.session for acquisition in history.acquisitions}
+    )
 
 
-def _overlap(former: Hold, hold: Hold, served_zxid: int) -> Iterator[Finding]:
-    if former.claim == hold.claim:
+def _check_no_overlap(
+    previous: LockAcquisition, acquisition: LockAcquisition, served_zxid: int
+) -> Iterator[ZooKeeperViolation]:
+    if previous.claim == acquisition.claim:
         return
-    what = f"{hold.claim} holds {hold.lock} as of zxid 0x{hold.held_zxid:x}"
-    if hold.token <= former.token:
-        yield Finding(
-            "locks", f"{what} with token 0x{hold.token:x}, after {former.claim} with 0x{former.token:x}", hold.at
+    description = f"{acquisition.claim} holds {acquisition.lock} at zxid 0x{acquisition.held_zxid:x}"
+    if acquisition.token <= previous.token:
+        yield ZooKeeperViolation(
+            "locks",
+            f"{description} with token 0x{acquisition.token:x}, after {previous.claim} with 0x{previous.token:x}",
+            acquisition.at,
         )
-    release = former.release
-    if release is not None and not release.is_done():
+    release = previous.release
+    if release is not None and not release.is_ok():
         return
     if release is not None:
-        if release.zxid > hold.held_zxid:
-            yield Finding("locks", f"{what}, and {former.claim} was deleted at 0x{release.zxid:x} only", hold.at)
-    elif served_zxid >= hold.held_zxid:
-        yield Finding(
+        if release.zxid > acquisition.held_zxid:
+            yield ZooKeeperViolation(
+                "locks", f"{description}, but {previous.claim} was not deleted until 0x{release.zxid:x}", acquisition.at
+            )
+    elif served_zxid >= acquisition.held_zxid:
+        yield ZooKeeperViolation(
             "locks",
-            f"{what}, and {former.claim}, which was not deleted, belongs to session {former.session}, which was "
-            f"served as of 0x{served_zxid:x}",
-            hold.at,
+            f"{description}, but {previous.claim} was not deleted and its session {previous.session} was still served "
+            f"at 0x{served_zxid:x}",
+            acquisition.at,
         )
 
 
-def _uses(uses: list[Use], session_of: dict[int, int]) -> Iterator[Finding]:
-    """The resource takes tokens in ascending order, each from the one session that holds it."""
-    highest: dict[str, int] = {}
-    for use in uses:
-        if use.accepted:
-            if use.token < highest.get(use.lock, 0):
-                text = f"{use.lock}: token 0x{use.token:x} was accepted after 0x{highest[use.lock]:x}"
-                yield Finding("locks", text, use.at)
-            highest[use.lock] = max(highest.get(use.lock, 0), use.token)
-        if session_of.get(use.token) != use.session:
-            text = f"{use.lock}: session {use.session} came with token 0x{use.token:x}, which it does not hold"
-            yield Finding("locks", text, use.at)
+def _check_accesses(accesses: list[ResourceAccess], session_by_token: dict[int, int]) -> Iterator[ZooKeeperViolation]:
+    """Check that the resource accepted tokens in ascending order, and that each came from the session that holds it."""
+    highest_tokens: dict[str, int] = {}
+    for access in accesses:
+        if access.accepted:
+            if access.token < highest_tokens.get(access.lock, 0):
+                message = (
+                    f"{access.lock}: token 0x{access.token:x} was accepted after 0x{highest_tokens[access.lock]:x}"
+                )
+                yield ZooKeeperViolation("locks", message, access.at)
+            highest_tokens[access.lock] = max(highest_tokens.get(access.lock, 0), access.token)
+        if session_by_token.get(access.token) != access.session:
+            message = f"{access.lock}: session {access.session} used token 0x{access.token:x}, which it does not hold"
+            yield ZooKeeperViolation("locks", message, access.at)

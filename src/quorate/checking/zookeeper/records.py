@@ -1,7 +1,7 @@
-"""What clients of ZooKeeper's protocol record of their doings, for the checks of this package.
+"""Record types for the history of ZooKeeper client calls, sessions, watches and locks that this package checks.
 
-Records are written while a run goes on: a call is begun with what was asked, and completed with the answer.  A call
-that was never answered (`returned_at` is None) is of unknown outcome.
+Clients fill in the records during a run: they create a call when they send the request and complete it when the reply
+arrives. A call without a reply (`returned_at` is `None`) has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -16,12 +16,16 @@ OK: Final = int(ErrorCode.OK)
 NO_NODE: Final = int(ErrorCode.NO_NODE)
 BAD_VERSION: Final = int(ErrorCode.BAD_VERSION)
 NODE_EXISTS: Final = int(ErrorCode.NODE_EXISTS)
-JUDGED: Final = frozenset({OK, NO_NODE, BAD_VERSION, NODE_EXISTS, int(ErrorCode.NOT_EMPTY)})
-"""Codes that the replicated state itself gave, so that the zxid in the header is that of the state which gave them.
-Others, such as "disk full", come from the door, with whatever zxid it had when it gave up."""
+STATE_MACHINE_CODES: Final = frozenset({OK, NO_NODE, BAD_VERSION, NODE_EXISTS, int(ErrorCode.NOT_EMPTY)})
+"""Result codes that come from the replicated state machine, so that the zxid in the reply header identifies the state
+that produced them. Other errors, such as "disk full", come from the frontend and carry whichever zxid it had when it
+gave up.
+"""
 
 
-class Kind(enum.Enum):
+class CallType(enum.Enum):
+    """The ZooKeeper operation that a recorded call performs."""
+
     GET = "get"
     EXISTS = "exists"
     CHILDREN = "children"
@@ -29,20 +33,20 @@ class Kind(enum.Enum):
     CREATE = "create"
     DELETE = "delete"
     CHECK = "check"
-    """Only as part of a multi."""
+    """Valid only inside a multi."""
     MULTI = "multi"
     SYNC = "sync"
     CLOSE = "close"
 
 
-WRITES: Final = frozenset({Kind.SET, Kind.CREATE, Kind.DELETE, Kind.MULTI, Kind.CLOSE})
+WRITE_TYPES: Final = frozenset({CallType.SET, CallType.CREATE, CallType.DELETE, CallType.MULTI, CallType.CLOSE})
 
 
 @dataclass(slots=True, eq=False)
-class Part:
-    """One operation of a multi.  `version` is what a set was answered with."""
+class MultiOp:
+    """One operation inside a multi. `version` is the version that a set returned or that a check expects."""
 
-    kind: Kind
+    kind: CallType
     path: str
     value: str | None = None
     version: int = -1
@@ -50,83 +54,90 @@ class Part:
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One request of one session.  The session's calls stand in the history in the order in which they were sent."""
+    """One ZooKeeper request and its reply. A session's calls appear in the history in the order in which they were
+    sent.
+    """
 
     session: int
-    """Its number in the history."""
-    kind: Kind
+    """The session's index in the history."""
+    kind: CallType
     path: str
-    """Of a sequential create: what was asked for, and from the answer on what was made."""
+    """For a sequential create, this is the requested prefix until the reply replaces it with the created path."""
     invoked_at: float
     value: str | None = None
-    """What was to be written, unlike anything else ever written; or what a get found."""
+    """The value to write, which must be unique in the history, or the value that a get returned."""
     process: str = ""
-    """Whose operation it is in the history of linearizable operations; empty for what is none of them."""
+    """The call's process in the linearizability history, or empty if the call is not part of that history."""
     synced: bool = False
-    """A read behind a sync; `invoked_at` is when the sync was."""
+    """Whether this read follows a sync. If so, `invoked_at` is the time of the sync."""
     expected_version: int = -1
     expected_value: str | None = None
-    """What the writer had read under the expected version, for nodes that are never deleted."""
+    """The value that the writer read at the expected version. Set only for nodes that are never deleted."""
     ephemeral: bool = False
     sequential: bool = False
-    parts: tuple[Part, ...] = ()
+    parts: tuple[MultiOp, ...] = ()
     connection: int = 0
-    """Of a set of a node that nobody else writes: over which of the session's connections it went; else 0."""
+    """For a set on a node with a single writer, the number of the session's connection that carried it. Otherwise 0."""
     returned_at: float | None = None
     code: int = OK
     zxid: int = 0
-    """In the reply's header: of the write itself, or as of which a read was answered."""
+    """The zxid in the reply header: that of the write itself, or of the state from which a read was served."""
     arrival: int = 0
-    """The reply's number among all replies and events of its session."""
+    """The reply's sequence number among all replies and watch events of its session."""
     czxid: int = 0
     mzxid: int = 0
     pzxid: int = 0
     version: int = -1
     owner: int = 0
-    """Of the znode that was written or read, 0 (and -1) where there was none or the answer did not say."""
+    """The fields from `czxid` to `owner` come from the node's stat. They keep their defaults if the reply had none."""
     children: tuple[str, ...] = ()
 
-    def is_judged(self) -> bool:
-        """It was answered, and `zxid` is that of the state which the answer is about."""
-        return self.returned_at is not None and self.code in JUDGED
+    def has_reliable_zxid(self) -> bool:
+        """Return whether the call has a reply whose `zxid` identifies the state that produced it."""
+        return self.returned_at is not None and self.code in STATE_MACHINE_CODES
 
-    def is_done(self) -> bool:
-        """It was answered without an error."""
+    def is_ok(self) -> bool:
+        """Return whether the call has a reply without an error."""
         return self.returned_at is not None and self.code == OK
 
     def is_unknown(self) -> bool:
         return self.returned_at is None
 
 
-class End(enum.Enum):
+class SessionEnd(enum.Enum):
     """How a session ended, as far as its client knows."""
 
     CLOSED = "closed, and the close was acknowledged"
-    EXPIRED = "the client was told that it has expired"
-    LEFT = "the client left it to expire, or does not know whether its close was heard"
+    EXPIRED = "the client was notified that the session had expired"
+    ABANDONED = "the client abandoned the session, or does not know whether its close was received"
 
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """`number` counts all sessions of a history from 0; `session_id` is the server's, 0 before there is one."""
+    """The lifetime of one ZooKeeper session as its client saw it.
+
+    `number` is its index in the history. `session_id` is assigned by the server and is 0 until then.
+    """
 
     number: int
     client: str
     timeout_ms: int
     opened_at: float
     session_id: int = 0
-    end: End | None = None
+    end: SessionEnd | None = None
     ended_at: float = 0.0
-    """When the client knew."""
-    vouched_at: float | None = None
-    """When the newest ping was sent that was answered; None where none was."""
-    unasked_events: int = 0
-    """Events that came although no watch was waiting for them."""
+    """The time at which the client learned that the session had ended."""
+    renewed_at: float | None = None
+    """The send time of the latest acknowledged ping or reconnection, or `None` if there was none."""
+    unexpected_events: int = 0
+    """Number of watch events that arrived without a matching watch."""
     broken_connections: int = 0
-    """Connections on which something came that was not due, such as an answer out of order."""
+    """Number of connections that received an unexpected message, such as a reply out of order."""
 
 
 class WatchKind(enum.Enum):
+    """The type of a ZooKeeper watch: on a node's data, its creation, or its children."""
+
     DATA = "data"
     EXIST = "exist"
     CHILD = "child"
@@ -134,38 +145,38 @@ class WatchKind(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class Watch:
-    """One watch, set by a read that was answered at `set_zxid` as arrival `set_arrival`."""
+    """A one-shot watch, registered by a read whose reply had the zxid `set_zxid` and arrival number `set_arrival`."""
 
     session: int
     kind: WatchKind
     path: str
     set_zxid: int = 0
     set_arrival: int = 0
-    """0: it was not set, since the read was not answered or found no node."""
+    """0 if the watch was not registered, because the read had no reply or found no node."""
     fired_arrival: int = 0
-    """The event's number among the session's arrivals; 0 while it did not fire."""
+    """The event's arrival number in the session, or 0 if the watch has not fired."""
     event_type: int = 0
-    fired_times: int = 0
+    fire_count: int = 0
 
 
 @dataclass(slots=True, eq=False)
-class Hold:
-    """A claim on a lock was seen to be the first in line, in a list of the claims as of `held_zxid`."""
+class LockAcquisition:
+    """A client's observation that its claim on a lock was first in the queue at `held_zxid`."""
 
     lock: str
     claim: str
     session: int
     token: int
-    """The claim's czxid."""
+    """The fencing token, which is the claim's czxid."""
     held_zxid: int
     at: float
     release: Call | None = None
-    """The deletion of the claim, where it was tried."""
+    """The call that deleted the claim, or tried to."""
 
 
 @dataclass(slots=True, eq=False)
-class Use:
-    """A holder came to the resource that the lock guards; it takes a token unless it has seen a higher one."""
+class ResourceAccess:
+    """An access to the resource that a lock guards. The resource rejects a token if it has seen a higher one."""
 
     lock: str
     session: int
@@ -176,23 +187,27 @@ class Use:
 
 @dataclass(slots=True, eq=False)
 class History:
-    """All that the clients of one run recorded.  Calls stand in the order in which they were made."""
+    """Everything that the ZooKeeper clients of one run recorded. Calls are in invocation order."""
 
     calls: list[Call] = field(default_factory=list)
     sessions: list[Session] = field(default_factory=list)
     watches: list[Watch] = field(default_factory=list)
-    holds: list[Hold] = field(default_factory=list)
-    uses: list[Use] = field(default_factory=list)
+    acquisitions: list[LockAcquisition] = field(default_factory=list)
+    accesses: list[ResourceAccess] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """A promise was broken.  `check` is a short stable name; `text` says what was seen; `at` when, in true time.
+class ZooKeeperViolation:
+    """A violation of one of ZooKeeper's guarantees.
 
-    `session` is the number of the one that saw it, where it was one.
+    Attributes:
+        check: Short, stable name of the check that failed.
+        message: Description of what was observed.
+        at: True time of the observation, in seconds.
+        session: Number of the session that observed it, or `None` if there is no single one.
     """
 
     check: str
-    text: str
+    message: str
     at: float = 0.0
     session: int | None = None

@@ -1,4 +1,4 @@
-"""Watches: each fires once, for a reason, and before anything that was caused or could be seen by what it announces."""
+"""Checks that each ZooKeeper watch fires at most once, only after a change, and before replies that reflect it."""
 
 from __future__ import annotations
 
@@ -7,102 +7,106 @@ from collections.abc import Iterator
 from types import MappingProxyType
 from typing import Final
 
-from quorate.checking.zookeeper.records import Call, Finding, History, Kind, Watch, WatchKind
-from quorate.checking.zookeeper.replay import Gone
-from quorate.checking.zookeeper.writes import NEVER, Doubt, Writes
+from quorate.checking.zookeeper.records import Call, CallType, History, Watch, WatchKind, ZooKeeperViolation
+from quorate.checking.zookeeper.replay import Removal
+from quorate.checking.zookeeper.writes import INFINITE_ZXID, ResolvedWrites, UncertainWrite
 from quorate.wire.zookeeper.protocol import EventType
 
-_ANNOUNCED: Final = MappingProxyType(
+_VALID_EVENT_TYPES: Final = MappingProxyType(
     {
         WatchKind.DATA: (EventType.DATA_CHANGED, EventType.DELETED),
         WatchKind.EXIST: (EventType.CREATED,),
         WatchKind.CHILD: (EventType.CHILDREN_CHANGED, EventType.DELETED),
     }
 )
-_ANY: Final = frozenset({Kind.CREATE, Kind.SET, Kind.DELETE})
+_ALL_WRITE_TYPES: Final = frozenset({CallType.CREATE, CallType.SET, CallType.DELETE})
 
 
-class _Changes:
-    """The zxids at which paths, and lists of children, are known to have changed; ascending."""
+class _ChangeIndex:
+    """An index of the zxids at which each node's data and children are known to have changed, in ascending order."""
 
-    def __init__(self, writes: Writes, gone: dict[str, list[Gone]]) -> None:
+    def __init__(self, writes: ResolvedWrites, removals: dict[str, list[Removal]]) -> None:
         self.data: dict[str, list[int]] = {}
         self.children: dict[str, list[int]] = {}
-        """Of a node that is watched and was there: also its own end, of which its creation anew tells as well."""
-        self.spans: dict[str, list[tuple[int, int]]] = {}
-        """[zxid of a creation, zxid of the deletion that follows) of each path."""
-        self.child_doubts: dict[str, list[Doubt]] = {}
-        """Creations and deletions of unknown outcome, by parent."""
-        self.owned: set[str] = set()
-        """Paths of ephemerals, and their parents: these go at zxids that nobody is told."""
-        self._gone = gone
-        self._left: dict[str, list[Gone]] = {}
-        """Of each path's children, those that are known to have gone."""
+        """Includes the node's own deletion, which fires a child watch, and its creation, which implies an earlier
+        deletion.
+        """
+        self.lifetimes: dict[str, list[tuple[int, int]]] = {}
+        """For each path, the half-open zxid intervals from a creation to the following deletion."""
+        self.uncertain_child_writes: dict[str, list[UncertainWrite]] = {}
+        """Creates and deletes with unknown outcomes, by parent path. Deletes are also listed under their own path."""
+        self.ephemeral_paths: set[str] = set()
+        """Ephemeral nodes and their parents, which can change at zxids that no client learns."""
+        self._removals = removals
+        self._child_removals: dict[str, list[Removal]] = {}
+        """Known removals of each path's children."""
         self._writes = writes
-        for path, ends in gone.items():
-            self._left.setdefault(_parent(path), []).extend(ends)
-        for left in self._left.values():
-            left.sort(key=lambda end: end.by)
-        for path, doubts in writes.doubts.items():
-            for doubt in doubts:
-                if doubt.kind is not Kind.SET:
-                    self.child_doubts.setdefault(_parent(path), []).append(doubt)
-                if doubt.kind is Kind.DELETE:
-                    self.child_doubts.setdefault(path, []).append(doubt)
-                if doubt.call.ephemeral:
-                    self.owned |= {path, _parent(path)}
+        for path, path_removals in removals.items():
+            self._child_removals.setdefault(_parent(path), []).extend(path_removals)
+        for child_removals in self._child_removals.values():
+            child_removals.sort(key=lambda removal: removal.absent_by)
+        for path, uncertain_writes in writes.uncertain.items():
+            for write in uncertain_writes:
+                if write.kind is not CallType.SET:
+                    self.uncertain_child_writes.setdefault(_parent(path), []).append(write)
+                if write.kind is CallType.DELETE:
+                    self.uncertain_child_writes.setdefault(path, []).append(write)
+                if write.call.ephemeral:
+                    self.ephemeral_paths |= {path, _parent(path)}
         for change in writes.changes:
-            if change.kind is Kind.CHECK:
+            if change.kind is CallType.CHECK:
                 continue
             self.data.setdefault(change.path, []).append(change.zxid)
-            if change.kind is Kind.SET:
+            if change.kind is CallType.SET:
                 continue
             for path in (change.path, _parent(change.path)):
                 self.children.setdefault(path, []).append(change.zxid)
-            spans = self.spans.setdefault(change.path, [])
-            if change.kind is Kind.CREATE:
-                spans.append((change.zxid, NEVER))
-            elif spans and spans[-1][1] == NEVER:
-                # A further deletion is that of a node of whose creation nobody was told.
-                spans[-1] = (spans[-1][0], change.zxid)
+            lifetimes = self.lifetimes.setdefault(change.path, [])
+            if change.kind is CallType.CREATE:
+                lifetimes.append((change.zxid, INFINITE_ZXID))
+            elif lifetimes and lifetimes[-1][1] == INFINITE_ZXID:
+                # A second deletion belongs to a node whose creation no client observed, so it is ignored.
+                lifetimes[-1] = (lifetimes[-1][0], change.zxid)
             if change.call.ephemeral:
-                self.owned |= {change.path, _parent(change.path)}
+                self.ephemeral_paths |= {change.path, _parent(change.path)}
 
-    def of(self, watch: Watch) -> list[int]:
+    def zxids_for(self, watch: Watch) -> list[int]:
         return (self.children if watch.kind is WatchKind.CHILD else self.data).get(watch.path, [])
 
-    def first_by(self, watch: Watch) -> int:
-        """The zxid up to which what a data or child watch is for must have changed since it was set."""
-        zxids = self.of(watch)
-        at = bisect_right(zxids, watch.set_zxid)
-        first = zxids[at] if at < len(zxids) else NEVER
-        # The node was there when the watch was set.
-        ends = self._gone.get(watch.path, [])
-        at = bisect_right(ends, watch.set_zxid, key=_by)
-        if at < len(ends):
-            first = min(first, ends[at].by)
+    def trigger_deadline(self, watch: Watch) -> int:
+        """Return the zxid by which a data or child watch must have been triggered, or `INFINITE_ZXID`."""
+        zxids = self.zxids_for(watch)
+        change_index = bisect_right(zxids, watch.set_zxid)
+        deadline = zxids[change_index] if change_index < len(zxids) else INFINITE_ZXID
+        # The node existed when the watch was set, so any later absence triggers the watch.
+        path_removals = self._removals.get(watch.path, [])
+        change_index = bisect_right(path_removals, watch.set_zxid, key=_absent_by)
+        if change_index < len(path_removals):
+            deadline = min(deadline, path_removals[change_index].absent_by)
         if watch.kind is WatchKind.CHILD:
-            left = self._left.get(watch.path, [])
-            for end in left[bisect_right(left, watch.set_zxid, key=_by) :]:
-                if end.by >= first:
+            child_removals = self._child_removals.get(watch.path, [])
+            for removal in child_removals[bisect_right(child_removals, watch.set_zxid, key=_absent_by) :]:
+                if removal.absent_by >= deadline:
                     break
-                if end.there_at >= watch.set_zxid:
-                    return end.by
-        return first
+                if removal.present_at >= watch.set_zxid:
+                    return removal.absent_by
+        return deadline
 
     def may_have_changed(self, watch: Watch, until: int) -> bool:
-        """Whether something of unknown outcome may have fired it."""
+        """Return whether a write with an unknown outcome may have triggered the watch by the zxid `until`."""
         if watch.kind is not WatchKind.CHILD:
-            return self._writes.may_have(watch.path, _ANY, watch.set_zxid, until)
-        doubts = self.child_doubts.get(watch.path, ())
-        return any(max(watch.set_zxid, doubt.after) < min(until, doubt.until) for doubt in doubts)
+            return self._writes.has_uncertain(watch.path, _ALL_WRITE_TYPES, watch.set_zxid, until)
+        uncertain_writes = self.uncertain_child_writes.get(watch.path, ())
+        return any(max(watch.set_zxid, write.after) < min(until, write.until) for write in uncertain_writes)
 
     def may_be_deleted(self, path: str) -> bool:
-        return path in self.owned or any(doubt.kind is Kind.DELETE for doubt in self._writes.doubts.get(path, ()))
+        return path in self.ephemeral_paths or any(
+            write.kind is CallType.DELETE for write in self._writes.uncertain.get(path, ())
+        )
 
 
-class _Answers:
-    """The answers that one session got, in order: zxids, arrivals, and times."""
+class _SessionReplies:
+    """The zxids, arrival numbers and times of the replies that one session received, in order."""
 
     def __init__(self) -> None:
         self.zxids: list[int] = []
@@ -114,104 +118,106 @@ class _Answers:
         self.zxids.append(call.zxid)
         self.arrivals.append(call.arrival)
 
-    def first_as_of(self, zxid: int, behind_arrival: int) -> int:
-        """The index of the first answer behind that arrival and as of that zxid or a later one."""
-        return max(bisect_right(self.zxids, zxid - 1), bisect_right(self.arrivals, behind_arrival))
+    def first_at_or_after(self, zxid: int, after_arrival: int) -> int:
+        """Return the index of the first reply that arrived after `after_arrival` and has at least the given zxid."""
+        return max(bisect_right(self.zxids, zxid - 1), bisect_right(self.arrivals, after_arrival))
 
 
-def check_watches(history: History, writes: Writes, gone: dict[str, list[Gone]]) -> Iterator[Finding]:
-    """No answer that is as of a change, or later, comes before the event of a watch that was set before that change.
+def check_watches(
+    history: History, writes: ResolvedWrites, removals: dict[str, list[Removal]]
+) -> Iterator[ZooKeeperViolation]:
+    """Check that a watch's event arrives before any reply at or after the zxid of the change that triggers it.
 
-    That is more than ZooKeeper promises (the event comes before the *data* can be seen) and what a door does: it
-    delivers the events of a batch before any answer made from the state after it.  A client that was away sets its
-    watches again before it asks for anything else, with the zxid up to which it has seen; what changed behind that is
-    announced before any answer.  The exception is a node that came and went while its client was away: an exist watch
-    need not tell of that, so for those an answer counts only where the node is known to be there.
+    ZooKeeper guarantees only that the event arrives before the changed *data* can be seen. Our frontend is stricter: it
+    delivers the events of a batch before any reply from the state after that batch. A client that reconnects first
+    restores its watches with the last zxid that it saw, so later changes are also reported before any reply. The
+    exception is a node that was created and deleted while the client was disconnected. An exist watch need not report
+    that, so for exist watches a reply counts only if the node is known to exist at its zxid.
 
-    Ephemerals that go with their session are nobody's write, and count as far as the replay knows that they are gone
-    (`gone`): at the zxid of a close that was acknowledged, or by that of an answer in which the node, or a name in a
-    list, is missing.  A data watch was set on a node that was there: if it is not there as of a later zxid z, whoever
-    saw that, it went in between, and no answer of the watching session that is as of z or later may come before the
-    event.  The same holds for a child watch: on the node itself, and of a list where one of the names that were in it
-    as of the watch, or later, is gone as of z.  A session that closes need not be told of its own end.
+    The removal of ephemeral nodes at the end of a session is not a recorded write. It counts only as far as the replay
+    detected it (`removals`): at the zxid of an acknowledged close, or by the zxid of a reply in which the node is
+    missing. A data watch is set on an existing node. If any client finds that node absent at a later zxid z, the
+    watching session must receive the event before any reply at z or later. The same applies to a child watch, both for
+    the node itself and for any child that existed when the watch was set or later. A closing session need not be
+    notified of its own end.
 
-    A watch fires at most once, with an event of its kind, and only if something changed since it was set.  Whoever
-    deletes an ephemeral by ending is not asked for a zxid, so reasons are looked for at other nodes only, and only
-    where no write of unknown outcome could be one.
+    A watch must also fire at most once, with a matching event type, and only if something changed after it was set. The
+    last condition is not checked for ephemeral nodes and their parents, which change at unknown zxids, or if a write
+    with an unknown outcome could be the cause.
 
-    After healing, a session that is still served gets an answer to a synced read: a watch that was lost shows there.
+    After the faults are healed, every live session performs a synced read, whose reply exposes any lost watch.
     """
-    changes = _Changes(writes, gone)
-    answers: dict[int, _Answers] = {session.number: _Answers() for session in history.sessions}
+    changes = _ChangeIndex(writes, removals)
+    replies: dict[int, _SessionReplies] = {session.number: _SessionReplies() for session in history.sessions}
     for call in history.calls:
-        if call.is_judged() and call.kind is not Kind.CLOSE:
-            answers[call.session].add(call)
+        if call.has_reliable_zxid() and call.kind is not CallType.CLOSE:
+            replies[call.session].add(call)
     for watch in history.watches:
         if watch.set_arrival:
-            yield from _missed(watch, changes, answers[watch.session])
-            yield from _unfounded(watch, changes, answers[watch.session])
+            yield from _check_not_missed(watch, changes, replies[watch.session])
+            yield from _check_not_spurious(watch, changes, replies[watch.session])
     for session in history.sessions:
-        if session.unasked_events:
-            text = f"session {session.number} got {session.unasked_events} events for which it had no watch"
-            yield Finding("watches", text, session.ended_at, session.number)
+        if session.unexpected_events:
+            message = f"session {session.number} received {session.unexpected_events} events for which it had no watch"
+            yield ZooKeeperViolation("watches", message, session.ended_at, session.number)
 
 
-def _missed(watch: Watch, changes: _Changes, answers: _Answers) -> Iterator[Finding]:
+def _check_not_missed(watch: Watch, changes: _ChangeIndex, replies: _SessionReplies) -> Iterator[ZooKeeperViolation]:
     if watch.kind is WatchKind.EXIST:
         if changes.may_be_deleted(watch.path):
             return
-        spans = [span for span in changes.spans.get(watch.path, []) if span[0] > watch.set_zxid]
+        lifetimes = [lifetime for lifetime in changes.lifetimes.get(watch.path, []) if lifetime[0] > watch.set_zxid]
     else:
-        first = changes.first_by(watch)
-        spans = [(first, NEVER)] if first < NEVER else []
-    fired_arrival = watch.fired_arrival or NEVER
-    for begin, end in spans:
-        index = answers.first_as_of(begin, watch.set_arrival)
-        if index >= len(answers.zxids) or answers.arrivals[index] > fired_arrival:
+        deadline = changes.trigger_deadline(watch)
+        lifetimes = [(deadline, INFINITE_ZXID)] if deadline < INFINITE_ZXID else []
+    fired_arrival = watch.fired_arrival or INFINITE_ZXID
+    for start_zxid, end_zxid in lifetimes:
+        index = replies.first_at_or_after(start_zxid, watch.set_arrival)
+        if index >= len(replies.zxids) or replies.arrivals[index] > fired_arrival:
             return
-        if answers.zxids[index] < end:
-            yield _finding(
+        if replies.zxids[index] < end_zxid:
+            yield _violation(
                 watch,
-                f"{'has not fired' if not watch.fired_arrival else 'fired late'}: changed by zxid 0x{begin:x}, "
-                f"and the session was given an answer as of 0x{answers.zxids[index]:x} without the event",
-                answers.times[index],
+                f"{'has not fired' if not watch.fired_arrival else 'fired late'}: the node had changed by zxid "
+                f"0x{start_zxid:x}, but the session received a reply at 0x{replies.zxids[index]:x} without the event",
+                replies.times[index],
             )
             return
 
 
-def _unfounded(watch: Watch, changes: _Changes, answers: _Answers) -> Iterator[Finding]:
-    if not watch.fired_times:
+def _check_not_spurious(watch: Watch, changes: _ChangeIndex, replies: _SessionReplies) -> Iterator[ZooKeeperViolation]:
+    if not watch.fire_count:
         return
-    index = bisect_right(answers.arrivals, watch.fired_arrival)
-    fired_at = answers.times[index - 1]
-    if watch.fired_times > 1:
-        yield _finding(watch, f"fired {watch.fired_times} times", fired_at)
-    if watch.event_type not in _ANNOUNCED[watch.kind]:
-        yield _finding(watch, f"fired with an event of type {watch.event_type}", fired_at)
-    latest = answers.zxids[index] if index < len(answers.zxids) else NEVER
-    zxids = changes.of(watch)
-    at = bisect_right(zxids, watch.set_zxid)
-    if at < len(zxids) and zxids[at] <= latest:
+    index = bisect_right(replies.arrivals, watch.fired_arrival)
+    fired_at = replies.times[index - 1]
+    if watch.fire_count > 1:
+        yield _violation(watch, f"fired {watch.fire_count} times", fired_at)
+    if watch.event_type not in _VALID_EVENT_TYPES[watch.kind]:
+        yield _violation(watch, f"fired with an event of type {watch.event_type}", fired_at)
+    max_zxid = replies.zxids[index] if index < len(replies.zxids) else INFINITE_ZXID
+    zxids = changes.zxids_for(watch)
+    change_index = bisect_right(zxids, watch.set_zxid)
+    if change_index < len(zxids) and zxids[change_index] <= max_zxid:
         return
-    if watch.path not in changes.owned and not changes.may_have_changed(watch, latest):
-        yield _finding(
-            watch, f"fired, and nothing changed between zxids 0x{watch.set_zxid:x} and 0x{latest:x}", fired_at
+    if watch.path not in changes.ephemeral_paths and not changes.may_have_changed(watch, max_zxid):
+        yield _violation(
+            watch, f"fired, but nothing changed between zxids 0x{watch.set_zxid:x} and 0x{max_zxid:x}", fired_at
         )
 
 
-def _by(end: Gone) -> int:
-    return end.by
+def _absent_by(removal: Removal) -> int:
+    return removal.absent_by
 
 
 def _parent(path: str) -> str:
     return path.rpartition("/")[0] or "/"
 
 
-def _finding(watch: Watch, text: str, at: float) -> Finding:
-    return Finding(
+def _violation(watch: Watch, message: str, time: float) -> ZooKeeperViolation:
+    return ZooKeeperViolation(
         "watches",
-        f"{watch.kind.value} watch of {watch.path}, set in session {watch.session} at zxid "
-        f"0x{watch.set_zxid:x}, {text}",
-        at,
+        f"{watch.kind.value} watch on {watch.path}, set in session {watch.session} at zxid 0x{watch.set_zxid:x}, "
+        f"{message}",
+        time,
         watch.session,
     )

@@ -1,4 +1,4 @@
-"""Which write has which zxid, as far as clients can know, and when those of unknown outcome may have happened."""
+"""Determines the zxid of each ZooKeeper write in a history, or a range of zxids if its outcome is unknown."""
 
 from __future__ import annotations
 
@@ -6,22 +6,30 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.checking.zookeeper.records import JUDGED, WRITES, Call, Finding, History, Kind
+from quorate.checking.zookeeper.records import (
+    STATE_MACHINE_CODES,
+    WRITE_TYPES,
+    Call,
+    CallType,
+    History,
+    ZooKeeperViolation,
+)
 
-NEVER: Final = 1 << 63
-"""Above every zxid."""
+INFINITE_ZXID: Final = 1 << 63
+"""Greater than every real zxid."""
 SEQUENCE_DIGITS: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A write that certainly happened, to one path.  `version` is -1, `czxid` 0 where nobody was told.
+    """A write to one path that is known to have been applied. `version` is -1 and `czxid` is 0 if they are unknown.
 
-    A check in a multi is one, too: it changes nothing, and `version` is what it found there, if it was asked for any.
+    A check inside a multi is also represented as a change. It modifies nothing, and `version` is the version that it
+    required, if any.
     """
 
     zxid: int
-    kind: Kind
+    kind: CallType
     path: str
     call: Call
     value: str | None = None
@@ -30,196 +38,216 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
-    """A write to one path that may have happened once, at a zxid above `after` and up to `until`.
+class UncertainWrite:
+    """A write to one path with an unknown outcome. It was applied at most once, with `after < zxid <= until`.
 
-    Above `after`: a write takes a zxid higher than any that was shown to anybody before the write was sent.  Up to
-    `until`: when a later request of its session was answered as of this zxid, the write had happened or never would,
-    because either both went over one connection, in order, or the session had been attached anew in between, after
-    which nothing that came through its former connection is taken.
+    The lower bound holds because a write gets a higher zxid than any that a client observed before it was sent. The
+    upper bound is the zxid of the reply to a later request in the same session. By then, the write has either been
+    applied or never will be: both requests used the same connection and were processed in order, or the session
+    reconnected in between, after which requests from its old connection are rejected.
     """
 
-    kind: Kind
+    kind: CallType
     call: Call
     after: int
     until: int
 
 
 @dataclass(slots=True)
-class Writes:
-    """What `resolve` made out."""
+class ResolvedWrites:
+    """The writes of a history, divided into those with a known zxid and those that remain uncertain."""
 
     changes: list[Change] = field(default_factory=list)
-    """In order of zxid; a multi has one for each of its parts."""
-    doubts: dict[str, list[Doubt]] = field(default_factory=dict)
-    """By path; of a sequential create, by the path that was asked for."""
-    ends: list[Call] = field(default_factory=list)
-    """Closes that were acknowledged."""
-    findings: list[Finding] = field(default_factory=list)
+    """In zxid order. A multi has one change per operation."""
+    uncertain: dict[str, list[UncertainWrite]] = field(default_factory=dict)
+    """By path. A sequential create is listed under the requested prefix."""
+    closes: list[Call] = field(default_factory=list)
+    """Acknowledged session closes."""
+    violations: list[ZooKeeperViolation] = field(default_factory=list)
 
-    def doubt(self, path: str, kinds: frozenset[Kind], after: int, until: int) -> Doubt | None:
-        """What of these kinds may have changed `path` above one zxid and up to another, unknown to all."""
-        for doubt in self.doubts.get(path) or self.doubts.get(path[:-SEQUENCE_DIGITS]) or []:
-            if doubt.kind in kinds and max(after, doubt.after) < min(until, doubt.until):
-                return doubt
+    def find_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> UncertainWrite | None:
+        """Return an uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`, if
+        any.
+        """
+        for write in self.uncertain.get(path) or self.uncertain.get(path[:-SEQUENCE_DIGITS]) or []:
+            if write.kind in kinds and max(after, write.after) < min(until, write.until):
+                return write
         return None
 
-    def may_have(self, path: str, kinds: frozenset[Kind], after: int, until: int) -> bool:
-        return self.doubt(path, kinds, after, until) is not None
+    def has_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> bool:
+        return self.find_uncertain(path, kinds, after, until) is not None
 
 
-def resolve(history: History) -> Writes:
-    """Find the zxid of each write: from its reply, or from a read that found what it wrote."""
-    writes = Writes()
-    frontier = frontiers(history)
-    until = _latest_zxids(history)
-    seen = _match_reads(history, writes.findings)
+def resolve_writes(history: History) -> ResolvedWrites:
+    """Determine the zxid of each write from its reply, or from a read that returned its value."""
+    writes = ResolvedWrites()
+    lower_bounds = zxid_lower_bounds(history)
+    upper_bounds = _zxid_upper_bounds(history)
+    first_reads = _match_reads(history, writes.violations)
     by_zxid: dict[int, Call] = {}
-    for call, before, latest in zip(history.calls, frontier, until, strict=True):
-        if call.kind not in WRITES:
+    for call, lower_bound, upper_bound in zip(history.calls, lower_bounds, upper_bounds, strict=True):
+        if call.kind not in WRITE_TYPES:
             continue
-        found = seen.get(call)
+        read = first_reads.get(call)
         if call.returned_at is not None:
-            if call.code in JUDGED:
+            if call.code in STATE_MACHINE_CODES:
                 other = by_zxid.setdefault(call.zxid, call)
                 if other is not call:
-                    writes.findings.append(_shared_zxid(call, other))
-            if call.is_done():
-                writes.findings.extend(_contradictions(call, found, history))
-                if call.kind is Kind.CLOSE:
-                    writes.ends.append(call)
+                    writes.violations.append(_duplicate_zxid_violation(call, other))
+            if call.is_ok():
+                writes.violations.extend(_check_write_reply(call, read, history))
+                if call.kind is CallType.CLOSE:
+                    writes.closes.append(call)
                 else:
-                    writes.changes.extend(_changes(call, call.zxid, None))
-        elif found is not None:
-            zxid = found.mzxid
+                    writes.changes.extend(_changes_of(call, call.zxid, None))
+        elif read is not None:
+            zxid = read.mzxid
             other = by_zxid.setdefault(zxid, call)
             if other is not call:
-                writes.findings.append(_shared_zxid(call, other))
-            if not before < zxid <= latest:
-                writes.findings.append(_out_of_bounds(call, zxid, before, latest))
-            writes.changes.extend(_changes(call, zxid, found))
+                writes.violations.append(_duplicate_zxid_violation(call, other))
+            if not lower_bound < zxid <= upper_bound:
+                writes.violations.append(_out_of_bounds_violation(call, zxid, lower_bound, upper_bound))
+            writes.changes.extend(_changes_of(call, zxid, read))
         else:
             for kind, path in _targets(call):
-                writes.doubts.setdefault(path, []).append(Doubt(kind, call, before, latest))
+                writes.uncertain.setdefault(path, []).append(UncertainWrite(kind, call, lower_bound, upper_bound))
     writes.changes.sort(key=lambda change: change.zxid)
     return writes
 
 
-def frontiers(history: History) -> list[int]:
-    """For each call the highest zxid that any answer had shown when it was sent.
+def zxid_lower_bounds(history: History) -> list[int]:
+    """Return, for each call, the highest zxid that any reply had reported before the call was sent.
 
-    Whatever a server answers, it has applied, and what is applied anywhere is committed: so each write and each synced
-    read that is sent later comes behind it.
+    A server reports only state that it has applied, and applied state is committed. Every write or synced read that is
+    sent later is therefore ordered after that zxid.
     """
-    answered = sorted((call.returned_at, call.zxid) for call in history.calls if call.is_judged())
-    highest: list[int] = []
-    at = zxid = 0
+    replies = sorted((call.returned_at, call.zxid) for call in history.calls if call.has_reliable_zxid())
+    lower_bounds: list[int] = []
+    index = zxid = 0
     for call in history.calls:
-        while at < len(answered) and answered[at][0] < call.invoked_at:  # type: ignore[operator]
-            zxid = max(zxid, answered[at][1])
-            at += 1
-        highest.append(zxid)
-    return highest
+        while index < len(replies) and replies[index][0] < call.invoked_at:  # type: ignore[operator]
+            zxid = max(zxid, replies[index][1])
+            index += 1
+        lower_bounds.append(zxid)
+    return lower_bounds
 
 
-def _latest_zxids(history: History) -> list[int]:
-    """For each call the zxid of the next answer of its session to a later call."""
-    following: dict[int, int] = {}
-    latest: list[int] = []
+def _zxid_upper_bounds(history: History) -> list[int]:
+    """Return, for each call, the zxid of the next call in its session that has a reliable one."""
+    next_zxid_by_session: dict[int, int] = {}
+    upper_bounds: list[int] = []
     for call in reversed(history.calls):
-        latest.append(following.get(call.session, NEVER))
-        if call.is_judged():
-            following[call.session] = call.zxid
-    latest.reverse()
-    return latest
+        upper_bounds.append(next_zxid_by_session.get(call.session, INFINITE_ZXID))
+        if call.has_reliable_zxid():
+            next_zxid_by_session[call.session] = call.zxid
+    upper_bounds.reverse()
+    return upper_bounds
 
 
-def _targets(call: Call) -> Iterator[tuple[Kind, str]]:
-    if call.kind is Kind.MULTI:
-        yield from ((part.kind, part.path) for part in call.parts if part.kind is not Kind.CHECK)
-    elif call.kind is not Kind.CLOSE:
+def _targets(call: Call) -> Iterator[tuple[CallType, str]]:
+    if call.kind is CallType.MULTI:
+        yield from ((part.kind, part.path) for part in call.parts if part.kind is not CallType.CHECK)
+    elif call.kind is not CallType.CLOSE:
         yield call.kind, call.path
 
 
-def _match_reads(history: History, findings: list[Finding]) -> dict[Call, Call]:
-    """For each write that a get saw, the first get that did.  The same value under two zxids was written twice."""
-    writer: dict[tuple[str, str], Call] = {}
+def _match_reads(history: History, violations: list[ZooKeeperViolation]) -> dict[Call, Call]:
+    """Map each write to the first get that returned its value, and append invalid reads to `violations`.
+
+    A value that is read with two different mzxids means that its write was applied twice.
+    """
+    writers: dict[tuple[str, str], Call] = {}
     for call in history.calls:
-        if call.kind is Kind.MULTI:
-            writer.update({(part.path, part.value): call for part in call.parts if part.value is not None})
-        elif call.kind in WRITES and call.value is not None:
-            writer[call.path, call.value] = call
-    seen: dict[Call, Call] = {}
+        if call.kind is CallType.MULTI:
+            writers.update({(part.path, part.value): call for part in call.parts if part.value is not None})
+        elif call.kind in WRITE_TYPES and call.value is not None:
+            writers[call.path, call.value] = call
+    first_reads: dict[Call, Call] = {}
     for call in history.calls:
-        if call.kind is not Kind.GET or not call.is_done():
+        if call.kind is not CallType.GET or not call.is_ok():
             continue
-        write = writer.get((call.path, call.value or ""))
+        write = writers.get((call.path, call.value or ""))
         if write is None:
-            findings.append(_finding("reads", call, f"found {call.value!r}, which nobody wrote there"))
-        elif write.returned_at is not None and not write.is_done():
-            findings.append(_finding("reads", call, f"found {call.value!r}, whose {write.kind.value} failed"))
-        elif seen.setdefault(write, call).mzxid != call.mzxid:
-            was = seen[write].mzxid
-            findings.append(
-                _finding("reads", call, f"found {call.value!r} with mzxid 0x{call.mzxid:x}, and with 0x{was:x} before")
+            violations.append(
+                _violation("reads", call, f"returned {call.value!r}, which was never written to that path")
             )
-    return seen
+        elif write.returned_at is not None and not write.is_ok():
+            violations.append(
+                _violation("reads", call, f"returned {call.value!r}, but the {write.kind.value} that wrote it failed")
+            )
+        elif first_reads.setdefault(write, call).mzxid != call.mzxid:
+            first_mzxid = first_reads[write].mzxid
+            violations.append(
+                _violation(
+                    "reads",
+                    call,
+                    f"returned {call.value!r} with mzxid 0x{call.mzxid:x}, but an earlier read had mzxid "
+                    f"0x{first_mzxid:x}",
+                )
+            )
+    return first_reads
 
 
-def _contradictions(call: Call, found: Call | None, history: History) -> Iterator[Finding]:
-    """Whatever two answers say of one write must be the same."""
-    if found is not None and found.mzxid != call.zxid:
-        yield _finding("writes", call, f"was done at zxid 0x{call.zxid:x}, and is read with mzxid 0x{found.mzxid:x}")
+def _check_write_reply(call: Call, read: Call | None, history: History) -> Iterator[ZooKeeperViolation]:
+    """Check that a successful write's reply is consistent with its request, with itself, and with a read of its
+    value.
+    """
+    if read is not None and read.mzxid != call.zxid:
+        yield _violation(
+            "writes", call, f"was applied at zxid 0x{call.zxid:x}, but was read with mzxid 0x{read.mzxid:x}"
+        )
     if call.mzxid and call.mzxid != call.zxid:
-        yield _finding("writes", call, f"was done at zxid 0x{call.zxid:x}, and answered with mzxid 0x{call.mzxid:x}")
-    if call.kind is Kind.SET and call.expected_version not in (-1, call.version - 1):
-        yield _finding("writes", call, f"asked for version {call.expected_version}, and made version {call.version}")
-    if call.kind is Kind.CREATE and call.czxid:
+        yield _violation("writes", call, f"was applied at zxid 0x{call.zxid:x}, but returned mzxid 0x{call.mzxid:x}")
+    if call.kind is CallType.SET and call.expected_version not in (-1, call.version - 1):
+        yield _violation(
+            "writes", call, f"expected version {call.expected_version}, but produced version {call.version}"
+        )
+    if call.kind is CallType.CREATE and call.czxid:
         owner = history.sessions[call.session].session_id if call.ephemeral else 0
         if (call.czxid, call.version, call.owner) != (call.zxid, 0, owner):
-            yield _finding(
+            yield _violation(
                 "writes",
                 call,
-                f"was done at zxid 0x{call.zxid:x} for owner 0x{owner:x}, and answered with "
-                f"czxid 0x{call.czxid:x}, version {call.version}, owner 0x{call.owner:x}",
+                f"was applied at zxid 0x{call.zxid:x} for owner 0x{owner:x}, but returned czxid 0x{call.czxid:x}, "
+                f"version {call.version}, owner 0x{call.owner:x}",
             )
 
 
-def _changes(call: Call, zxid: int, found: Call | None) -> Iterator[Change]:
-    if call.kind is Kind.MULTI:
+def _changes_of(call: Call, zxid: int, read: Call | None) -> Iterator[Change]:
+    if call.kind is CallType.MULTI:
         for part in call.parts:
-            is_create = part.kind is Kind.CREATE
+            is_create = part.kind is CallType.CREATE
             version = 0 if is_create else part.version
             yield Change(zxid, part.kind, part.path, call, part.value, version, zxid if is_create else 0)
-    elif call.kind is Kind.CREATE:
-        yield Change(zxid, Kind.CREATE, call.path, call, call.value, 0, zxid)
-    elif call.kind is Kind.SET:
-        shown = call if found is None else found
-        yield Change(zxid, Kind.SET, call.path, call, call.value, shown.version, shown.czxid)
+    elif call.kind is CallType.CREATE:
+        yield Change(zxid, CallType.CREATE, call.path, call, call.value, 0, zxid)
+    elif call.kind is CallType.SET:
+        stat_source = call if read is None else read
+        yield Change(zxid, CallType.SET, call.path, call, call.value, stat_source.version, stat_source.czxid)
     else:
-        yield Change(zxid, Kind.DELETE, call.path, call)
+        yield Change(zxid, CallType.DELETE, call.path, call)
 
 
-def describe(call: Call) -> str:
-    return f"{call.kind.value} {call.path or '(multi)'} of session {call.session}, sent at {call.invoked_at:.6f} s,"
+def format_call(call: Call) -> str:
+    return f"{call.kind.value} {call.path or '(multi)'} in session {call.session}, sent at {call.invoked_at:.6f} s,"
 
 
-def _finding(check: str, call: Call, text: str) -> Finding:
+def _violation(check: str, call: Call, message: str) -> ZooKeeperViolation:
     at = call.invoked_at if call.returned_at is None else call.returned_at
-    return Finding(check, f"{describe(call)} {text}", at, call.session)
+    return ZooKeeperViolation(check, f"{format_call(call)} {message}", at, call.session)
 
 
-def _shared_zxid(call: Call, other: Call) -> Finding:
-    return _finding("writes", call, f"has zxid 0x{call.zxid:x}, as has {describe(other).removesuffix(',')}")
+def _duplicate_zxid_violation(call: Call, other: Call) -> ZooKeeperViolation:
+    return _violation("writes", call, f"has zxid 0x{call.zxid:x}, and so does {format_call(other).removesuffix(',')}")
 
 
-def _out_of_bounds(call: Call, zxid: int, before: int, latest: int) -> Finding:
-    if zxid <= before:
-        return _finding(
-            "writes", call, f"has zxid 0x{zxid:x}, though zxid 0x{before:x} had been shown before it was sent"
+def _out_of_bounds_violation(call: Call, zxid: int, lower_bound: int, upper_bound: int) -> ZooKeeperViolation:
+    if zxid <= lower_bound:
+        return _violation(
+            "writes", call, f"has zxid 0x{zxid:x}, but zxid 0x{lower_bound:x} was observed before it was sent"
         )
-    return _finding(
+    return _violation(
         "session order",
         call,
-        f"was done at zxid 0x{zxid:x}, though a later request of the session was answered as of 0x{latest:x}",
+        f"was applied at zxid 0x{zxid:x}, but a later request in the session was served at 0x{upper_bound:x}",
     )

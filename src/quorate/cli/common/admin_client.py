@@ -1,8 +1,7 @@
-"""Talk to a node's admin listener: its status, the members, changes, backups.
+"""HTTP client for a node's admin API: status, membership, changes and backups.
 
-The admin listener speaks HTTP/1.1.  Someone who knows only a port for clients may give that
-one instead: ZooKeeper's four-letter word `conf` tells where the admin listener is, and so
-does a method of our own beside etcd's.
+The admin listener uses HTTP/1.1. A user can also give a client port, from which `discover_admin_address` finds the
+admin address. It uses ZooKeeper's four-letter word `conf`, or a gRPC method that Quorate adds to the etcd API.
 """
 
 from __future__ import annotations
@@ -18,34 +17,37 @@ from typing import Any, TypeVar
 import h11
 import msgspec
 
-from quorate.cli.common.credentials import Access
+from quorate.cli.common.credentials import Credentials
 from quorate.node.admin.legacy_status import from_legacy
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
 from quorate.security.principal import principal_of
 from quorate.services.etcd.common.config import ADMIN_METHOD
 
-MAX_ANSWER_BYTES = 8 << 20
-_UNKNOWN_SIGNER = (18, 19, 20)
-"""OpenSSL's codes."""
-_HOST_MISMATCH = (62, 64)
+MAX_RESPONSE_BYTES = 8 << 20
+_UNKNOWN_CA_CODES = (18, 19, 20)
+"""OpenSSL's codes for a certificate that is self-signed or signed by an untrusted CA."""
+_HOST_MISMATCH_CODES = (62, 64)
 """OpenSSL's codes for a certificate that names another host or IP address."""
-_PLAINTEXT_REPLY = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
-"""OpenSSL's reasons for a reply that is not a TLS record.  They depend on its version."""
-MAX_PROBLEM_BYTES = 1000
-"""Of an answer that is no backup, to be shown."""
+_PLAINTEXT_REPLY_REASONS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+"""OpenSSL's reasons for a reply that is not a TLS record. They depend on the OpenSSL version."""
+MAX_ERROR_BODY_BYTES = 1000
+"""The number of bytes kept from each chunk of a failed backup response, for the error message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:
-    """Where a command begins to look for its cluster, and as whom it asks there."""
+    """The addresses at which a command first contacts the cluster, and the credentials that it uses."""
 
     addresses: tuple[Address, ...]
-    access: Access
+    credentials: Credentials
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """One member as the answering node knows it.  `admin` is empty while the two have not met."""
+    """A cluster member as seen by the responding node.
+
+    `admin` is unset until the two nodes have connected.
+    """
 
     node: int
     peer: str
@@ -53,26 +55,26 @@ class MemberStatus(msgspec.Struct, frozen=True):
     connected: bool = False
     voter: bool = True
     resyncing: bool = False
-    """It lost its data folder and votes again as soon as it has caught up."""
+    """Whether the member lost its data directory. It votes again once it has caught up."""
     leaving: bool = False
-    """Removed, but some group has not followed yet."""
+    """Whether the member was removed, but some group has not applied the removal yet."""
     incarnation: str | None = None
-    """Of its data folder; empty while it has never come."""
+    """Identifies the member's data directory. Unset if the member has never joined."""
     replaces: int | None = None
-    """The member in whose place it is to vote; that leaves in the same step."""
+    """The member that this one will replace as a voter. The other member leaves in the same step."""
 
 
-class Membership(msgspec.Struct, frozen=True):
-    """How far the decisions about the members are."""
+class MembershipStatus(msgspec.Struct, frozen=True):
+    """The current membership version and the groups that have not adopted it yet."""
 
     version: int = 0
     pending_groups: Mapping[str, int] = {}
-    """Groups that have not followed to `version`, and which version they have."""
+    """Maps each group that has not reached `version` to its current version."""
     cluster_id: str | None = None
 
 
-class Members(msgspec.Struct, frozen=True):
-    """`GET /members`."""
+class MemberList(msgspec.Struct, frozen=True):
+    """The response to `GET /members`."""
 
     cluster: str
     version: int
@@ -85,7 +87,7 @@ class Members(msgspec.Struct, frozen=True):
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
-    """One replicated group on the answering node.  Positions in entries, sizes in bytes."""
+    """The status of one replicated group on the responding node."""
 
     group: int
     service: str
@@ -97,28 +99,33 @@ class GroupStatus(msgspec.Struct, frozen=True):
     applied_index: int
     protocol: str = "raft"
     term_label: str = ""
-    """The generation in the protocol's own words; empty from a node that knows one protocol only."""
+    """The term in the protocol's own terminology. Empty if the node is from a release that supports only one
+    protocol.
+    """
     snapshot_bytes: int = 0
     voters: tuple[int, ...] = ()
     old_voters: tuple[int, ...] = ()
-    """Not empty while one set of voters takes over from the other: both must decide."""
+    """The outgoing voters during joint consensus, when decisions need a majority of both sets. Otherwise empty."""
     divergent_voters: tuple[int, ...] = ()
-    """Voters that hold other data than most do; all of them in a tie."""
+    """Voters whose data differs from that of the majority. In a tie, all voters are listed."""
     store: Mapping[str, Any] = {}
-    """Counts that describe the service's state."""
+    """Statistics about the service's replicated state."""
     frontend: Mapping[str, Any] = {}
-    """What the service tells of its clients there."""
+    """Statistics about the service's clients on this node."""
     serving: bool = True
-    """The node serves clients."""
+    """Whether the node is serving clients."""
 
-    def in_own_words(self) -> tuple[str, str]:
-        """The leadership that the node follows: what the protocol calls it, and which it is."""
-        word, _, number = (self.term_label or f"term {self.term}").partition(" ")
-        return word, number
+    def term_name_and_value(self) -> tuple[str, str]:
+        """Return the protocol's name for a term and the current value, such as `("term", "7")`."""
+        name, _, value = (self.term_label or f"term {self.term}").partition(" ")
+        return name, value
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """What commands use of `GET /status`.  Role, leader and generation are those of the first group."""
+    """The fields of the `GET /status` response that the commands use.
+
+    `role`, `leader` and `term` describe the first group.
+    """
 
     cluster: str
     node: int
@@ -129,283 +136,312 @@ class NodeStatus(msgspec.Struct, frozen=True):
     ready: bool
     members: tuple[MemberStatus, ...]
     groups: tuple[GroupStatus, ...]
-    """Those of services first, the cluster's own last; none while the node is forming or joining."""
+    """The service groups, followed by the cluster group. Empty while the node is forming or joining."""
     cluster_id: str | None = None
     state: str = "member"
-    """forming, joining or member."""
+    """One of "forming", "joining" and "member"."""
     waiting_for: str | None = None
-    membership: Membership = Membership()
+    membership: MembershipStatus = MembershipStatus()
     wal_bytes: int = 0
     disk_full: bool = False
     endpoints: Mapping[str, str] = {}
     settings: Mapping[str, Any] | None = None
-    """The node's configuration, in the shape of the TOML file.  None if the node is too old to report it."""
+    """The node's configuration, in the shape of the TOML file. `None` if the node is too old to report it."""
     protections: Mapping[str, tuple[str, ...]] = {}
-    """Listener -> what restricts access to it (`config.protections`)."""
+    """Maps each listener to the mechanisms that restrict access to it."""
     trusted_cas: Mapping[str, tuple[str, ...]] = {}
-    """Listener -> SHA-256 fingerprints of the CAs whose certificates it accepts."""
+    """Maps each listener to the SHA-256 fingerprints of the CAs that it trusts."""
     certificate_expiry_s: Mapping[str, float] = {}
-    """Listener -> when its certificate ends, in Unix time."""
+    """Maps each listener to the expiry time of its certificate, in Unix time."""
 
 
-class NodeAnswer(msgspec.Struct, frozen=True):
-    """A node's status, typed and as it came."""
+class StatusResponse(msgspec.Struct, frozen=True):
+    """A node's status, both as a typed object and as raw JSON."""
 
     status: NodeStatus
     raw: dict[str, Any]
 
 
-class Verdict(msgspec.Struct, frozen=True):
-    """What a node did about a change, or would do."""
+class ChangeResponse(msgspec.Struct, frozen=True):
+    """A node's response to a change request, describing what it did or, in a dry run, what it would do."""
 
     done: bool = False
     version: int = 0
     lines: tuple[str, ...] = ()
     problem: str | None = None
-    """Why it cannot be done."""
+    """The reason why the change is impossible."""
     danger: str | None = None
-    """What would be lost; it is done only by force."""
+    """The risk that the change carries. A dangerous change is made only if it is forced."""
     leader: int | None = None
-    """Who leads the group, where another node has to be asked."""
+    """The group's leader, if the request must be sent there instead."""
     leader_admin: str | None = None
 
 
-class NoAnswer(Exception):
-    """Nothing that can be used came from an address; the message says why, without the address."""
+class AdminRequestError(Exception):
+    """An admin request did not produce a usable response.
+
+    The message gives the reason, but not the address.
+    """
 
 
-class Unreachable(NoAnswer):
-    """The address timed out or has no route.  Unlike a refused connection, this may be a network partition."""
+class UnreachableError(AdminRequestError):
+    """The address timed out or has no route. Unlike a refused connection, this may be a network partition."""
 
 
-class NoTls(NoAnswer):
-    """The address answered a TLS handshake in plaintext."""
+class NoTlsError(AdminRequestError):
+    """The server responded to a TLS handshake in plaintext."""
 
 
-class NotAllowed(NoAnswer):
-    """A node answers, but not to whoever asks, or not this; nothing was done.  The message says what to do."""
+class AccessDeniedError(AdminRequestError):
+    """The node rejected a request as unauthenticated or not permitted, and changed nothing.
+
+    The message tells the user how to fix this.
+    """
 
 
-class Undecided(Exception):
-    """A change was asked for, and whether it was made is unknown."""
+class ChangeOutcomeUnknownError(Exception):
+    """A change request may have reached the node, but it is unknown whether the change was made."""
 
 
-async def fetch_status(address: Address, access: Access, timeout_s: float) -> NodeAnswer:
-    """`GET /status` from an admin listener.  Raises NoAnswer."""
-    body = await _get(address, access, "/status", timeout_s)
-    return NodeAnswer(_decode(body, NodeStatus), _decode(body, dict[str, Any]))
+async def fetch_status(address: Address, credentials: Credentials, timeout_s: float) -> StatusResponse:
+    """Fetch `GET /status` from an admin listener, or raise `AdminRequestError`."""
+    body = await _get(address, credentials, "/status", timeout_s)
+    return StatusResponse(_decode(body, NodeStatus), _decode(body, dict[str, Any]))
 
 
-async def fetch_members(address: Address, access: Access, timeout_s: float) -> Members:
-    """`GET /members` from an admin listener.  Raises NoAnswer."""
-    return _decode(await _get(address, access, "/members", timeout_s), Members)
+async def fetch_members(address: Address, credentials: Credentials, timeout_s: float) -> MemberList:
+    """Fetch `GET /members` from an admin listener, or raise `AdminRequestError`."""
+    return _decode(await _get(address, credentials, "/members", timeout_s), MemberList)
 
 
-async def ask_for_change(
-    address: Address, access: Access, path: str, body: Mapping[str, object], timeout_s: float
-) -> Verdict:
-    """`POST` to an admin listener.  Raises NoAnswer where the request did not reach it, else Undecided.
+async def request_change(
+    address: Address, credentials: Credentials, path: str, body: Mapping[str, object], timeout_s: float
+) -> ChangeResponse:
+    """Send a change request to an admin listener with `POST`.
 
-    A dry run changes nothing, so that there nothing is ever undecided.
+    Raises:
+        AdminRequestError: The request failed, and the change was definitely not made.
+        ChangeOutcomeUnknownError: The change may have been made. A dry run never raises this.
     """
     connected = False
 
-    def sent() -> None:
+    def on_connected() -> None:
         nonlocal connected
         connected = True
 
     async def post() -> tuple[int, bytes]:
-        answer = bytearray()
+        response = bytearray()
         data = msgspec.json.encode(body)
-        status = await _exchange(address, access, "POST", path, data, lambda _, piece: answer.extend(piece), sent)
-        return status, bytes(answer)
+        status = await _http_request(
+            address, credentials, "POST", path, data, lambda _, chunk: response.extend(chunk), on_connected
+        )
+        return status, bytes(response)
 
     try:
-        status, answer = await _bounded(post(), timeout_s, access)
-    except NoAnswer as error:
+        status, response = await _with_timeout(post(), timeout_s, credentials)
+    except AdminRequestError as error:
         if not connected:
             raise
-        raise _unless(body, Undecided(str(error))) from error
-    _check_allowed(status, answer)
+        raise _unknown_outcome_error(body, ChangeOutcomeUnknownError(str(error))) from error
+    _check_authorized(status, response)
     if status in (404, 405):
-        raise NoAnswer(f"it answers HTTP status {status}: it does not know {path}")
+        raise AdminRequestError(f"HTTP status {status}: the server does not support {path}")
     if status not in (200, 400, 409, 503):
-        raise _unless(body, Undecided(f"it answers HTTP status {status}"))
+        raise _unknown_outcome_error(body, ChangeOutcomeUnknownError(f"unexpected HTTP status {status}"))
     try:
-        verdict = _decode(answer, Verdict)
-    except NoAnswer as error:
-        raise _unless(body, Undecided(str(error))) from error
+        result = _decode(response, ChangeResponse)
+    except AdminRequestError as error:
+        raise _unknown_outcome_error(body, ChangeOutcomeUnknownError(str(error))) from error
     if status == 503:
-        raise _unless(body, Undecided(verdict.problem or "no leader decided in time"))
-    return verdict
+        raise _unknown_outcome_error(
+            body, ChangeOutcomeUnknownError(result.problem or "no leader committed the change in time")
+        )
+    return result
 
 
-def _unless(body: Mapping[str, object], error: Undecided) -> Exception:
-    return NoAnswer(str(error)) if body.get("dry_run") else error
+def _unknown_outcome_error(body: Mapping[str, object], error: ChangeOutcomeUnknownError) -> Exception:
+    """Return `error`, or an `AdminRequestError` for a dry run, which cannot have changed anything."""
+    return AdminRequestError(str(error)) if body.get("dry_run") else error
 
 
-async def fetch_backup(address: Address, access: Access, silence_s: float, take: Callable[[bytes], object]) -> None:
-    """`GET /backup`: hands over the bytes as they come.  Raises NoAnswer, where it stops for `silence_s` too.
+async def fetch_backup(
+    address: Address, credentials: Credentials, idle_timeout_s: float, on_data: Callable[[bytes], object]
+) -> None:
+    """Stream the body of `GET /backup` to `on_data`.
 
-    That the end is there is for the file itself to tell.
+    The caller must check that the backup file is complete.
+
+    Raises:
+        AdminRequestError: The request failed, or no data arrived for `idle_timeout_s` seconds.
     """
     loop = asyncio.get_running_loop()
-    problem = bytearray()
+    error_body = bytearray()
     try:
-        async with asyncio.timeout(silence_s) as deadline:
+        async with asyncio.timeout(idle_timeout_s) as deadline:
 
-            def take_and_go_on(status: int, data: bytes) -> None:
-                deadline.reschedule(loop.time() + silence_s)
+            def on_chunk(status: int, data: bytes) -> None:
+                deadline.reschedule(loop.time() + idle_timeout_s)
                 if status == 200:
-                    take(data)
+                    on_data(data)
                 else:
-                    problem.extend(data[:MAX_PROBLEM_BYTES])
+                    error_body.extend(data[:MAX_ERROR_BODY_BYTES])
 
-            status = await _named(
-                _exchange(address, access, "GET", "/backup", None, take_and_go_on, most_bytes=None), access
+            status = await _translate_errors(
+                _http_request(address, credentials, "GET", "/backup", None, on_chunk, max_bytes=None), credentials
             )
     except TimeoutError as error:
-        raise NoAnswer(f"nothing came for {silence_s:g} s") from error
-    _check_allowed(status, bytes(problem))
+        raise AdminRequestError(f"no data received for {idle_timeout_s:g} s") from error
+    _check_authorized(status, bytes(error_body))
     if status != 200:
-        why = problem.decode("utf-8", "replace").strip()
-        raise NoAnswer(f"it answers HTTP status {status}{f' ({why})' if why else ''}")
+        reason = error_body.decode("utf-8", "replace").strip()
+        raise AdminRequestError(f"unexpected HTTP status {status}{f' ({reason})' if reason else ''}")
 
 
-def _check_allowed(status: int, answer: bytes) -> None:
-    """Raises NotAllowed."""
+def _check_authorized(status: int, response: bytes) -> None:
+    """Raise `AccessDeniedError` if the HTTP status means that the caller is not allowed to make the request."""
     if status == 401:
-        raise NotAllowed(
-            "the node does not know you. Say who you are with --token-file, or with --cert, --key and --ca, as an "
-            "operator or observer and not as a client; for a cluster of `quorate up`, run this in the folder where it "
-            "was started"
+        raise AccessDeniedError(
+            "authentication failed. Pass the credentials of an operator or observer (not a client) with "
+            "--token-file, or with --cert, --key and --ca. For a cluster started by `quorate up`, run this command "
+            "in the directory where it was started"
         )
     if status in (403, 415, 421):
         try:
-            why = msgspec.json.decode(answer, type=Verdict).problem
+            reason = msgspec.json.decode(response, type=ChangeResponse).problem
         except (msgspec.DecodeError, UnicodeDecodeError):
-            why = None
-        how = " (--token-file, or --cert and --key, say who you are)" if status == 403 else ""
-        raise NotAllowed(f"{why or f'it answers HTTP status {status}'}{how}")
+            reason = None
+        hint = " (pass other credentials with --token-file, or with --cert and --key)" if status == 403 else ""
+        raise AccessDeniedError(f"{reason or f'HTTP status {status}'}{hint}")
 
 
-async def find_admin(client_address: Address, access: Access, timeout_s: float) -> Address:
-    """Ask a port for clients where its node's admin listener is.  Raises NoAnswer."""
-    for ask in (_ask_zookeeper_port, _ask_etcd_port):
-        with contextlib.suppress(NoAnswer):
-            if answer := await _bounded(ask(client_address, access), timeout_s, access):
+async def discover_admin_address(client_address: Address, credentials: Credentials, timeout_s: float) -> Address:
+    """Return the admin address of the node that serves a client port, or raise `AdminRequestError`."""
+    for query in (_query_zookeeper_port, _query_etcd_port):
+        with contextlib.suppress(AdminRequestError):
+            if response := await _with_timeout(query(client_address, credentials), timeout_s, credentials):
                 break
     else:
-        raise NoAnswer("it is neither a Quorate node's admin listener nor one of its ports for clients")
+        raise AdminRequestError("not an admin listener or client port of a Quorate node")
     try:
-        return reachable(parse_address(answer), client_address)
+        return resolve_wildcard(parse_address(response), client_address)
     except ValueError as error:
-        raise NoAnswer(f"it says that its admin listener is at {error}") from error
+        raise AdminRequestError(f"the node reported an invalid admin address: {error}") from error
 
 
-async def _ask_zookeeper_port(address: Address, access: Access) -> str:
-    """Empty where the answer is no answer."""
-    text = (await _four_letter_word(address, access, b"conf")).decode("utf-8", "replace")
-    found = (line.partition("=") for line in text.splitlines())
-    return next((value.strip() for name, _, value in found if name.strip() == "adminEndpoint"), "")
+async def _query_zookeeper_port(address: Address, credentials: Credentials) -> str:
+    """Return the admin address from the output of `conf`, or an empty string if it has none."""
+    text = (await _send_four_letter_word(address, credentials, b"conf")).decode("utf-8", "replace")
+    settings = (line.partition("=") for line in text.splitlines())
+    return next((value.strip() for name, _, value in settings if name.strip() == "adminEndpoint"), "")
 
 
-async def _ask_etcd_port(address: Address, access: Access) -> str:
-    """Raises NoAnswer."""
-    # Imported by whoever needs it: few do, and HTTP/2 takes its time.
+async def _query_etcd_port(address: Address, credentials: Credentials) -> str:
+    """Return the admin address that an etcd port reports, or raise `AdminRequestError`."""
+    # Imported lazily, because HTTP/2 is slow to import and rarely needed here.
     from quorate.net.grpc.client.channel import Channel
     from quorate.net.grpc.status import GrpcError
 
-    if access.tls is not None:
-        access.tls.set_alpn_protocols(["h2"])
-    channel = Channel(*address, access.tls)
+    if credentials.tls is not None:
+        credentials.tls.set_alpn_protocols(["h2"])
+    channel = Channel(*address, credentials.tls)
     try:
         await channel.connect()
         return (await channel.unary(ADMIN_METHOD, b"")).decode("utf-8", "replace")
     except GrpcError as error:
-        raise NoAnswer(str(error)) from error
+        raise AdminRequestError(str(error)) from error
     finally:
         await channel.close()
 
 
-def reachable(address: Address, known: Address) -> Address:
-    """Where to connect to a listener on every interface: the host at which its node is known."""
-    return Address(known.host, address.port) if address.host in WILDCARD_HOSTS else address
+def resolve_wildcard(address: Address, known_address: Address) -> Address:
+    """Return `address`, replacing a wildcard host such as 0.0.0.0 with the host of `known_address`."""
+    return Address(known_address.host, address.port) if address.host in WILDCARD_HOSTS else address
 
 
-_Answer = TypeVar("_Answer")
-ANYBODY = Access()
+_T = TypeVar("_T")
+ANONYMOUS = Credentials()
 
 
-def _decode(body: bytes, shape: type[_Answer]) -> _Answer:
+def _decode(body: bytes, response_type: type[_T]) -> _T:
     try:
-        return msgspec.convert(from_legacy(msgspec.json.decode(body)), shape)
+        return msgspec.convert(from_legacy(msgspec.json.decode(body)), response_type)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise NoAnswer(f"it answers, but not like a Quorate node's admin listener ({error})") from error
+        raise AdminRequestError(f"the response is not from a Quorate admin listener ({error})") from error
 
 
-async def _get(address: Address, access: Access, path: str, timeout_s: float) -> bytes:
-    answer = bytearray()
-    exchange = _exchange(address, access, "GET", path, None, lambda _, piece: answer.extend(piece))
-    status = await _bounded(exchange, timeout_s, access)
-    _check_allowed(status, bytes(answer))
+async def _get(address: Address, credentials: Credentials, path: str, timeout_s: float) -> bytes:
+    response = bytearray()
+    request = _http_request(address, credentials, "GET", path, None, lambda _, chunk: response.extend(chunk))
+    status = await _with_timeout(request, timeout_s, credentials)
+    _check_authorized(status, bytes(response))
     if status != 200:
-        raise NoAnswer(f"it answers HTTP status {status}")
-    return bytes(answer)
+        raise AdminRequestError(f"unexpected HTTP status {status}")
+    return bytes(response)
 
 
-async def _bounded(question: Awaitable[_Answer], timeout_s: float, access: Access = ANYBODY) -> _Answer:
+async def _with_timeout(request: Awaitable[_T], timeout_s: float, credentials: Credentials = ANONYMOUS) -> _T:
     try:
         async with asyncio.timeout(timeout_s):
-            return await _named(question, access)
+            return await _translate_errors(request, credentials)
     except TimeoutError as error:
-        raise Unreachable(f"no answer within {timeout_s:g} s") from error
+        raise UnreachableError(f"no response within {timeout_s:g} s") from error
 
 
-async def _named(question: Awaitable[_Answer], access: Access) -> _Answer:
-    """Tell what kept the network from answering as NoAnswer.  TimeoutError is left to whoever set the time."""
+async def _translate_errors(request: Awaitable[_T], credentials: Credentials) -> _T:
+    """Await `request` and convert network errors to `AdminRequestError`.
+
+    `TimeoutError` propagates to the caller that set the timeout.
+    """
     try:
-        return await question
+        return await request
     except TimeoutError:
         raise
     except ConnectionRefusedError as error:
-        raise NoAnswer("connection refused") from error
+        raise AdminRequestError("connection refused") from error
     except ssl.SSLCertVerificationError as error:
-        hint = "; say with --ca who signs it" if error.verify_code in _UNKNOWN_SIGNER else ""
-        raise NoAnswer(f"its certificate is not accepted: {error.verify_message}{hint}") from error
+        hint = "; pass the certificate of its CA with --ca" if error.verify_code in _UNKNOWN_CA_CODES else ""
+        raise AdminRequestError(f"cannot verify the server's certificate: {error.verify_message}{hint}") from error
     except ssl.SSLError as error:
-        failure = NoTls if error.reason in _PLAINTEXT_REPLY else NoAnswer
-        raise failure(f"it speaks no TLS, or does not accept the certificate ({error.reason})") from error
+        tls_error_class = NoTlsError if error.reason in _PLAINTEXT_REPLY_REASONS else AdminRequestError
+        raise tls_error_class(
+            f"the server does not use TLS, or rejected the client certificate ({error.reason})"
+        ) from error
     except OSError as error:
-        kind = Unreachable if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH) else NoAnswer
-        raise kind(error.strerror or str(error)) from error
+        os_error_class = (
+            UnreachableError if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH) else AdminRequestError
+        )
+        raise os_error_class(error.strerror or str(error)) from error
     except UnicodeError as error:
-        raise NoAnswer(f"there can be no host of this name ({error})") from error
+        raise AdminRequestError(f"invalid host name ({error})") from error
     except h11.RemoteProtocolError as error:
-        hint = "" if access.tls else "; if it speaks TLS, say with --ca who signs its certificate"
-        raise NoAnswer(f"it does not speak HTTP ({error}){hint}") from error
+        hint = "" if credentials.tls else "; if it uses TLS, pass the certificate of its CA with --ca"
+        raise AdminRequestError(f"the server did not send a valid HTTP response ({error}){hint}") from error
 
 
-async def _exchange(
+async def _http_request(
     address: Address,
-    access: Access,
+    credentials: Credentials,
     method: str,
     path: str,
     body: bytes | None,
-    take: Callable[[int, bytes], object],
-    connected: Callable[[], object] = lambda: None,
+    on_data: Callable[[int, bytes], object],
+    on_connected: Callable[[], object] = lambda: None,
     *,
-    most_bytes: int | None = MAX_ANSWER_BYTES,
+    max_bytes: int | None = MAX_RESPONSE_BYTES,
 ) -> int:
-    """One request; the answer's status and body go to `take`, a piece at a time.  Returns the status."""
+    """Send one HTTP request and return the status code of the response.
+
+    `on_data` is called with the status code and each chunk of the response body.
+    """
     http = h11.Connection(our_role=h11.CLIENT)
     headers = [("Host", str(address)), ("Accept", "*/*"), ("Connection", "close")]
-    token = access.looks if method == "GET" and path != "/backup" else access.changes
-    here = is_loopback(address.host)
-    if token and (here or not access.is_local):
-        if not here and access.tls is None:
-            # Who speaks TLS does not answer this.  His token must not be heard because somebody has forgotten --ca.
-            await _exchange(address, ANYBODY, "GET", "/livez", None, lambda status, piece: None)
+    token = credentials.read_token if method == "GET" and path != "/backup" else credentials.write_token
+    is_loopback_host = is_loopback(address.host)
+    if token and (is_loopback_host or not credentials.is_local):
+        if not is_loopback_host and credentials.tls is None:
+            # Probe without the token first. A TLS server fails this request, so a user who forgot --ca does not leak
+            # the token in plaintext.
+            await _http_request(address, ANONYMOUS, "GET", "/livez", None, lambda status, chunk: None)
         headers.append(("Authorization", f"Bearer {token}"))
     if body is not None:
         headers += [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
@@ -413,9 +449,9 @@ async def _exchange(
     if body is not None:
         request += http.send(h11.Data(data=body)) or b""
     request += http.send(h11.EndOfMessage()) or b""
-    reader, writer = await _connect(address, access)
+    reader, writer = await _connect(address, credentials)
     try:
-        connected()
+        on_connected()
         writer.write(request)
         status = size = 0
         while True:
@@ -426,42 +462,42 @@ async def _exchange(
                 status = event.status_code
             elif isinstance(event, h11.Data):
                 size += len(event.data)
-                if most_bytes is not None and size > most_bytes:
-                    raise NoAnswer(f"its answer is larger than {most_bytes} bytes")
-                take(status, bytes(event.data))
+                if max_bytes is not None and size > max_bytes:
+                    raise AdminRequestError(f"the response is larger than {max_bytes} bytes")
+                on_data(status, bytes(event.data))
             elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
                 return status
     finally:
         writer.close()
 
 
-async def _connect(address: Address, access: Access) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def _connect(address: Address, credentials: Credentials) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to an admin listener.
 
     The listener is on 127.0.0.1 by default, and a node's certificate rarely names that address.  On a loopback address
     the command therefore also accepts any node certificate from the trusted CA, as the nodes do among themselves.
     """
     try:
-        return await asyncio.open_connection(*address, ssl=access.tls)
+        return await asyncio.open_connection(*address, ssl=credentials.tls)
     except ssl.SSLCertVerificationError as error:
-        if error.verify_code not in _HOST_MISMATCH or not is_loopback(address.host):
+        if error.verify_code not in _HOST_MISMATCH_CODES or not is_loopback(address.host):
             raise
-        # An empty host name turns off only the name check.  The certificate chain is still verified.
-        reader, writer = await asyncio.open_connection(*address, ssl=access.tls, server_hostname="")
-        holder = principal_of(writer.transport).holder
-        if holder is None or holder.kind != "node":
+        # An empty host name turns off only the name check. The certificate chain is still verified.
+        reader, writer = await asyncio.open_connection(*address, ssl=credentials.tls, server_hostname="")
+        identity = principal_of(writer.transport).identity
+        if identity is None or identity.kind != "node":
             writer.close()
             raise
         return reader, writer
 
 
-async def _four_letter_word(address: Address, access: Access, word: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection(*address, ssl=access.tls)
+async def _send_four_letter_word(address: Address, credentials: Credentials, word: bytes) -> bytes:
+    reader, writer = await asyncio.open_connection(*address, ssl=credentials.tls)
     try:
         writer.write(word)
-        answer = bytearray()
-        while len(answer) <= MAX_ANSWER_BYTES and (data := await reader.read(65536)):
-            answer += data
-        return bytes(answer)
+        response = bytearray()
+        while len(response) <= MAX_RESPONSE_BYTES and (data := await reader.read(65536)):
+            response += data
+        return bytes(response)
     finally:
         writer.close()

@@ -1,18 +1,17 @@
-"""The folder of a cluster that `quorate up` runs on one machine.
+"""Creates, locks and deletes the data directory of a local cluster started by `quorate up`.
 
-    DIR/cluster.toml         what the data was made with, and whether its nodes have formed their cluster
-    DIR/up.lock              held by the running `quorate up`
-    DIR/classes.json         fields of the classes that `quorate serve` served last
-    DIR/secret               with which the nodes know one another; a node that is added needs a copy
-    DIR/operators, observers  a token each for the admin listeners, new at each start
-    DIR/node-I/node.toml     settings of node I, written anew at each start, and once the cluster has formed
-    DIR/node-I/node.log      what node I wrote to standard error, at least the last 4 MiB
-    DIR/node-I/data/         the node's own folder: log and snapshots
+    DIR/cluster.toml          settings the cluster was created with, and whether it has formed
+    DIR/up.lock               locked by the running `quorate up`
+    DIR/classes.json          fields of the classes that `quorate serve` last served
+    DIR/secret                authenticates the nodes to each other; a new node needs a copy
+    DIR/operators, observers  one admin token each, regenerated at every start
+    DIR/node-I/node.toml      configuration of node I, rewritten at every start and after forming
+    DIR/node-I/node.log       standard error of node I (at least the last 4 MiB)
+    DIR/node-I/data/          the node's data directory, with its WAL and snapshots
 
-`cluster.toml` is the mark by which a folder is known as ours.  Beginning anew deletes only
-from a folder that carries the mark and holds nothing else; it first sets `removing` in the
-mark, so that a removal that was cut short is finished by the next start, and no cluster
-starts with half of its data gone.
+`cluster.toml` marks a directory as a Quorate cluster. `--fresh` deletes data only from a directory that has this file
+and contains no unknown files. It sets `removing` in the file first, so that the next start finishes an interrupted
+removal and a cluster never starts with half of its data missing.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from quorate.cli.common.discovery import OBSERVERS, OPERATORS
+from quorate.cli.common.discovery import OBSERVERS_FILE, OPERATORS_FILE
 from quorate.cli.common.errors import CommandError
 from quorate.node.config.config import (
     DEFAULT_SERVICES,
@@ -38,68 +37,77 @@ from quorate.node.config.config import (
     parse_services,
     render_config,
 )
-from quorate.node.config.protocols import check_quorums, protocol_text, protocols_of
-from quorate.storage.disk.fsync import create_private, sync, sync_folder
+from quorate.node.config.protocols import check_quorums, format_protocols, parse_protocols
+from quorate.storage.disk.fsync import create_private, sync, sync_directory
 
-FORMAT = 3
+FORMAT_VERSION = 3
 FORMAT_WITHOUT_SERVICES = 2
-"""Of a time when ZooKeeper was all that there was to be served."""
-MARK_NAME = "cluster.toml"
-LOCK_NAME = "up.lock"
-CLASSES_NAME = "classes.json"
-SECRET = "secret"
-SECRETS = (SECRET, OPERATORS, OBSERVERS)
-OWN_FILES = frozenset(
-    {MARK_NAME, f"{MARK_NAME}.new", LOCK_NAME, CLASSES_NAME, *SECRETS, *(f"{name}.new" for name in SECRETS)}
+"""The format used when ZooKeeper was the only service."""
+METADATA_FILE = "cluster.toml"
+LOCK_FILE = "up.lock"
+CLASSES_FILE = "classes.json"
+SECRET_FILE = "secret"
+CREDENTIAL_FILES = (SECRET_FILE, OPERATORS_FILE, OBSERVERS_FILE)
+CLUSTER_FILES = frozenset(
+    {
+        METADATA_FILE,
+        f"{METADATA_FILE}.new",
+        LOCK_FILE,
+        CLASSES_FILE,
+        *CREDENTIAL_FILES,
+        *(f"{name}.new" for name in CREDENTIAL_FILES),
+    }
 )
-NODE_FOLDER_NAMES = frozenset({"node.toml", "node.toml.new", "node.log", "data"})
+NODE_FILES = frozenset({"node.toml", "node.toml.new", "node.log", "data"})
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterMark:
-    """What a cluster's data was made with: name, number of nodes, protocol, services."""
+class ClusterMetadata:
+    """The contents of `cluster.toml`: the name, size, protocol and services that a local cluster was created with."""
 
     cluster: str
     nodes: int
     protocol: str
-    """Which one each group runs on (`protocols.protocol_text`)."""
+    """The consensus protocol of each group, as formatted by `format_protocols`."""
     services: tuple[str, ...]
     removing: bool = False
     formed: bool = False
-    """All nodes were seen as part of one cluster: from then on, whoever has no data waits to be let in."""
+    """Whether all nodes have been seen in one cluster. From then on, a node without data waits to be admitted."""
 
 
 @contextlib.contextmanager
-def locked_folder(path: Path) -> Iterator[None]:
-    """Create the folder if need be and hold it against a second `quorate up`.  Raises CommandError."""
+def locked_directory(path: Path) -> Iterator[None]:
+    """Create the directory if necessary, and lock it against a second `quorate up`.
+
+    Raises:
+        CommandError: The directory is unusable, contains other files, or is already locked.
+    """
     try:
         if path.exists() and not path.is_dir():
-            raise CommandError(f"{path} is not a folder. Choose another place for the data with --data.")
-        if path.is_dir() and not (path / MARK_NAME).exists() and (foreign := _foreign(path)):
+            raise CommandError(f"{path} is not a directory. Choose another location with --data.")
+        if path.is_dir() and not (path / METADATA_FILE).exists() and (unknown_files := _find_unknown_files(path)):
             raise CommandError(
-                f"{path} holds other files ({_some(foreign)}) and no cluster. "
-                "Choose an empty or new folder with --data."
+                f"{path} contains other files ({_summarize_names(unknown_files)}) and no cluster. Choose an empty or "
+                "new directory with --data."
             )
         path.mkdir(0o700, parents=True, exist_ok=True)
-        lock = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT, 0o644)
+        lock_fd = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as error:
-        raise CommandError(
-            f"cannot use {path}: {error.strerror}. Choose another place for the data with --data."
-        ) from error
+        raise CommandError(f"cannot use {path}: {error.strerror}. Choose another location with --data.") from error
     try:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            owner = os.read(lock, 20).decode("ascii", "replace").strip() or "unknown"
+            owner_pid = os.read(lock_fd, 20).decode("ascii", "replace").strip() or "unknown"
             raise CommandError(
-                f"another `quorate up` (process {owner}) runs the cluster in {path}. "
-                "Stop it first, or choose another folder with --data and other ports."
+                f"another `quorate up` (process {owner_pid}) is running the cluster in {path}. Stop it first, or use "
+                "other ports and choose another directory with --data."
             ) from None
-        os.truncate(lock, 0)
-        os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+        os.truncate(lock_fd, 0)
+        os.pwrite(lock_fd, f"{os.getpid()}\n".encode(), 0)
         yield
     finally:
-        os.close(lock)
+        os.close(lock_fd)
 
 
 def open_cluster(
@@ -109,169 +117,186 @@ def open_cluster(
     services: tuple[str, ...] | None = None,
     *,
     default_nodes: int,
-    check: Callable[[ClusterMark], None] = lambda mark: None,
-) -> ClusterMark:
-    """The cluster in a locked folder, made now if there is none.
+    validate: Callable[[ClusterMetadata], None] = lambda metadata: None,
+) -> ClusterMetadata:
+    """Return the metadata of the cluster in a locked directory, creating the cluster if there is none.
 
-    None for `nodes`, `protocol` or `services` means: as the data was made, or the default
-    for a new cluster.  `protocol` is what `protocols.protocols_of` takes.  Raises CommandError
-    where the data was made with others.
+    If `nodes`, `protocol` or `services` is `None`, the stored value is used, or the default for a new cluster.
+    `protocol` has the syntax that `parse_protocols` accepts.
 
-    These are decided for good only after `check` has returned; it raises CommandError where the cluster cannot run.
+    `validate` should raise `CommandError` if the cluster cannot run. The settings of a new cluster are permanent, so
+    they are written only after it has returned.
+
+    Raises:
+        CommandError: The existing cluster was created with different settings.
     """
-    mark = _read_mark(path)
-    if mark is not None and mark.removing:
+    metadata = _read_metadata(path)
+    if metadata is not None and metadata.removing:
         _remove_nodes(path)
-        mark = None
-    if mark is None:
-        served = services or DEFAULT_SERVICES
-        count = nodes or default_nodes
-        mark = ClusterMark(f"local-{secrets.token_hex(6)}", count, _protocol_text(protocol, served, count), served)
-        check(mark)
-        _write_mark(path, mark)
-        return mark
-    if nodes is not None and nodes != mark.nodes:
-        raise CommandError(
-            f"the cluster in {path} was made with {mark.nodes} nodes, not {nodes}. "
-            f"Run it with --nodes {mark.nodes}, and add further nodes while it runs (`quorate member add --help`); "
-            "or choose another folder with --data, or begin anew with --fresh, which deletes its data."
+        metadata = None
+    if metadata is None:
+        new_services = services or DEFAULT_SERVICES
+        node_count = nodes or default_nodes
+        metadata = ClusterMetadata(
+            f"local-{secrets.token_hex(6)}",
+            node_count,
+            _normalize_protocol(protocol, new_services, node_count),
+            new_services,
         )
-    if services is not None and services != mark.services:
-        made_with = ",".join(mark.services)
+        validate(metadata)
+        _write_metadata(path, metadata)
+        return metadata
+    if nodes is not None and nodes != metadata.nodes:
         raise CommandError(
-            f"the cluster in {path} was made to serve {made_with}, not {','.join(services)}: that is decided for "
-            f"good when a cluster is formed. Run it with --services {made_with}, or choose another folder with "
-            "--data, or begin anew with --fresh, which deletes its data."
+            f"the cluster in {path} was created with {metadata.nodes} nodes, not {nodes}. Run it with --nodes "
+            f"{metadata.nodes} and add nodes while it is running (see `quorate member add --help`), choose another "
+            "directory with --data, or delete its data with --fresh."
         )
-    if protocol is not None and (wanted := _protocol_text(protocol, mark.services, mark.nodes)) != mark.protocol:
+    if services is not None and services != metadata.services:
+        existing_services = ",".join(metadata.services)
         raise CommandError(
-            f"the cluster in {path} was made with the protocol {mark.protocol}, not {wanted}. "
-            f"Run it with --protocol {mark.protocol}, or choose another folder with --data, "
-            "or begin anew with --fresh, which deletes its data."
+            f"the cluster in {path} was created to serve {existing_services}, not {','.join(services)}, and the "
+            f"services of a cluster cannot be changed. Run it with --services {existing_services}, choose another "
+            "directory with --data, or delete its data with --fresh."
         )
-    check(mark)
-    return mark
+    if (
+        protocol is not None
+        and (requested := _normalize_protocol(protocol, metadata.services, metadata.nodes)) != metadata.protocol
+    ):
+        raise CommandError(
+            f"the cluster in {path} was created with the protocol {metadata.protocol}, not {requested}. Run it with "
+            f"--protocol {metadata.protocol}, choose another directory with --data, or delete its data with --fresh."
+        )
+    validate(metadata)
+    return metadata
 
 
-def _protocol_text(protocol: str | None, services: tuple[str, ...], nodes: int) -> str:
+def _normalize_protocol(protocol: str | None, services: tuple[str, ...], nodes: int) -> str:
     try:
-        protocols = protocols_of(protocol, services)
+        protocols = parse_protocols(protocol, services)
         check_quorums(protocols, nodes)
-        return protocol_text(protocols)
+        return format_protocols(protocols)
     except ValueError as error:
         raise CommandError(f"--protocol {protocol}: {error}") from error
 
 
-def note_formed(path: Path, mark: ClusterMark) -> ClusterMark:
-    """All nodes have their cluster's id on disk."""
-    mark = replace(mark, formed=True)
-    _write_mark(path, mark)
-    return mark
+def mark_formed(path: Path, metadata: ClusterMetadata) -> ClusterMetadata:
+    """Record that all nodes have stored the cluster ID, and return the updated metadata."""
+    metadata = replace(metadata, formed=True)
+    _write_metadata(path, metadata)
+    return metadata
 
 
 def write_secrets(path: Path) -> None:
-    """Let no other user of this machine in.  Call it before the nodes start.
+    """Write the cluster secret and admin tokens, readable only by this user. Call this before starting the nodes.
 
-    Tokens are new each time: while no node ran, somebody may have listened in its place, and heard the old ones.
+    The tokens are regenerated every time. While the nodes were down, another user could have listened on their ports
+    and captured the old ones.
     """
-    for name in SECRETS:
-        if name == SECRET and (path / name).exists():
+    for name in CREDENTIAL_FILES:
+        if name == SECRET_FILE and (path / name).exists():
             continue
-        new = path / f"{name}.new"
-        new.unlink(missing_ok=True)
-        with open(create_private(new), "w") as file:
+        temp_path = path / f"{name}.new"
+        temp_path.unlink(missing_ok=True)
+        with open(create_private(temp_path), "w") as file:
             file.write(f"{secrets.token_hex(32)}\n")
             file.flush()
             sync(file.fileno())
-        new.replace(path / name)
-    sync_folder(path)
+        temp_path.replace(path / name)
+    sync_directory(path)
 
 
 def remove_cluster(path: Path) -> None:
-    """Delete the cluster in a locked folder, if there is one.  Raises CommandError, having deleted nothing,
-    where the folder holds anything that no cluster made."""
-    mark = _read_mark(path)
-    if mark is None:
+    """Delete the cluster in a locked directory, if there is one.
+
+    Raises:
+        CommandError: The directory contains unknown files. In that case nothing is deleted.
+    """
+    metadata = _read_metadata(path)
+    if metadata is None:
         return
-    foreign = _foreign(path)
-    if foreign:
+    unknown_files = _find_unknown_files(path)
+    if unknown_files:
         raise CommandError(
-            f"--fresh would delete {path}, but it holds files that are not Quorate's: {_some(foreign)}. "
-            "Move them away, or choose another folder with --data."
+            f"--fresh would delete {path}, but it contains files that Quorate did not create: "
+            f"{_summarize_names(unknown_files)}. Move them elsewhere, or choose another directory with --data."
         )
-    _write_mark(path, replace(mark, removing=True))
+    _write_metadata(path, replace(metadata, removing=True))
     _remove_nodes(path)
-    (path / CLASSES_NAME).unlink(missing_ok=True)
-    (path / MARK_NAME).unlink()
+    (path / CLASSES_FILE).unlink(missing_ok=True)
+    (path / METADATA_FILE).unlink()
 
 
-def known_classes(path: Path) -> str | None:
-    """What `note_classes` noted last; None for a new cluster."""
-    file = path / CLASSES_NAME
+def load_classes(path: Path) -> str | None:
+    """Return the text last written by `save_classes`, or `None` for a new cluster."""
+    file = path / CLASSES_FILE
     return file.read_text() if file.exists() else None
 
 
-def note_classes(path: Path, text: str) -> None:
-    """Before any object is written with them."""
-    new = path / f"{MARK_NAME}.new"
-    new.write_text(text)
-    new.replace(path / CLASSES_NAME)
+def save_classes(path: Path, text: str) -> None:
+    """Save the description of the served classes. Call this before any object of those classes is written."""
+    temp_path = path / f"{METADATA_FILE}.new"
+    temp_path.write_text(text)
+    temp_path.replace(path / CLASSES_FILE)
 
 
-def node_folder(path: Path, node: int) -> Path:
+def node_directory(path: Path, node: int) -> Path:
     return path / f"node-{node}"
 
 
 def write_node_config(path: Path, config: NodeConfig) -> Path:
-    """Write the settings of one node; returns the file."""
-    folder = node_folder(path, config.node)
-    folder.mkdir(0o700, exist_ok=True)
-    file = folder / "node.toml"
-    # In one step: the node may be starting just now.
-    new = folder / "node.toml.new"
-    new.write_text(f"# Written anew by each `quorate up`: changes are lost.\n{render_config(config)}")
-    return new.replace(file)
+    """Write a node's configuration file and return its path."""
+    directory = node_directory(path, config.node)
+    directory.mkdir(0o700, exist_ok=True)
+    file = directory / "node.toml"
+    # Replace the file atomically, because the node may be starting and reading it.
+    temp_path = directory / "node.toml.new"
+    temp_path.write_text(f"# Generated by `quorate up` at every start. Do not edit.\n{render_config(config)}")
+    return temp_path.replace(file)
 
 
-def _foreign(path: Path) -> list[str]:
-    """What lies in the folder, or in its nodes' folders, and is not ours.  A link is never ours."""
-    foreign: list[str] = []
+def _find_unknown_files(path: Path) -> list[str]:
+    """Return the files in the cluster and node directories that Quorate did not create.
+
+    A symbolic link in the cluster directory always counts as unknown.
+    """
+    unknown_files: list[str] = []
     for entry in sorted(os.scandir(path), key=lambda entry: entry.name):
         if re.fullmatch(r"node-[0-9]", entry.name) and entry.is_dir(follow_symlinks=False):
-            foreign += [f"{entry.name}/{name}" for name in sorted(os.listdir(entry)) if name not in NODE_FOLDER_NAMES]
-        elif entry.name not in OWN_FILES or entry.is_symlink():
-            foreign.append(entry.name)
-    return foreign
+            unknown_files += [f"{entry.name}/{name}" for name in sorted(os.listdir(entry)) if name not in NODE_FILES]
+        elif entry.name not in CLUSTER_FILES or entry.is_symlink():
+            unknown_files.append(entry.name)
+    return unknown_files
 
 
-def _some(names: list[str]) -> str:
+def _summarize_names(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 def _remove_nodes(path: Path) -> None:
     try:
-        for name in SECRETS:
+        for name in CREDENTIAL_FILES:
             (path / name).unlink(missing_ok=True)
         for node in range(MAX_MEMBERS):
-            if node_folder(path, node).is_dir():
-                shutil.rmtree(node_folder(path, node))
+            if node_directory(path, node).is_dir():
+                shutil.rmtree(node_directory(path, node))
     except OSError as error:
-        raise CommandError(f"cannot delete {error.filename}: {error.strerror}. Run again once it can be.") from error
+        raise CommandError(f"cannot delete {error.filename}: {error.strerror}. Fix this and try again.") from error
 
 
-def _read_mark(path: Path) -> ClusterMark | None:
-    file = path / MARK_NAME
+def _read_metadata(path: Path) -> ClusterMetadata | None:
+    file = path / METADATA_FILE
     try:
-        tree = tomllib.loads(file.read_text())
+        document = tomllib.loads(file.read_text())
     except FileNotFoundError:
         return None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise CommandError(f"{file} is damaged: {error}. Choose another folder with --data.") from error
-    match tree:
-        case {"format": int(version)} if version not in (FORMAT_WITHOUT_SERVICES, FORMAT):
+        raise CommandError(f"{file} is corrupt: {error}. Choose another directory with --data.") from error
+    match document:
+        case {"format": int(version)} if version not in (FORMAT_WITHOUT_SERVICES, FORMAT_VERSION):
             raise CommandError(
-                f"{file} has format {version}; this version of Quorate knows formats up to {FORMAT} only. "
-                "Choose another folder with --data."
+                f"{file} has format {version}, but this version of Quorate only supports formats up to "
+                f"{FORMAT_VERSION}. Choose another directory with --data."
             )
         case {
             "format": int(),
@@ -283,31 +308,33 @@ def _read_mark(path: Path) -> ClusterMark | None:
         } if 1 <= nodes <= MAX_MEMBERS:
             try:
                 services = parse_services(
-                    ["zookeeper"] if tree["format"] == FORMAT_WITHOUT_SERVICES else tree.get("services")
+                    ["zookeeper"] if document["format"] == FORMAT_WITHOUT_SERVICES else document.get("services")
                 )
             except ValueError as error:
                 raise CommandError(
-                    f"{file} cannot be used: services {error}. Choose another folder with --data."
+                    f"{file} is invalid: services {error}. Choose another directory with --data."
                 ) from error
-            return ClusterMark(cluster, nodes, protocol, services, removing, formed)
+            return ClusterMetadata(cluster, nodes, protocol, services, removing, formed)
         case _:
-            raise CommandError(f"{file} is not the mark of a Quorate cluster. Choose another folder with --data.")
+            raise CommandError(
+                f"{file} is not the metadata file of a Quorate cluster. Choose another directory with --data."
+            )
 
 
-def _write_mark(path: Path, mark: ClusterMark) -> None:
-    new = path / f"{MARK_NAME}.new"
-    with new.open("w") as file:
+def _write_metadata(path: Path, metadata: ClusterMetadata) -> None:
+    temp_path = path / f"{METADATA_FILE}.new"
+    with temp_path.open("w") as file:
         file.write(
-            "# Written by `quorate up`: what the data in this folder was made with.  Do not change.\n"
-            f"format = {FORMAT}\n"
-            f'cluster = "{mark.cluster}"\n'
-            f"nodes = {mark.nodes}\n"
-            f'protocol = "{mark.protocol}"\n'
-            f"services = {json.dumps(mark.services)}\n"
-            f"removing = {str(mark.removing).lower()}\n"
-            f"formed = {str(mark.formed).lower()}\n"
+            "# Generated by `quorate up`: the settings that this cluster was created with. Do not edit.\n"
+            f"format = {FORMAT_VERSION}\n"
+            f'cluster = "{metadata.cluster}"\n'
+            f"nodes = {metadata.nodes}\n"
+            f'protocol = "{metadata.protocol}"\n'
+            f"services = {json.dumps(metadata.services)}\n"
+            f"removing = {str(metadata.removing).lower()}\n"
+            f"formed = {str(metadata.formed).lower()}\n"
         )
         file.flush()
         sync(file.fileno())
-    new.replace(path / MARK_NAME)
-    sync_folder(path)
+    temp_path.replace(path / METADATA_FILE)
+    sync_directory(path)

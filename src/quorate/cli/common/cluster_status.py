@@ -1,4 +1,4 @@
-"""One picture of a cluster from what each of its nodes says about itself."""
+"""Queries every node for its status and combines the responses into one view of the cluster."""
 
 from __future__ import annotations
 
@@ -7,96 +7,100 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from quorate.cli.common.admin_client import (
+    AccessDeniedError,
+    AdminRequestError,
     Endpoints,
     GroupStatus,
     MemberStatus,
-    NoAnswer,
-    NodeAnswer,
     NodeStatus,
-    NotAllowed,
-    NoTls,
-    Unreachable,
+    NoTlsError,
+    StatusResponse,
+    UnreachableError,
+    discover_admin_address,
     fetch_status,
-    find_admin,
-    reachable,
+    resolve_wildcard,
 )
-from quorate.cli.common.credentials import Access
-from quorate.consensus.api.quorums import AtLeast, Flexible, Joint, Majority, Quorum
+from quorate.cli.common.credentials import Credentials
+from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, Quorum, ThresholdQuorum
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 
-ANSWER_TIMEOUT_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 
-MAX_ROUNDS = 3
-"""Of asking the nodes that a better answer names.  One is the rule; more take members that change meanwhile."""
+MAX_DISCOVERY_ROUNDS = 3
+"""The limit on rounds of querying newly discovered members. One is normally enough, unless the membership changes
+meanwhile.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """One member: its answer, or why there is none."""
+    """The result of querying one member: its status, or the reason why the request failed."""
 
     node: int
     admin: Address | None
-    answer: NodeAnswer | None
-    problem: str = ""
+    response: StatusResponse | None
+    error: str = ""
     is_unreachable: bool = False
     """The request timed out or found no route."""
     lacks_tls: bool = False
-    """The node answered the TLS handshake in plaintext."""
+    """The node responded to the TLS handshake in plaintext."""
 
 
 @dataclass(frozen=True, slots=True)
-class Agreement:
-    """The leader that a quorum of the voters follows, itself included."""
+class Leadership:
+    """A group's leader and term, as confirmed by a quorum of the voters (counting the leader)."""
 
     leader: int
-    generation: int
+    term: int
     ready: bool
-    term: tuple[str, str]
-    """The generation in the protocol's own words, as in ("term", "7")."""
+    term_label: tuple[str, str]
+    """The term in the protocol's own terminology, such as `("term", "7")`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """All members, sorted by id."""
+    """The status of all cluster members, sorted by node ID, with methods that diagnose problems."""
 
     nodes: tuple[NodeView, ...]
 
     def statuses(self) -> list[NodeStatus]:
-        return [view.answer.status for view in self.nodes if view.answer is not None]
+        return [view.response.status for view in self.nodes if view.response is not None]
 
-    def newest(self) -> NodeStatus:
-        """The answer of the node that knows most of the members.  Somebody must have answered."""
-        return max(self.statuses(), key=_knowledge)
+    def newest_status(self) -> NodeStatus:
+        """Return the status of the node with the most recent membership. At least one node must have responded."""
+        return max(self.statuses(), key=_membership_freshness)
 
     def group_ids(self) -> list[int]:
-        """Of every group that some node has, the cluster's own last."""
-        found = {group.group for status in self.statuses() for group in status.groups}
-        return sorted(found, key=lambda group: (group == CLUSTER_GROUP, group))
+        """Return the IDs of all groups that any node reports, with the cluster group last."""
+        group_ids = {group.group for status in self.statuses() for group in status.groups}
+        return sorted(group_ids, key=lambda group: (group == CLUSTER_GROUP, group))
 
     def services(self) -> dict[int, str]:
-        """Group -> service, of every group that some node has, the cluster's own last."""
+        """Return the service name of each group that any node reports, with the cluster group last."""
         names = {group.group: group.service for status in self.statuses() for group in status.groups}
         return {group: names[group] for group in self.group_ids()}
 
-    def leaders(self) -> dict[str, Agreement | None]:
-        """Service -> who leads it, of those that have clients; none while the cluster forms."""
-        return {service: self.agreement(group) for group, service in self.services().items() if group != CLUSTER_GROUP}
+    def leaders(self) -> dict[str, Leadership | None]:
+        """Return the leader of each client-facing service. The result is empty while the cluster is forming."""
+        return {service: self.leadership(group) for group, service in self.services().items() if group != CLUSTER_GROUP}
 
-    def is_led(self) -> bool:
-        """Clients of every service find a leader, as far as it takes no more than a quorum."""
+    def all_services_have_leader(self) -> bool:
+        """Return whether every service has a leader that a quorum follows. The leaders may not be ready yet."""
         leaders = self.leaders()
         return bool(leaders) and None not in leaders.values()
 
-    def refusals(self) -> list[str]:
-        """Why clients that find their leader are refused, for people: a sentence each."""
-        full = [
-            f"node {status.node} refuses writes: its disk is full" for status in self.statuses() if status.disk_full
+    def rejection_warnings(self) -> list[str]:
+        """Return a message for each reason why the cluster would reject requests even though it has a leader."""
+        disk_full = [
+            f"node {status.node} is rejecting writes: its disk is full"
+            for status in self.statuses()
+            if status.disk_full
         ]
-        waiting = [
-            f"node {led.leader} leads {service} and is not ready for requests yet"
-            for service, led in self.leaders().items()
-            if led is not None and not led.ready
+        not_ready = [
+            f"node {leadership.leader} is the leader of {service} but is not ready for requests yet"
+            for service, leadership in self.leaders().items()
+            if leadership is not None and not leadership.ready
         ]
         alarms = {
             _explain_alarm(group.service, by_client=bool(group.frontend.get("raised_alarms")))
@@ -104,17 +108,17 @@ class ClusterView:
             for group in status.groups
             if group.frontend.get("alarm")
         }
-        return full + waiting + sorted(alarms)
+        return disk_full + not_ready + sorted(alarms)
 
-    def partitions(self) -> list[str]:
+    def partition_warnings(self) -> list[str]:
         """Return one message for each member that is cut off from a leader which the quorum follows."""
         statuses = {status.node: status for status in self.statuses()}
         messages: dict[int, str] = {}
         for group_id, service in self.services().items():
-            agreement = self.agreement(group_id)
-            if agreement is None or group_id == CLUSTER_GROUP:
+            leadership = self.leadership(group_id)
+            if leadership is None or group_id == CLUSTER_GROUP:
                 continue
-            leader = statuses[agreement.leader]
+            leader = statuses[leadership.leader]
             members = {member.node for member in leader.members if not member.leaving} - {leader.node}
             for view in self.nodes:
                 if view.node in members and (symptom := _partition_symptom(view, leader, group_id)):
@@ -125,16 +129,16 @@ class ClusterView:
                     )
         return [messages[node] for node in sorted(messages)]
 
-    def differences(self) -> list[str]:
-        """Between what nodes hold, for people: a sentence for each service."""
-        in_doubt: dict[str, set[int]] = {}
+    def divergence_warnings(self) -> list[str]:
+        """Return a message for each service whose replicas hold different data."""
+        divergent: dict[str, set[int]] = {}
         for status in self.statuses():
             for group in status.groups:
                 if group.divergent_voters:
-                    in_doubt.setdefault(group.service, set()).update(group.divergent_voters)
+                    divergent.setdefault(group.service, set()).update(group.divergent_voters)
         return [
-            f"{service}: nodes hold different data; in doubt is that of node {' and '.join(map(str, sorted(nodes)))}"
-            for service, nodes in in_doubt.items()
+            f"{service}: replicas have diverged; check the data of node {' and '.join(map(str, sorted(nodes)))}"
+            for service, nodes in divergent.items()
         ]
 
     def paused_outbound_requests(self) -> int | None:
@@ -143,45 +147,48 @@ class ClusterView:
         newest = max(groups, key=lambda group: group.applied_index, default=None)
         return int(newest.store["outbound_requests"]) if newest and newest.store["outbound_paused"] else None
 
-    def other_code(self) -> list[str]:
-        """Nodes that serve objects with other classes than the leader does, for people: a sentence each."""
+    def code_mismatch_warnings(self) -> list[str]:
+        """Return a message for each node whose object classes differ from the leader's."""
         groups = {
             status.node: group for status in self.statuses() for group in status.groups if "code_hash" in group.frontend
         }
         leader = next((node for node, group in groups.items() if group.leader == node), None)
         if leader is None:
             return []
-        code = groups[leader].frontend["code_hash"]
+        leader_code_hash = groups[leader].frontend["code_hash"]
         return [
-            f"node {node} serves other code than node {leader}, which leads: start it again with the same file"
+            f"node {node} is running different code from the leader, node {leader}: restart it with the same file"
             if group.frontend["code_hash"]
-            else f"node {node} has not loaded the code of its objects. If that lasts, its log says why"
+            else f"node {node} has not loaded its object classes. If this persists, check its log"
             for node, group in groups.items()
-            if group.frontend["code_hash"] != code
+            if group.frontend["code_hash"] != leader_code_hash
         ]
 
-    def agreement(self, group_id: int) -> Agreement | None:
-        """Of one group.  None where no leader is followed by a quorum.
+    def leadership(self, group_id: int) -> Leadership | None:
+        """Return the leadership of a group, or `None` if no leader is followed by a quorum.
 
-        A node's word that it leads is not enough: one that was cut off from the others
-        may believe so for a moment.  Nor are nodes that do not vote.
+        A node's claim to be the leader is not enough, because a partitioned leader may not have stepped down yet. Only
+        voters count toward the quorum.
         """
         groups = [(s.node, group) for s in self.statuses() for group in s.groups if group.group == group_id]
-        for leader, led in groups:
-            if led.role != "leader" or not led.voters:
+        for leader, leader_group in groups:
+            if leader_group.role != "leader" or not leader_group.voters:
                 continue
-            followers = [node for node, g in groups if g.leader == leader and g.term == led.term]
-            if quorum(led).is_quorum(followers):
-                return Agreement(leader, led.term, led.ready, led.in_own_words())
+            followers = [node for node, g in groups if g.leader == leader and g.term == leader_group.term]
+            if group_quorum(leader_group).is_quorum(followers):
+                return Leadership(leader, leader_group.term, leader_group.ready, leader_group.term_name_and_value())
         return None
 
     def voters(self) -> tuple[int, ...]:
-        """Who votes, as the node that is furthest in the first service's group says; none while forming."""
+        """Return the voters of the first service's group, according to its most up-to-date replica.
+
+        The result is empty while the cluster is forming.
+        """
         groups = [status.groups[0] for status in self.statuses() if status.groups]
         return max(groups, key=lambda group: (group.term, group.commit_index)).voters if groups else ()
 
-    def highest_commits(self) -> dict[int, int]:
-        """Each group's highest commit position that any node knows."""
+    def highest_commit_indexes(self) -> dict[int, int]:
+        """Return the highest commit index that any node reports for each group."""
         highest: dict[int, int] = {}
         for status in self.statuses():
             for group in status.groups:
@@ -191,10 +198,10 @@ class ClusterView:
 
 def _partition_symptom(view: NodeView, leader: NodeStatus, group_id: int) -> str | None:
     """Return how a member is cut off from a group's leader, as the middle of a sentence, or None if it is not."""
-    if view.answer is None:
+    if view.response is None:
         is_lost = view.is_unreachable and not _is_connected(leader, view.node)
         return "is down or partitioned: it responds neither to this command nor to" if is_lost else None
-    status = view.answer.status
+    status = view.response.status
     if status.state != "member":
         return None
     if not (_is_connected(leader, status.node) and _is_connected(status, leader.node)):
@@ -210,145 +217,166 @@ def _is_connected(status: NodeStatus, peer: int) -> bool:
     return all(member.connected for member in status.members if member.node == peer)
 
 
-def heading_of(words: Iterable[str]) -> str:
-    """Of a column with generations: each protocol's own word."""
-    return "/".join(dict.fromkeys(words)) or "term"
+def term_heading(term_names: Iterable[str]) -> str:
+    """Return the heading for a column of terms, made of each protocol's name for them."""
+    return "/".join(dict.fromkeys(term_names)) or "term"
 
 
-def quorum(group: GroupStatus) -> Quorum | AtLeast:
-    """Who decides in the group, as one of its nodes says; it must know voters."""
+def group_quorum(group: GroupStatus) -> Quorum | ThresholdQuorum:
+    """Return the quorum system that decides in a group. The group must have voters."""
     voters = tuple(sorted(set(group.voters)))
     if (sizes := quorum_sizes(group.protocol)) is not None:
-        return Flexible(voters, *sizes).phase_2
+        return FlexibleQuorum(voters, *sizes).phase_2
     majority = Majority(voters)
     return Joint(Majority(tuple(sorted(set(group.old_voters)))), majority) if group.old_voters else majority
 
 
-async def view_members(
-    admins: Mapping[int, Address | None], access: Access, cluster: str, cluster_id: str | None = None
+async def query_members(
+    admins: Mapping[int, Address | None], credentials: Credentials, cluster: str, cluster_id: str | None = None
 ) -> ClusterView:
-    """Ask all members at once; the slowest takes ANSWER_TIMEOUT_S at most."""
+    """Query all members concurrently, waiting at most `STATUS_TIMEOUT_S` seconds for each."""
 
-    async def ask(node: int, admin: Address | None) -> NodeView:
+    async def query(node: int, admin: Address | None) -> NodeView:
         if admin is None:
             return NodeView(node, None, None, "its admin address is not known yet")
         try:
-            answer = await fetch_status(admin, access, ANSWER_TIMEOUT_S)
-            admins_of(answer.status)
-        except NoAnswer as error:
-            return NodeView(node, admin, None, str(error), isinstance(error, Unreachable), isinstance(error, NoTls))
-        status = answer.status
+            response = await fetch_status(admin, credentials, STATUS_TIMEOUT_S)
+            admin_addresses(response.status)
+        except AdminRequestError as error:
+            return NodeView(
+                node, admin, None, str(error), isinstance(error, UnreachableError), isinstance(error, NoTlsError)
+            )
+        status = response.status
         if (status.cluster, status.node) != (cluster, node):
-            return NodeView(node, admin, None, f"node {status.node} of cluster {status.cluster} answers there")
-        if not _same_cluster(status, cluster, cluster_id):
+            return NodeView(node, admin, None, f"the address belongs to node {status.node} of cluster {status.cluster}")
+        if not _is_same_cluster(status, cluster, cluster_id):
             assert status.cluster_id is not None
-            other = f"another cluster by the name of {cluster} (id {status.cluster_id[:8]})"
-            return NodeView(node, admin, None, f"node {node} of {other} answers there")
-        return NodeView(node, admin, answer)
+            other_cluster = f"another cluster named {cluster} (id {status.cluster_id[:8]})"
+            return NodeView(node, admin, None, f"the address belongs to node {node} of {other_cluster}")
+        return NodeView(node, admin, response)
 
-    return ClusterView(tuple(await asyncio.gather(*(ask(*member) for member in sorted(admins.items())))))
+    return ClusterView(tuple(await asyncio.gather(*(query(*member) for member in sorted(admins.items())))))
 
 
-async def view_cluster(endpoints: Endpoints) -> ClusterView:
-    """The cluster of the first endpoint (an admin port or one for clients) that answers.  Raises NoAnswer.
+async def query_cluster(endpoints: Endpoints) -> ClusterView:
+    """Query all members of the cluster that the first responding endpoint belongs to.
 
-    Who its members are is the word of the node that knows most (`ClusterView.newest`), of all
-    endpoints and of all nodes that the first one names: one that is being refilled knows only
-    what its settings say.  Nodes that were given as endpoints are in the picture, members or not.
+    An endpoint can be an admin listener or a client port. The member list comes from the node with the most recent
+    membership, among the endpoints and the members that they report. The first node may not be reliable, because a
+    resyncing node knows only the members in its configuration. Nodes given as endpoints are always included, even if
+    they are not members.
+
+    Raises:
+        AdminRequestError: No endpoint responded.
     """
-    admin, first = await first_answer(endpoints)
+    admin, first = await query_first_endpoint(endpoints)
     cluster_id = first.cluster_id
-    access, given_addresses = endpoints.access, endpoints.addresses
-    admins = {**admins_of(first), first.node: admin}
-    further = Endpoints(tuple(address for address in given_addresses if address not in admins.values()), access)
+    credentials, seed_addresses = endpoints.credentials, endpoints.addresses
+    admins = {**admin_addresses(first), first.node: admin}
+    remaining = Endpoints(tuple(address for address in seed_addresses if address not in admins.values()), credentials)
     view, others = await asyncio.gather(
-        view_members(admins, access, first.cluster, cluster_id), _others_among(further, first)
+        query_members(admins, credentials, first.cluster, cluster_id), _query_other_endpoints(remaining, first)
     )
-    answered = {node.node: node.admin for node in view.nodes if node.answer and node.admin in given_addresses}
-    given = {**others, **answered, first.node: admin}
-    for _ in range(MAX_ROUNDS):
-        # Nodes given and not yet in the picture have to be asked in any case.
-        newest = view.newest() if view.statuses() else first
-        kept = {node.node: node.admin for node in view.nodes if node.node == newest.node}
-        named = {node: address or admins.get(node) for node, address in admins_of(newest).items()}
-        wanted = {**named, **kept, **given}
+    responding_seeds = {node.node: node.admin for node in view.nodes if node.response and node.admin in seed_addresses}
+    seed_admins = {**others, **responding_seeds, first.node: admin}
+    for _ in range(MAX_DISCOVERY_ROUNDS):
+        # Query again if there are new members, or endpoints that are not in the view yet.
+        newest = view.newest_status() if view.statuses() else first
+        newest_admin = {node.node: node.admin for node in view.nodes if node.node == newest.node}
+        reported_admins = {node: address or admins.get(node) for node, address in admin_addresses(newest).items()}
+        next_admins = {**reported_admins, **newest_admin, **seed_admins}
         newest_id = newest.cluster_id or cluster_id
-        if (wanted, newest_id) == (admins, cluster_id):
+        if (next_admins, newest_id) == (admins, cluster_id):
             break
-        admins, cluster_id = wanted, newest_id
-        view = await view_members(admins, access, first.cluster, cluster_id)
+        admins, cluster_id = next_admins, newest_id
+        view = await query_members(admins, credentials, first.cluster, cluster_id)
     return view
 
 
-async def _others_among(endpoints: Endpoints, first: NodeStatus) -> dict[int, Address | None]:
-    """Node -> admin listener of those that answer in time; of two that claim one id, of that which knows more."""
+async def _query_other_endpoints(endpoints: Endpoints, first: NodeStatus) -> dict[int, Address | None]:
+    """Return the admin address of each endpoint that responds in time and is in the same cluster, by node ID.
 
-    async def ask(endpoint: Address) -> tuple[Address, NodeStatus] | None:
+    If two endpoints claim the same ID, the one with the more recent membership wins.
+    """
+
+    async def query(endpoint: Address) -> tuple[Address, NodeStatus] | None:
         try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                return await _answer_of(endpoint, endpoints.access)
-        except (NoAnswer, TimeoutError):
+            async with asyncio.timeout(STATUS_TIMEOUT_S):
+                return await _query_endpoint(endpoint, endpoints.credentials)
+        except (AdminRequestError, TimeoutError):
             return None
 
-    answers = [answer for answer in await asyncio.gather(*map(ask, endpoints.addresses)) if answer is not None]
-    answers = [(admin, status) for admin, status in answers if _same_cluster(status, first.cluster, first.cluster_id)]
-    return {status.node: admin for admin, status in sorted(answers, key=lambda answer: _knowledge(answer[1]))}
+    responses = [
+        response for response in await asyncio.gather(*map(query, endpoints.addresses)) if response is not None
+    ]
+    responses = [
+        (admin, status) for admin, status in responses if _is_same_cluster(status, first.cluster, first.cluster_id)
+    ]
+    return {
+        status.node: admin
+        for admin, status in sorted(responses, key=lambda response: _membership_freshness(response[1]))
+    }
 
 
-def _same_cluster(status: NodeStatus, cluster: str, cluster_id: str | None) -> bool:
-    """As far as both know: who is forming or joining has no id."""
+def _is_same_cluster(status: NodeStatus, cluster: str, cluster_id: str | None) -> bool:
+    """Return whether a node may belong to the cluster. A forming or joining node has no cluster ID to compare."""
     return status.cluster == cluster and not (cluster_id and status.cluster_id and status.cluster_id != cluster_id)
 
 
-def _knowledge(status: NodeStatus) -> tuple[bool, int]:
-    """To compare what nodes know of the members; one that knows only its settings knows least."""
+def _membership_freshness(status: NodeStatus) -> tuple[bool, int]:
+    """Return a sort key for how recent a node's membership is. A node that knows only its configuration sorts first."""
     version = status.membership.version
     return status.state == "member" and version > 0, version
 
 
-async def first_answer(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
-    """The admin listener and status of the first endpoint that answers, however it was named.  Raises NoAnswer."""
-    problems: list[str] = []
+async def query_first_endpoint(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
+    """Return the admin address and status of the first endpoint that responds, or raise `AdminRequestError`."""
+    errors: list[str] = []
     for endpoint in endpoints.addresses:
         try:
-            admin, status = await _answer_of(endpoint, endpoints.access)
-            admins_of(status)
-        except NotAllowed as error:
-            raise NotAllowed(f"{endpoint}: {error}") from error
-        except NoAnswer as error:
-            problems.append(f"{endpoint}: {error}")
+            admin, status = await _query_endpoint(endpoint, endpoints.credentials)
+            admin_addresses(status)
+        except AccessDeniedError as error:
+            raise AccessDeniedError(f"{endpoint}: {error}") from error
+        except AdminRequestError as error:
+            errors.append(f"{endpoint}: {error}")
             continue
         return admin, status
-    raise NoAnswer("; ".join(problems))
+    raise AdminRequestError("; ".join(errors))
 
 
-def admins_of(status: NodeStatus) -> dict[int, Address | None]:
-    """Where the members' admin listeners are reached, as far as the node knows.  Raises NoAnswer for nonsense."""
+def admin_addresses(status: NodeStatus) -> dict[int, Address | None]:
+    """Return the admin address of each member that a node reports, or `None` where it is unknown.
+
+    Raises:
+        AdminRequestError: The node reported an invalid address.
+    """
     try:
-        return {member.node: admin_of(member) for member in status.members}
+        return {member.node: admin_address(member) for member in status.members}
     except ValueError as error:
-        raise NoAnswer(f"it names a member's address that is none: {error}") from error
+        raise AdminRequestError(f"the node reported an invalid member address: {error}") from error
 
 
-def admin_of(member: MemberStatus) -> Address | None:
-    """Raises ValueError where one of its addresses is none."""
-    return reachable(parse_address(member.admin), parse_address(member.peer)) if member.admin else None
+def admin_address(member: MemberStatus) -> Address | None:
+    """Return a member's admin address, if known. Raise `ValueError` if it has an invalid address."""
+    return resolve_wildcard(parse_address(member.admin), parse_address(member.peer)) if member.admin else None
 
 
-async def _answer_of(endpoint: Address, access: Access) -> tuple[Address, NodeStatus]:
+async def _query_endpoint(endpoint: Address, credentials: Credentials) -> tuple[Address, NodeStatus]:
+    """Return the admin address and status of the node at `endpoint`, which may be a client port."""
     try:
-        return endpoint, (await fetch_status(endpoint, access, ANSWER_TIMEOUT_S)).status
-    except NoAnswer as error:
-        if str(error) == "connection refused" or isinstance(error, NotAllowed):
+        return endpoint, (await fetch_status(endpoint, credentials, STATUS_TIMEOUT_S)).status
+    except AdminRequestError as error:
+        if str(error) == "connection refused" or isinstance(error, AccessDeniedError):
             raise
         try:
-            admin = await find_admin(endpoint, access, ANSWER_TIMEOUT_S)
-        except NoAnswer as no_client_port:
-            raise NoAnswer(str(error)) from no_client_port
-        return admin, (await fetch_status(admin, access, ANSWER_TIMEOUT_S)).status
+            admin = await discover_admin_address(endpoint, credentials, STATUS_TIMEOUT_S)
+        except AdminRequestError as discovery_error:
+            raise AdminRequestError(str(error)) from discovery_error
+        return admin, (await fetch_status(admin, credentials, STATUS_TIMEOUT_S)).status
 
 
 def _explain_alarm(service: str, *, by_client: bool) -> str:
     if by_client:
-        return f"{service} refuses requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
-    return f"{service} refuses writes that need room: it is at or near its quota"
+        return f"{service} is rejecting requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
+    return f"{service} is rejecting writes that need more space: it is at or near its quota"

@@ -1,4 +1,4 @@
-"""As whom a command speaks to a cluster: certificates and tokens, from options, variables, or the cluster's folder."""
+"""Loads the CLI's TLS certificates and admin tokens from options, the environment or the local cluster."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from quorate.cli.common.discovery import DATA, tokens_in
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, read_tokens
 from quorate.cli.common.errors import CommandError
 
 if TYPE_CHECKING:
     import ssl
 
-TOKEN: Final = "QUORATE_ADMIN_TOKEN"
-"""QUORATE_FENCING_TOKEN is another thing: what `quorate lock` gives to its command."""
-_FILE: Final = click.Path(exists=True, dir_okay=False)
+TOKEN_ENV_VAR: Final = "QUORATE_ADMIN_TOKEN"
+"""Not to be confused with `QUORATE_FENCING_TOKEN`, which `quorate lock` passes to its child process."""
+_EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False)
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def certificate_options(command: Command) -> Command:
-    """Gives a command the arguments `ca`, `cert` and `key_file`."""
-    for name, argument, what in (
-        ("key", "key_file", "Its key, if that is in another file."),
-        ("cert", "cert", "Your own certificate; uses TLS."),
-        ("ca", "ca", "Who signs the servers' certificates; uses TLS."),
+    """Add the TLS options to a command, which receives them as `ca`, `cert` and `key_file`."""
+    for name, argument, help_text in (
+        ("key", "key_file", "Private key for --cert, if it is in a separate file."),
+        ("cert", "cert", "Client certificate. Enables TLS."),
+        ("ca", "ca", "CA certificate used to verify the servers. Enables TLS."),
     ):
-        variable = f"QUORATE_{name.upper()}"
+        env_var = f"QUORATE_{name.upper()}"
         option = click.option(
-            f"--{name}", argument, type=_FILE, metavar="FILE", envvar=variable, show_envvar=True, help=what
+            f"--{name}", argument, type=_EXISTING_FILE, metavar="FILE", envvar=env_var, show_envvar=True, help=help_text
         )
         command = option(command)
     return command
@@ -42,43 +42,50 @@ def certificate_options(command: Command) -> Command:
 
 token_option = click.option(
     "--token-file",
-    type=_FILE,
+    type=_EXISTING_FILE,
     metavar="FILE",
     envvar="QUORATE_ADMIN_TOKEN_FILE",
     show_envvar=True,
-    help=f"An operator's or observer's token, if you have no certificate.  [default: that of ./{DATA}]",
+    help="File with an operator or observer token, used instead of a certificate.  [default: the token in "
+    f"./{DEFAULT_DATA_DIR}]",
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
-    """To admin listeners."""
+class Credentials:
+    """The TLS context and bearer tokens that a command uses to authenticate to admin listeners."""
 
     tls: ssl.SSLContext | None = None
-    """None: they are spoken to in the clear."""
-    looks: str = ""
-    """The token for what only looks.  An observer's will do: while a node is down, others can listen in its place."""
-    changes: str = ""
-    """The token for everything else."""
+    """`None` means that connections use plaintext."""
+    read_token: str = ""
+    """The token for read-only requests. An observer token is enough, and limits the harm if another process listens on
+    the port of a node that is down.
+    """
+    write_token: str = ""
+    """The token for changes and backups."""
     is_local: bool = False
-    """The tokens are of a cluster on this machine, and no other machine gets them."""
-    options: str = ""
-    """What to add to a command for the same access."""
+    """Whether the tokens belong to a local cluster. Such tokens are sent only to loopback addresses."""
+    cli_flags: str = ""
+    """The command-line options that reproduce these credentials, for use in suggested commands."""
 
     @classmethod
-    def of_folder(cls, folder: Path) -> Access:
-        """To the cluster that `quorate up` runs there."""
-        looks, changes = tokens_in(folder)
-        return cls(None, looks, changes, is_local=True)
+    def from_directory(cls, directory: Path) -> Credentials:
+        """Return the credentials for the cluster that `quorate up` runs in `directory`."""
+        read_token, write_token = read_tokens(directory)
+        return cls(None, read_token, write_token, is_local=True)
 
     @classmethod
-    def choose(cls, ca: str | None, cert: str | None, key: str | None, token_file: str | None) -> Access:
-        """Raises CommandError."""
-        token = _read_token(Path(token_file)) if token_file else os.environ.get(TOKEN, "")
+    def from_options(cls, ca: str | None, cert: str | None, key: str | None, token_file: str | None) -> Credentials:
+        """Build credentials from the options and the environment, falling back to the local cluster's tokens.
+
+        Raises:
+            CommandError: A certificate, key or token file is invalid.
+        """
+        token = _load_token(Path(token_file)) if token_file else os.environ.get(TOKEN_ENV_VAR, "")
         if not (ca or cert or token):
-            return cls.of_folder(DATA)
+            return cls.from_directory(DEFAULT_DATA_DIR)
         source = click.get_current_context().get_parameter_source
-        options = [
+        flags = [
             f" {option} {shlex.quote(value)}"
             for option, argument, value in (
                 ("--ca", "ca", ca),
@@ -88,19 +95,19 @@ class Access:
             )
             if value and source(argument) is ParameterSource.COMMANDLINE
         ]
-        return cls(_tls(ca, cert, key) if ca or cert else None, token, token, options="".join(options))
+        return cls(_create_tls_context(ca, cert, key) if ca or cert else None, token, token, cli_flags="".join(flags))
 
 
-def _read_token(file: Path) -> str:
-    """The first, from a file as nodes read it too.  Raises CommandError."""
+def _load_token(file: Path) -> str:
+    """Return the first token in a file that has the format of a node's token file, or raise `CommandError`."""
     for line in file.read_text(errors="replace").splitlines():
         if words := line.partition("#")[0].split():
             return words[-1]
-    raise CommandError(f"{file} holds no token")
+    raise CommandError(f"{file} contains no token")
 
 
-def _tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
-    """Raises CommandError."""
+def _create_tls_context(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
+    """Create a client TLS context, or raise `CommandError` if the files are invalid."""
     import ssl
 
     from quorate.client.shared.config import ClientOptions, tls_context
@@ -116,5 +123,5 @@ def _tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
         return tls_context(options)
     except ssl.SSLError as error:
         raise CommandError(
-            f"--ca, --cert and --key must be PEM files, and the key that of the certificate ({error.reason})"
+            f"--ca, --cert and --key must be PEM files, and the key must match the certificate ({error.reason})"
         ) from error

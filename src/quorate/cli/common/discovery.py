@@ -1,44 +1,45 @@
-"""The cluster whose data lies in the current folder: commands find it, and get in, without being told how."""
+"""Finds the addresses and admin tokens of the local cluster in `./quorate-data`, so commands need no options."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-DATA: Final = Path("quorate-data")
-"""Where `quorate up` puts the data unless told otherwise."""
-OPERATORS: Final = "operators"
-OBSERVERS: Final = "observers"
-"""Files with a token each, beside the nodes' folders."""
+DEFAULT_DATA_DIR: Final = Path("quorate-data")
+"""The default data directory of `quorate up`."""
+OPERATORS_FILE: Final = "operators"
+OBSERVERS_FILE: Final = "observers"
+"""The names of the token files in the cluster directory. Each holds one token."""
 
 
-def endpoints_here(listener: str) -> tuple[str, ...]:
-    """Where the nodes of ./quorate-data listen, "host:port" each.  `listener` is a setting of [listen].
+def local_endpoints(listener: str) -> tuple[str, ...]:
+    """Return the "host:port" address of `listener` for each node in `./quorate-data`.
 
-    Empty if there is no such data, or it does not serve this.
+    `listener` is a key in the `[listen]` section. The result is empty if there is no local cluster or it does not run
+    that service.
     """
-    files = sorted(DATA.glob("node-*/node.toml"))
+    files = sorted(DEFAULT_DATA_DIR.glob("node-*/node.toml"))
     if not files:
         return ()
-    import tomllib  # takes a command's time, and most have no data beside them
+    import tomllib  # slow to import, and usually not needed
 
-    found = []
+    endpoints = []
     for file in files:
         try:
             settings = tomllib.loads(file.read_text())
             if listener in ("admin", *settings["services"]):
-                found.append(str(settings["listen"][listener]))
+                endpoints.append(str(settings["listen"][listener]))
         except (OSError, ValueError, LookupError, TypeError):
-            continue  # it is being made, or no settings of ours
-    return tuple(found)
+            continue  # the file is incomplete or is not a node configuration
+    return tuple(endpoints)
 
 
-def tokens_in(folder: Path) -> tuple[str, str]:
-    """(an observer's, an operator's), of a cluster of `quorate up`.  Empty where they cannot be read."""
-    return _token(folder / OBSERVERS), _token(folder / OPERATORS)
+def read_tokens(directory: Path) -> tuple[str, str]:
+    """Return the observer token and the operator token of a local cluster. An unreadable token is empty."""
+    return _read_token(directory / OBSERVERS_FILE), _read_token(directory / OPERATORS_FILE)
 
 
-def _token(file: Path) -> str:
+def _read_token(file: Path) -> str:
     try:
         return file.read_text().strip()
     except (OSError, ValueError):

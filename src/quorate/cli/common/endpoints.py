@@ -1,4 +1,4 @@
-"""`--endpoint` and its like: where a command finds the cluster, and as whom it asks."""
+"""The `--endpoint` and credential options that tell an admin command how to reach the cluster."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ from typing import Any
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, NoAnswer, NodeStatus, NotAllowed
-from quorate.cli.common.cluster_status import first_answer
-from quorate.cli.common.credentials import Access, certificate_options, token_option
-from quorate.cli.common.discovery import DATA, endpoints_here
+from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, NodeStatus
+from quorate.cli.common.cluster_status import query_first_endpoint
+from quorate.cli.common.credentials import Credentials, certificate_options, token_option
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
 from quorate.cli.common.errors import CommandError
 from quorate.node.config.address import Address, parse_address
 
 DEFAULT_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in (4181, 4182, 4183))
-"""The admin listeners of `quorate up`, so that the answer does not hang on node 0 being alive."""
+"""The default admin addresses of `quorate up`. All three are listed so that commands work while node 0 is down."""
 
 
 def default_endpoints() -> tuple[str, ...]:
-    """Those of the cluster whose data lies here, which may have other ports."""
-    return endpoints_here("admin") or DEFAULT_ENDPOINTS
+    """Return the admin addresses of the cluster in `./quorate-data`, which may use custom ports, or the defaults."""
+    return local_endpoints("admin") or DEFAULT_ENDPOINTS
 
 
 Command = Callable[..., None]
 
 
-def _parse(context: click.Context, option: click.Parameter, value: Sequence[str]) -> list[Address]:
+def _parse_endpoints(context: click.Context, option: click.Parameter, value: Sequence[str]) -> list[Address]:
     try:
         return [parse_address(endpoint) for endpoint in value]
     except ValueError as error:
@@ -35,7 +35,7 @@ def _parse(context: click.Context, option: click.Parameter, value: Sequence[str]
 
 
 def endpoint_option(command: Command) -> Command:
-    """Gives a command the argument `endpoints`."""
+    """Add the endpoint and credential options to a command, which receives them as `endpoints`."""
 
     @click.option(
         "--endpoint",
@@ -43,11 +43,10 @@ def endpoint_option(command: Command) -> Command:
         metavar="HOST:PORT",
         multiple=True,
         default=default_endpoints,
-        show_default=f"those of ./{DATA}, else {', '.join(DEFAULT_ENDPOINTS)}",
-        callback=_parse,
-        help="Admin listener of any node; the others are found from it. "
-        "May be given more than once. The first that answers carries a command out; who the members are "
-        "is the word of the node that knows most, of all these and all that they name.",
+        show_default=f"the nodes in ./{DEFAULT_DATA_DIR}, or {', '.join(DEFAULT_ENDPOINTS)}",
+        callback=_parse_endpoints,
+        help="Admin address of any node. The other nodes are discovered from it. Can be repeated: the first node that "
+        "responds runs the command, and the member list comes from the most up-to-date node.",
     )
     @certificate_options
     @token_option
@@ -58,33 +57,35 @@ def endpoint_option(command: Command) -> Command:
         cert: str | None,
         key_file: str | None,
         token_file: str | None,
-        **rest: Any,
+        **kwargs: Any,
     ) -> None:
-        command(endpoints=Endpoints(tuple(addresses), Access.choose(ca, cert, key_file, token_file)), **rest)
+        command(
+            endpoints=Endpoints(tuple(addresses), Credentials.from_options(ca, cert, key_file, token_file)), **kwargs
+        )
 
     return with_endpoints
 
 
-def command_line(command: str, endpoints: Endpoints) -> str:
-    """`quorate COMMAND` for people to type, with the options where they are not the default."""
-    given = tuple(str(address) for address in endpoints.addresses)
-    options = "" if given == default_endpoints() else "".join(f" --endpoint {address}" for address in given)
-    return f"quorate {command}{options}{endpoints.access.options}"
+def format_command(command: str, endpoints: Endpoints) -> str:
+    """Return a `quorate` command line to suggest to the user, including any non-default connection options."""
+    addresses = tuple(str(address) for address in endpoints.addresses)
+    options = "" if addresses == default_endpoints() else "".join(f" --endpoint {address}" for address in addresses)
+    return f"quorate {command}{options}{endpoints.credentials.cli_flags}"
 
 
-def no_node_answers(error: NoAnswer) -> CommandError:
-    """For people, where `view_cluster` or `first_answer` found nobody."""
-    if isinstance(error, NotAllowed):
+def to_command_error(error: AdminRequestError) -> CommandError:
+    """Convert a failure of `query_cluster` or `query_first_endpoint` into an error for the user."""
+    if isinstance(error, AccessDeniedError):
         return CommandError(str(error))
     return CommandError(
-        f"no node answers ({error}). Is the cluster running (`quorate up`)? "
-        "Give the address of an admin listener with --endpoint."
+        f"no node responded ({error}). Check that the cluster is running (`quorate up`), or pass an admin address "
+        "with --endpoint."
     )
 
 
 async def find_node(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
-    """`first_answer`.  Raises CommandError."""
+    """Return the admin address and status of the first endpoint that responds, or raise `CommandError`."""
     try:
-        return await first_answer(endpoints)
-    except NoAnswer as error:
-        raise no_node_answers(error) from error
+        return await query_first_endpoint(endpoints)
+    except AdminRequestError as error:
+        raise to_command_error(error) from error

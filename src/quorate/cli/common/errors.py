@@ -1,4 +1,4 @@
-"""How commands fail: one line for people, an exit code for scripts and supervisors."""
+"""The CLI's exit codes, and the exceptions that print an error message and exit with them."""
 
 from __future__ import annotations
 
@@ -6,40 +6,43 @@ import click
 
 EXIT_FAILURE = 1
 EXIT_OUTCOME_UNKNOWN = 3
-"""A change was asked for, and whether it was made is not known."""
+"""A change was requested, but it is unknown whether it was made."""
 EXIT_INTERRUPTED = 130
-"""Ctrl-C, as a shell reports a program that ended by SIGINT; what was asked for may go on without the command."""
+"""The user pressed Ctrl-C (128 + SIGINT, as in a shell). The requested operation may still complete."""
 EXIT_UNAVAILABLE = 69
-"""Something has to be installed first (EX_UNAVAILABLE of sysexits.h)."""
-EXIT_DAMAGED_DATA = 74
-"""A node's data is damaged (EX_IOERR of sysexits.h).  Starting it again cannot help."""
-EXIT_WRONG_CONFIGURATION = 78
-"""A node's settings are wrong (EX_CONFIG of sysexits.h).  Starting it again cannot help."""
+"""The cluster or a required program is unavailable (`EX_UNAVAILABLE` in sysexits.h)."""
+EXIT_CORRUPT_DATA = 74
+"""A node's data is corrupt (`EX_IOERR` in sysexits.h). Restarting the node will not help."""
+EXIT_INVALID_CONFIG = 78
+"""A node's configuration is invalid (`EX_CONFIG` in sysexits.h). Restarting the node will not help."""
 
 
 class CommandError(click.ClickException):
-    """An expected failure, printed as `Error: ...`: what is wrong and what to do about it."""
+    """An expected failure of a command, printed as `Error: ...` without a traceback.
+
+    The message should say what is wrong and how to fix it.
+    """
 
 
-class WrongConfiguration(CommandError):
-    """Settings are wrong; a supervisor should not start the command again."""
+class InvalidConfigError(CommandError):
+    """The configuration is invalid, so a process supervisor should not restart the command."""
 
-    exit_code = EXIT_WRONG_CONFIGURATION
+    exit_code = EXIT_INVALID_CONFIG
 
 
-class Unavailable(CommandError):
-    """A program or a library is missing; the message says how to get it."""
+class UnavailableError(CommandError):
+    """The cluster is unavailable, or a required program or library is not installed."""
 
     exit_code = EXIT_UNAVAILABLE
 
 
-class OutcomeUnknown(CommandError):
-    """Something may have been changed, or may yet be: look before trying again."""
+class OutcomeUnknownError(CommandError):
+    """A change may have been made or may still take effect, so the user should check before retrying."""
 
     exit_code = EXIT_OUTCOME_UNKNOWN
 
 
-class Interrupted(CommandError):
-    """Ctrl-C while something was under way that does not end with the command."""
+class CommandInterruptedError(CommandError):
+    """The user pressed Ctrl-C during an operation that may continue after the command exits."""
 
     exit_code = EXIT_INTERRUPTED

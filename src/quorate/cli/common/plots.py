@@ -1,6 +1,6 @@
-"""What commands that draw have in common.
+"""Helpers for rendering matplotlib figures as SVG, PNG or HTML.
 
-matplotlib is imported when a plot is asked for, because nothing else needs it (docs/dependencies.md).
+matplotlib is optional and is imported only when a plot is requested (see docs/dependencies.md).
 """
 
 from __future__ import annotations
@@ -16,33 +16,33 @@ if TYPE_CHECKING:
 
 
 def require_matplotlib() -> None:
-    """Before much is computed in vain.  Raises CommandError."""
+    """Raise `CommandError` if matplotlib is not installed. Call this before starting a long computation."""
     try:
-        import matplotlib.figure  # noqa: F401  asked for, not used
+        import matplotlib.figure  # noqa: F401  only checks that it is installed
     except ImportError as error:
         raise CommandError("plots need matplotlib, which is not installed: pip install matplotlib") from error
 
 
-def saved(figure: Figure, form: Literal["svg", "png"]) -> bytes:
+def render_figure(figure: Figure, image_format: Literal["svg", "png"]) -> bytes:
     import matplotlib
 
     buffer = io.BytesIO()
-    # The same question gives the same bytes: no date, and ids that are not drawn at random.
+    # Make the output reproducible by omitting the date and using a fixed salt for element IDs.
     with matplotlib.rc_context({"svg.hashsalt": "quorate"}):
-        figure.savefig(buffer, format=form, dpi=120, metadata={"Date": None} if form == "svg" else None)
+        figure.savefig(buffer, format=image_format, dpi=120, metadata={"Date": None} if image_format == "svg" else None)
     return buffer.getvalue()
 
 
-def drawing(svg: bytes) -> str:
-    """An SVG file for an HTML page: without the XML declaration, which HTML does not know."""
+def inline_svg(svg: bytes) -> str:
+    """Return an SVG document without its XML declaration, for embedding in HTML."""
     text = svg.decode()
     return text[text.index("<svg") :]
 
 
-def page(command: str, body: str, style: str = "") -> str:
-    """One that loads nothing.  `body` is HTML."""
+def html_page(title: str, body: str, style: str = "") -> str:
+    """Return a self-contained HTML page. `body` is HTML and is not escaped."""
     return (
-        f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{html.escape(command)}</title>\n'
+        f'<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n<title>{html.escape(title)}</title>\n'
         "<style>body { font-family: sans-serif; margin: 2em } svg { max-width: 100%; height: auto }"
         f"{style}</style>\n"
         f"</head>\n<body>\n{body}\n</body>\n</html>\n"

@@ -1,4 +1,4 @@
-"""The ports of a cluster on one machine: node i listens on each base port + i."""
+"""Assigns and checks the ports of a local cluster, in which node i listens on each base port plus i."""
 
 from __future__ import annotations
 
@@ -14,41 +14,39 @@ HOST = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True)
 class BasePorts:
-    """The ports of node 0."""
+    """The ports of node 0 in a local cluster, from which the ports of the other nodes are derived."""
 
     clients: Mapping[str, int]
-    """Service -> port, of those that are served."""
+    """Maps each enabled service to its client port."""
     peer: int
     admin: int
 
     def addresses(self, node: int) -> dict[str, Address]:
-        """Listener -> address of one node."""
-        bases = {**self.clients, "peer": self.peer, "admin": self.admin}
-        return {listener: Address(HOST, port + node) for listener, port in bases.items()}
+        """Return the address of each of a node's listeners."""
+        base_ports = {**self.clients, "peer": self.peer, "admin": self.admin}
+        return {listener: Address(HOST, port + node) for listener, port in base_ports.items()}
 
 
 def check_ports(ports: BasePorts, nodes: int) -> None:
-    """Raise CommandError, naming the option to change, unless all ports are distinct, valid and free."""
+    """Raise `CommandError`, naming the option to change, unless all ports are distinct, valid and free."""
     owners: dict[int, str] = {}
     problems: list[str] = []
     for node in range(nodes):
         for listener, address in ports.addresses(node).items():
-            use = f"port {address.port} ({_option(listener)}, node {node})"
+            description = f"port {address.port} ({_port_option(listener)}, node {node})"
             if not 1 <= address.port <= 65535:
-                problems.append(f"{use} does not exist: ports go from 1 to 65535")
+                problems.append(f"{description} is out of range: ports must be between 1 and 65535")
             elif address.port in owners:
-                problems.append(f"{use} is wanted by {owners[address.port]} too")
+                problems.append(f"{description} conflicts with {owners[address.port]}")
             else:
-                owners[address.port] = f"{_option(listener)} of node {node}"
+                owners[address.port] = f"{_port_option(listener)} of node {node}"
                 problem = address_problem(address)
                 if problem:
-                    problems.append(f"{use} {problem}")
+                    problems.append(f"{description} {problem}")
     if problems:
-        raise CommandError(
-            "\n  ".join(["the ports cannot be used; choose others with the option that is named:", *problems])
-        )
+        raise CommandError("\n  ".join(["cannot use these ports; choose others with the options shown:", *problems]))
 
 
-def _option(listener: str) -> str:
-    """`quorate serve` has clients of one kind."""
+def _port_option(listener: str) -> str:
+    """Return the option that sets a listener's port. `quorate serve` has a single client port, `--port`."""
     return "--port" if listener == "objects" else f"--{listener}-port"

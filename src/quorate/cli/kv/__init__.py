@@ -1,1 +1,5 @@
-"""Commands that use a cluster: keys, watches, locks and elections."""
+"""Client commands for keys, watches, locks and elections.
+
+Start with `connect`, which provides the connection options and error handling for all of them. `run_locked` implements
+the part that `lock` and `elect` share.
+"""

@@ -1,4 +1,4 @@
-"""Runs a command while a lock is held: its signals, its terminal, its end."""
+"""Runs the child process of `quorate lock` and `quorate elect`, forwarding signals and sharing the terminal."""
 
 from __future__ import annotations
 
@@ -11,136 +11,142 @@ from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from quorate.cli.kv.watchdog import Guard
+from quorate.cli.kv.watchdog import Watchdog
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Held
+    from quorate.cli.kv.connect import Lock
 
-ASK_SHARE: Final = 0.2
-"""The command gets SIGTERM when this share of the time to live is left by the client's clock."""
-KILL_SHARE: Final = 0.05
-"""SIGKILL.  That clock is ahead by CLOCK_MARGIN, a twentieth: a quarter and a tenth are left on the server."""
-ORDERS_PER_LIFE: Final = 20
+SIGTERM_TTL_FRACTION: Final = 0.2
+"""The child receives SIGTERM when this fraction of the TTL remains, according to the client's clock."""
+SIGKILL_TTL_FRACTION: Final = 0.05
+"""The same for SIGKILL. The client's clock runs ahead by `CLOCK_MARGIN` (5%), so 25% and 10% of the TTL remain on the
+server when the two signals are sent.
+"""
+UPDATES_PER_TTL: Final = 20
 
-FORWARDED: Final = (
+FORWARDED_SIGNALS: Final = (
     *(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT),
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
 )
 
 
-class HeldCommand:
-    """A running command, in the guard's process group.
+class ChildProcess:
+    """The user's command, running in the watchdog's process group with signal forwarding and job control.
 
-    The group does not have the terminal, so that `quorate lock NAME -- report | less` works.  It gets it as soon as the
-    command wants to read it or to change its settings: the kernel stops the command then, as a shell's background job.
+    The group starts without the terminal, so that `quorate lock NAME -- report | less` works. If the command reads from
+    the terminal or changes its settings, the kernel stops it like any background job. This class then gives it the
+    terminal and resumes it.
     """
 
-    def __init__(self, guard: Guard, command: tuple[str, ...], environment: Mapping[str, str]) -> None:
-        """Raises OSError where the command cannot be started."""
-        self._guard = guard
+    def __init__(self, watchdog: Watchdog, command: tuple[str, ...], environment: Mapping[str, str]) -> None:
+        """Start the command, or raise `OSError` if it cannot be started."""
+        self._watchdog = watchdog
         self._loop = asyncio.get_running_loop()
         self._status: asyncio.Future[int] = self._loop.create_future()
-        self.is_told_to_end = False
-        """This process got a signal that asks it to end, and has passed it on."""
+        self.shutdown_requested = False
+        """Whether this process received a termination signal and forwarded it to the command."""
         self._has_terminal = False
-        self._terminal: int | None = None
+        self._tty_fd: int | None = None
         with contextlib.suppress(OSError):
-            self._terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
-        self._handled = [
-            number for number in (*FORWARDED, signal.SIGTSTP) if signal.getsignal(number) != signal.SIG_IGN
+            self._tty_fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
+        self._handled_signals = [
+            signum for signum in (*FORWARDED_SIGNALS, signal.SIGTSTP) if signal.getsignal(signum) != signal.SIG_IGN
         ]
-        """Others are ignored by the command, too, for example SIGHUP below nohup."""
-        for number in self._handled:
-            self._loop.add_signal_handler(number, self._on_signal, number)
-        self._loop.add_signal_handler(signal.SIGCHLD, self._on_child)
+        """Ignored signals, such as SIGHUP under nohup, get no handler, so the command ignores them too."""
+        for signum in self._handled_signals:
+            self._loop.add_signal_handler(signum, self._on_signal, signum)
+        self._loop.add_signal_handler(signal.SIGCHLD, self._on_sigchld)
         self._pid = os.posix_spawnp(
-            command[0], command, environment, setpgroup=guard.group, setsigdef=(signal.SIGPIPE, signal.SIGXFSZ)
+            command[0], command, environment, setpgroup=watchdog.pgid, setsigdef=(signal.SIGPIPE, signal.SIGXFSZ)
         )
 
     async def wait(self) -> int:
-        """Its exit code, negative for the signal that ended it."""
+        """Wait for the command to exit and return its exit code, or -N if signal N killed it."""
         try:
             return os.waitstatus_to_exitcode(await self._status)
         finally:
-            self._take_terminal()
-            for number in (*self._handled, signal.SIGCHLD):
-                self._loop.remove_signal_handler(number)
+            self._reclaim_terminal()
+            for signum in (*self._handled_signals, signal.SIGCHLD):
+                self._loop.remove_signal_handler(signum)
 
-    def _on_signal(self, number: int) -> None:
-        self.is_told_to_end |= number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-        self._guard.signal(number)
-        if number == signal.SIGTSTP:
-            self._pause(os.getpid())
+    def _on_signal(self, signum: int) -> None:
+        self.shutdown_requested |= signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+        self._watchdog.send_signal(signum)
+        if signum == signal.SIGTSTP:
+            self._suspend(os.getpid())
 
-    def _on_child(self) -> None:
+    def _on_sigchld(self) -> None:
         pid, status = os.waitpid(self._pid, os.WNOHANG | os.WUNTRACED) if not self._status.done() else (0, 0)
         if not pid:
-            if not self._guard.stands():
-                self._guard.kill()
+            if not self._watchdog.is_alive():
+                self._watchdog.kill()
         elif not os.WIFSTOPPED(status):
             self._status.set_result(status)
         elif os.WSTOPSIG(status) in (signal.SIGTTIN, signal.SIGTTOU):
             if not self._give_terminal():
-                self._pause(0)  # as any background job that wants the terminal
-            self._guard.signal(signal.SIGCONT)
+                self._suspend(0)  # stop like any background job that needs the terminal
+            self._watchdog.send_signal(signal.SIGCONT)
         elif os.WSTOPSIG(status) == signal.SIGTSTP and self._has_terminal:
-            self._pause(0)  # Ctrl-Z: the shell must see that its whole job has stopped
+            self._suspend(0)  # Ctrl-Z: the shell must see the whole job stop
 
-    def _pause(self, process: int) -> None:
-        """Stop this process (0: and its group) until the shell continues it.  The guard's clock runs on."""
-        had_terminal = self._take_terminal()
-        os.kill(process, signal.SIGSTOP)
+    def _suspend(self, pid: int) -> None:
+        """Stop this process, or its whole group if `pid` is 0, until the shell resumes it.
+
+        The watchdog's deadlines still apply in the meantime.
+        """
+        had_terminal = self._reclaim_terminal()
+        os.kill(pid, signal.SIGSTOP)
         if had_terminal:
             self._give_terminal()
-        self._guard.signal(signal.SIGCONT)
+        self._watchdog.send_signal(signal.SIGCONT)
 
-    # --- the terminal ------------------------------------------------------------------------
+    # --- Terminal control --------------------------------------------------------------------
 
     def _give_terminal(self) -> bool:
-        """To the command.  Only the foreground's process group can give it away."""
+        """Give the terminal to the command, and return whether that succeeded. Only the foreground group can do so."""
         with contextlib.suppress(OSError):
-            if self._terminal is not None and os.tcgetpgrp(self._terminal) == os.getpgrp():
-                os.tcsetpgrp(self._terminal, self._guard.group)
+            if self._tty_fd is not None and os.tcgetpgrp(self._tty_fd) == os.getpgrp():
+                os.tcsetpgrp(self._tty_fd, self._watchdog.pgid)
                 self._has_terminal = True
                 return True
         return False
 
-    def _take_terminal(self) -> bool:
-        """Whether the command had it."""
+    def _reclaim_terminal(self) -> bool:
+        """Take the terminal back, and return whether the command had it."""
         had_terminal, self._has_terminal = self._has_terminal, False
-        if had_terminal and self._terminal is not None:
-            # Whoever is in the background and takes the terminal is stopped, unless it does not listen.
-            before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+        if had_terminal and self._tty_fd is not None:
+            # A background process that calls tcsetpgrp() is stopped unless it blocks SIGTTOU.
+            previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
             with contextlib.suppress(OSError):
-                os.tcsetpgrp(self._terminal, os.getpgrp())
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+                os.tcsetpgrp(self._tty_fd, os.getpgrp())
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         return had_terminal
 
 
-class Keeper:
-    """Tells the guard how long the lock is held."""
+class WatchdogFeeder:
+    """Periodically sends the watchdog new kill deadlines, based on the lock's remaining TTL."""
 
-    def __init__(self, held: Held, ttl_s: float, guard: Guard) -> None:
-        self._held = held
+    def __init__(self, lock: Lock, ttl_s: float, watchdog: Watchdog) -> None:
+        self._lock = lock
         self._ttl_s = ttl_s
-        self._guard = guard
-        self._ask_at_s = inf
+        self._watchdog = watchdog
+        self._terminate_at_s = inf
         self._lost = False
-        held.on_lost(guard.kill)
-        self._give_order()
+        lock.on_lost(watchdog.kill)
+        self._send_deadlines()
 
-    def _give_order(self) -> None:
+    def _send_deadlines(self) -> None:
         now_s = time.monotonic()
-        ends_at_s = now_s + self._held.remaining
+        expires_at_s = now_s + self._lock.remaining
         self._lost = self.is_lost()
-        self._ask_at_s = ends_at_s - ASK_SHARE * self._ttl_s
-        self._guard.allow_until(self._ask_at_s, ends_at_s - KILL_SHARE * self._ttl_s)
+        self._terminate_at_s = expires_at_s - SIGTERM_TTL_FRACTION * self._ttl_s
+        self._watchdog.set_deadlines(self._terminate_at_s, expires_at_s - SIGKILL_TTL_FRACTION * self._ttl_s)
 
     def is_lost(self) -> bool:
-        """Whether the guard had to end the command."""
-        return self._lost or not self._held.remaining or time.monotonic() >= self._ask_at_s
+        """Return whether the lock was lost, or came so close to expiring that the watchdog signaled the command."""
+        return self._lost or not self._lock.remaining or time.monotonic() >= self._terminate_at_s
 
-    async def keep(self) -> None:
-        while self._held.remaining:
-            await asyncio.sleep(self._ttl_s / ORDERS_PER_LIFE)
-            self._give_order()
+    async def run(self) -> None:
+        while self._lock.remaining:
+            await asyncio.sleep(self._ttl_s / UPDATES_PER_TTL)
+            self._send_deadlines()

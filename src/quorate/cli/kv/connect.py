@@ -1,11 +1,11 @@
-"""How the commands for users of a cluster reach it: options, connection, errors.
+"""Connection options and error handling for the client commands, such as `get`, `put` and `lock`.
 
     @click.command()
     @cluster_options
-    def size(cluster: Cluster) -> None:
-        entry = on_cluster(cluster, lambda store: store.get("motd"))
+    def size(cluster: ConnectionConfig) -> None:
+        entry = run_with_store(cluster, lambda store: store.get("motd"))
 
-Keys of Quorate and etcd and znodes of ZooKeeper look the same to a command: both are a `Store`.
+Commands access both etcd-style keys and ZooKeeper znodes through the `Store` interface.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 import click
 
 from quorate.cli.common.credentials import certificate_options
-from quorate.cli.common.discovery import DATA, endpoints_here
-from quorate.cli.common.errors import CommandError, Interrupted, OutcomeUnknown, Unavailable
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
+from quorate.cli.common.errors import CommandError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from quorate.client.shared.values import Change, Entry
 
     # Defined only for type checkers, because creating a Protocol class adds to the startup time of every command.
-    class Held(Protocol):
-        """A lock or a leadership."""
+    class Lock(Protocol):
+        """The interface that locks and elections share, as used by `quorate lock` and `quorate elect`."""
 
         @property
         def token(self) -> int: ...
@@ -46,7 +46,10 @@ if TYPE_CHECKING:
         async def holders(self) -> list[Contender]: ...
 
     class Store(Protocol):
-        """What commands need of `AsyncClient` and `AsyncZnodes`.  They raise the errors of `quorate.errors`."""
+        """The key-value and locking interface that the commands need from an etcd or ZooKeeper client.
+
+        `AsyncClient` and `ZooKeeperKVClient` implement it. Methods raise the exceptions in `quorate.errors`.
+        """
 
         @property
         def server(self) -> str: ...
@@ -58,86 +61,102 @@ if TYPE_CHECKING:
         async def delete_prefix(self, prefix: str) -> int: ...
         def scan(self, prefix: str = "", *, keys_only: bool = False) -> AsyncIterator[Entry]: ...
         def watch(self, key: str, *, prefix: bool = False, revision: int = 0) -> AsyncIterator[Change]: ...
-        def lock(self, name: str, *, ttl: float, timeout: float | None = None) -> Held: ...
-        def election(self, name: str, *, ttl: float, timeout: float | None = None) -> Held: ...
+        def lock(self, name: str, *, ttl: float, timeout: float | None = None) -> Lock: ...
+        def election(self, name: str, *, ttl: float, timeout: float | None = None) -> Lock: ...
 
 
-ENVIRONMENT: Final = "QUORATE_URL"
-ZOOKEEPER: Final = "zookeeper://"
-CONNECT_LIMIT_S: Final = 2.0
-EXIT_CODES: Final = """\b
-Exit codes: 0 done; 1 no such key, a condition does not hold, or the cluster refuses; 2 wrong arguments;
-3 a change may have been made; 69 no cluster answers.
+URL_ENV_VAR: Final = "QUORATE_URL"
+ZOOKEEPER_SCHEME: Final = "zookeeper://"
+CONNECT_TIMEOUT_S: Final = 2.0
+EXIT_CODES_HELP: Final = """\b
+Exit codes:
+  0   success
+  1   key not found, condition failed, or request rejected
+  2   invalid arguments
+  3   outcome unknown: the change may have been made
+  69  cluster unavailable
 """
 
 R = TypeVar("R")
 Command = Callable[..., None]
 
 
-class NoAnswer(Unavailable):
-    """No server was ever reached."""
+class ClusterUnreachableError(UnavailableError):
+    """The command could not connect to any server."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
-    """Which cluster, and as whom."""
+class ConnectionConfig:
+    """The URL and client options that a command uses to connect to a cluster."""
 
     url: str | None
-    """None: that of `quorate up` on this machine."""
+    """`None` selects the default address of `quorate up` on this machine."""
     options: ClientOptions
 
     def open(self, *, recipes: bool) -> AbstractAsyncContextManager[Store]:
-        """`lock` and `election` work only with `recipes`.  Raises click.BadParameter."""
+        """Create a client, to be used as an async context manager.
+
+        Its `lock` and `election` methods are available only if `recipes` is true.
+
+        Raises:
+            click.BadParameter: The URL or the client options are invalid.
+        """
         try:
-            if self.url is not None and self.url.startswith(ZOOKEEPER):
+            if self.url is not None and self.url.startswith(ZOOKEEPER_SCHEME):
                 from quorate.client.shared.config import tls_context
-                from quorate.client.zookeeper.kv_adapter import AsyncZnodes
+                from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 
                 if "user" in self.options:
-                    raise ValueError("ZooKeeper's service has no users")
+                    raise ValueError("--user is not supported with ZooKeeper URLs")
                 tls = tls_context(self.options) if self.options else None
-                return AsyncZnodes(self.url, f"{socket.gethostname()}:{os.getpid()}", tls)
-            # AsyncKVClient is the AsyncClient without recipes, and imported in three quarters of the time.
-            module, name = ("async_client", "AsyncClient") if recipes else ("kv.keys", "AsyncKVClient")
-            client: AbstractAsyncContextManager[Store] = getattr(import_module(f"quorate.client.{module}"), name)(
+                return ZooKeeperKVClient(self.url, f"{socket.gethostname()}:{os.getpid()}", tls)
+            # `AsyncKVClient` is `AsyncClient` without the recipes, and takes 25% less time to import.
+            module, class_name = ("async_client", "AsyncClient") if recipes else ("kv.keys", "AsyncKVClient")
+            client: AbstractAsyncContextManager[Store] = getattr(import_module(f"quorate.client.{module}"), class_name)(
                 self.url, **self.options
             )
             return client
         except (ValueError, OSError) as error:
             raise click.BadParameter(str(error), param_hint="--url") from error
 
-    def no_answer(self) -> NoAnswer:
+    def unreachable_error(self) -> ClusterUnreachableError:
         if self.url is None:
-            return NoAnswer(
-                "no cluster answers on this machine. Start one with `quorate up`, "
-                f"or say where yours is: --url HOST:PORT, or the variable {ENVIRONMENT}."
+            return ClusterUnreachableError(
+                "no cluster is running on this machine. Start one with `quorate up`, or pass the address of your "
+                f"cluster with --url HOST:PORT or {URL_ENV_VAR}."
             )
-        place = self.url.rpartition("@")[2]
-        speaks_tls = self.options.keys() & {"ca", "cert"} or self.url.startswith("https:")
+        address = self.url.rpartition("@")[2]
+        uses_tls = self.options.keys() & {"ca", "cert"} or self.url.startswith("https:")
         hint = (
-            "Does it speak TLS, and take your certificate (--ca, --cert and --key)?"
-            if speaks_tls
-            else "If it speaks TLS, say so with --ca, and who you are with --cert and --key."
+            "Also check that it uses TLS and accepts your certificate (--ca, --cert and --key)."
+            if uses_tls
+            else "If it uses TLS, pass its CA with --ca and your certificate with --cert and --key."
         )
-        return NoAnswer(f"no cluster answers at {place}. Does it run, and is this its address for clients? {hint}")
+        return ClusterUnreachableError(
+            f"cannot connect to a cluster at {address}. Check that it is running and that this is its client address. "
+            f"{hint}"
+        )
 
 
 def cluster_options(command: Command) -> Command:
-    """Gives a command the argument `cluster`."""
+    """Add the connection options to a command, which receives them as `cluster`."""
 
     @click.option(
         "--url",
         metavar="URL",
-        envvar=ENVIRONMENT,
+        envvar=URL_ENV_VAR,
         show_envvar=True,
-        help="HOST:PORT, several with commas between them, or https://USER:PASSWORD@HOST:PORT; for znodes "
-        f"{ZOOKEEPER}HOST:PORT/CHROOT.  [default: the cluster of ./{DATA}, else that of `quorate up` on this machine]",
+        help="Cluster address: a comma-separated list of HOST:PORT, https://USER:PASSWORD@HOST:PORT, or "
+        f"{ZOOKEEPER_SCHEME}HOST:PORT/CHROOT for znodes.  [default: the cluster in ./{DEFAULT_DATA_DIR}, or the "
+        "default address of `quorate up`]",
     )
     @certificate_options
-    @click.option("--user", metavar="NAME[:PASSWORD]", help="Asks for the password if it is not given.")
+    @click.option(
+        "--user", metavar="NAME[:PASSWORD]", help="User to authenticate as. Prompts for the password if it is omitted."
+    )
     @functools.wraps(command)
     def with_cluster(
-        url: str | None, ca: str | None, cert: str | None, key_file: str | None, user: str | None, **rest: Any
+        url: str | None, ca: str | None, cert: str | None, key_file: str | None, user: str | None, **kwargs: Any
     ) -> None:
         options: ClientOptions = {}
         if ca is not None:
@@ -149,84 +168,98 @@ def cluster_options(command: Command) -> Command:
         if user is not None:
             options["user"], colon, password = user.partition(":")
             options["password"] = password if colon else click.prompt("Password", hide_input=True, err=True)
-        command(cluster=Cluster(url or ",".join(endpoints_here("etcd")) or None, options), **rest)
+        command(cluster=ConnectionConfig(url or ",".join(local_endpoints("etcd")) or None, options), **kwargs)
 
     return with_cluster
 
 
-def not_empty(context: click.Context, argument: click.Parameter, value: str) -> str:
-    """Callback of an argument.  An unset variable in a script must not mean a key, or all of them."""
+def require_nonempty(context: click.Context, argument: click.Parameter, value: str) -> str:
+    """Reject an empty argument, so that an unset variable in a script cannot select the wrong key or all keys."""
     if not value:
-        raise click.BadParameter("expected at least one character")
+        raise click.BadParameter("must not be empty")
     return value
 
 
-def on_cluster(
-    cluster: Cluster,
-    work: Callable[[Store], Coroutine[Any, Any, R]],
+def run_with_store(
+    cluster: ConnectionConfig,
+    operation: Callable[[Store], Coroutine[Any, Any, R]],
     *,
-    changes: bool = False,
+    mutates: bool = False,
     recipes: bool = False,
 ) -> R:
-    """What `work` returns.  `changes` says that it may change something, `recipes` that it needs locks or elections.
+    """Connect to the cluster, run `operation` and return its result.
 
-    Raises CommandError where a condition does not hold, Unavailable, and OutcomeUnknown if it `changes` something.
+    Args:
+        cluster: The cluster to connect to.
+        operation: An async function that receives the connected client.
+        mutates: Whether the operation may change data, so that a failure can leave its outcome unknown.
+        recipes: Whether the operation needs locks or elections.
+
+    Raises:
+        CommandError: A condition failed, or the cluster rejected the request permanently.
+        UnavailableError: The cluster is unreachable or temporarily cannot serve the request.
+        OutcomeUnknownError: A mutating operation may or may not have taken effect.
     """
     import asyncio
 
     from quorate import errors
 
     try:
-        return asyncio.run(_work(cluster, work, recipes))
+        return asyncio.run(_connect_and_run(cluster, operation, recipes))
     except KeyboardInterrupt:
-        if changes:
-            raise Interrupted("interrupted: it may have been done, or may yet be.") from None
-        end_by(signal.SIGINT)
+        if mutates:
+            raise CommandInterruptedError(
+                "interrupted: the change may have been made, or may still take effect."
+            ) from None
+        exit_with_signal(signal.SIGINT)
     except (errors.Conflict, errors.Compacted) as error:
         raise CommandError(f"{error}.") from error
     except errors.OutcomeUnknown as error:
-        if changes:
-            raise OutcomeUnknown(
-                f"it may have been done, or may yet be: look before you try again ({error})."
+        if mutates:
+            raise OutcomeUnknownError(
+                f"the change may have been made, or may still take effect: check before you retry ({error})."
             ) from error
-        raise Unavailable(f"the cluster did not answer ({error}).") from error
+        raise UnavailableError(f"the cluster did not respond ({error}).") from error
     except errors.Unavailable as error:
-        raise Unavailable(f"the cluster did not answer ({error}).") from error
+        raise UnavailableError(f"the cluster did not respond ({error}).") from error
     except errors.QuorateError as error:
-        # What will not pass by itself is nothing to try again later: a value that is too large, a missing right.
-        kind = Unavailable if getattr(error, "is_transient", True) else CommandError
-        raise kind(f"the cluster refused ({error}).") from error
+        # Permanent errors, such as an oversized value or a missing permission, must not exit with a code that suggests
+        # retrying.
+        error_class = UnavailableError if getattr(error, "is_transient", True) else CommandError
+        raise error_class(f"the cluster rejected the request ({error}).") from error
 
 
-async def _work(cluster: Cluster, work: Callable[[Store], Coroutine[Any, Any, R]], recipes: bool) -> R:
+async def _connect_and_run(
+    cluster: ConnectionConfig, operation: Callable[[Store], Coroutine[Any, Any, R]], recipes: bool
+) -> R:
     import asyncio
 
     from quorate import errors
-    from quorate.client.concurrency.cancel_scope import Interruptible
+    from quorate.client.concurrency.cancel_scope import CancelScope
 
     async with cluster.open(recipes=recipes) as store:
-        unreachable = Interruptible(cluster.no_answer)
+        connect_scope = CancelScope(cluster.unreachable_error)
 
-        def look() -> None:
-            # A cluster that cannot be reached is said at once; one that is electing a leader gets its time.
+        def check_connected() -> None:
+            # Fail fast if no server is reachable, but keep waiting for a cluster that is electing a leader.
             if not store.server:
-                unreachable.interrupt()
+                connect_scope.interrupt()
 
-        asyncio.get_running_loop().call_later(CONNECT_LIMIT_S, look)
+        asyncio.get_running_loop().call_later(CONNECT_TIMEOUT_S, check_connected)
         try:
-            with unreachable:
-                return await work(store)
+            with connect_scope:
+                return await operation(store)
         except errors.Unavailable:
             if store.server:
                 raise
-            raise cluster.no_answer() from None
+            raise cluster.unreachable_error() from None
 
 
-def end_by(number: int, *, group: bool = False) -> NoReturn:
-    """End as if the signal had not been caught, so that a script around this command ends, too."""
-    signal.signal(number, signal.SIG_DFL)
+def exit_with_signal(signum: int, *, group: bool = False) -> NoReturn:
+    """Terminate as if the signal had not been caught, so that a calling shell script also stops."""
+    signal.signal(signum, signal.SIG_DFL)
     if group:
-        os.killpg(0, number)
+        os.killpg(0, signum)
     else:
-        os.kill(os.getpid(), number)
-    raise SystemExit(128 + number)
+        os.kill(os.getpid(), signum)
+    raise SystemExit(128 + signum)

@@ -1,4 +1,4 @@
-"""`quorate delete`: delete a key, or many."""
+"""`quorate delete`: deletes a key, or all keys with a prefix."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import CommandError
-from quorate.cli.kv.connect import EXIT_CODES, Cluster, cluster_options, not_empty, on_cluster
+from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import Store
@@ -16,38 +16,40 @@ if TYPE_CHECKING:
 EPILOG = f"""\b
 Examples:
   quorate delete greeting
-  quorate delete --prefix jobs/           says how many there are, and asks
-  quorate delete --prefix jobs/ --yes     in a script
+  quorate delete --prefix jobs/           count the keys and ask for confirmation
+  quorate delete --prefix jobs/ --yes     skip the confirmation, for scripts
 
-{EXIT_CODES}"""
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
-@click.argument("key", callback=not_empty)
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY; of znodes, KEY and all below it.")
-@click.option("--yes", is_flag=True, help="With --prefix: do not ask.")
+@click.argument("key", callback=require_nonempty)
+@click.option(
+    "--prefix", is_flag=True, help="Delete all keys that start with KEY. For znodes, delete KEY and its descendants."
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation with --prefix.")
 @cluster_options
-def delete(cluster: Cluster, key: str, prefix: bool, yes: bool) -> None:
+def delete(cluster: ConnectionConfig, key: str, prefix: bool, yes: bool) -> None:
     """Delete a key."""
     if not prefix:
-        if not on_cluster(cluster, lambda store: store.delete(key), changes=True):
+        if not run_with_store(cluster, lambda store: store.delete(key), mutates=True):
             raise CommandError(f"no such key: {key}")
         return
     if not yes:
         if not sys.stdin.isatty():
-            raise click.UsageError("--prefix asks before it deletes, and nobody is there to answer: add --yes")
-        count = on_cluster(cluster, lambda store: _count(store, key))
+            raise click.UsageError("--prefix needs confirmation, but standard input is not a terminal: add --yes")
+        count = run_with_store(cluster, lambda store: _count_keys(store, key))
         if count:
-            keys = "1 key" if count == 1 else f"{count:,} keys"
-            click.confirm(f"Delete {keys} that begin with {key!r}?", abort=True, err=True)
-    deleted = on_cluster(cluster, lambda store: store.delete_prefix(key), changes=True)
+            count_text = "1 key" if count == 1 else f"{count:,} keys"
+            click.confirm(f"Delete {count_text} starting with {key!r}?", abort=True, err=True)
+    deleted = run_with_store(cluster, lambda store: store.delete_prefix(key), mutates=True)
     if not deleted:
-        raise CommandError(f"no key begins with {key!r}")
+        raise CommandError(f"no key starts with {key!r}")
     if sys.stdout.isatty():
         click.echo(f"{deleted:,} deleted")
 
 
-async def _count(store: Store, prefix: str) -> int:
+async def _count_keys(store: Store, prefix: str) -> int:
     count = 0
     async for _ in store.scan(prefix, keys_only=True):
         count += 1

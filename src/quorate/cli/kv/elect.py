@@ -1,4 +1,4 @@
-"""`quorate elect`: run a command on the machine that is elected."""
+"""`quorate elect`: runs a command while this process is the leader of an election."""
 
 from __future__ import annotations
 
@@ -7,59 +7,67 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from quorate.cli.common.errors import Unavailable
-from quorate.cli.kv.connect import Cluster, NoAnswer, cluster_options
-from quorate.cli.kv.run_locked import EXIT_CODES, PROMISE, Lost, Task, run_while_held, task_options
+from quorate.cli.common.errors import UnavailableError
+from quorate.cli.kv.connect import ClusterUnreachableError, ConnectionConfig, cluster_options
+from quorate.cli.kv.run_locked import (
+    EXIT_CODES_HELP,
+    LOCK_LOSS_HELP,
+    LockedCommand,
+    LockLostError,
+    run_with_lock,
+    task_options,
+)
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Held, Store
+    from quorate.cli.kv.connect import Lock, Store
 
-PAUSE_S: Final = 1.0
-"""Before it stands again: a command that fails at once must not keep the cluster busy."""
+RETRY_DELAY_S: Final = 1.0
+"""The delay before campaigning again, so that a command that fails immediately does not overload the cluster."""
 EPILOG = f"""\b
 Examples:
-  quorate elect scheduler -- ./scheduler                 on each machine; one of them runs it
-  quorate elect scheduler --repeat -- ./scheduler        the same for ever, as a service
+  quorate elect scheduler -- ./scheduler            start on every machine; only the leader runs it
+  quorate elect scheduler --repeat -- ./scheduler   keep campaigning, as a long-running service
 
-The command finds the election's name in QUORATE_ELECTION, and in QUORATE_FENCING_TOKEN the number of its term, which
-grows from leader to leader.  The error output says who leads.
+The command receives the election name in QUORATE_ELECTION and a fencing token in QUORATE_FENCING_TOKEN. The token
+increases with each new leader. Leader changes are printed to standard error.
 
-{PROMISE}
-{EXIT_CODES}"""
+{LOCK_LOSS_HELP}
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
-@click.option("--repeat", is_flag=True, help="When the command has ended, or the leadership was lost, stand again.")
+@click.option("--repeat", is_flag=True, help="Campaign again after the command exits or leadership is lost.")
 @task_options("QUORATE_ELECTION")
 @cluster_options
-def elect(cluster: Cluster, task: Task, repeat: bool) -> None:
-    """Run a command when this machine is elected leader of NAME.
+def elect(cluster: ConnectionConfig, task: LockedCommand, repeat: bool) -> None:
+    """Run a command as the elected leader of NAME.
 
-    The others stand by: when the command ends, or its machine fails, the next one runs it.
+    The other candidates wait. When the command exits or its machine fails, the next candidate becomes the leader and
+    runs its command.
     """
 
-    def stand(store: Store) -> Held:
+    def create_election(store: Store) -> Lock:
         return store.election(task.name, ttl=task.ttl_s, timeout=task.timeout_s)
 
-    async def wait(held: Any) -> None:
-        async for leader in held.observe():
-            say(f"{leader.value} leads")
+    async def report_leaders(election: Any) -> None:
+        async for leader in election.observe():
+            log(f"{leader.value} is the leader")
 
-    def say(text: str) -> None:
+    def log(text: str) -> None:
         click.echo(f"{task.name}: {text}", err=True)
 
-    terms = 0
+    attempts = 0
     while True:
-        terms += 1
+        attempts += 1
         try:
-            ended = run_while_held(cluster, task, stand, wait)
-        except (Lost, Unavailable) as error:
-            # A cluster that was never there is a mistake in the command; one that is away comes back.
-            if not repeat or (terms == 1 and isinstance(error, NoAnswer)):
+            result = run_with_lock(cluster, task, create_election, report_leaders)
+        except (LockLostError, UnavailableError) as error:
+            # Failing to connect on the first attempt suggests a wrong address. Later outages are probably temporary.
+            if not repeat or (attempts == 1 and isinstance(error, ClusterUnreachableError)):
                 raise
             click.echo(error.message, err=True)
         else:
-            if not repeat or ended.told_to_end:
-                ended.leave()
-            say(f"the command has ended, with exit code {ended.code}")
-        time.sleep(PAUSE_S)
+            if not repeat or result.shutdown_requested:
+                result.exit()
+            log(f"the command exited with code {result.code}")
+        time.sleep(RETRY_DELAY_S)

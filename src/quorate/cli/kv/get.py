@@ -1,34 +1,36 @@
-"""`quorate get`: the value of a key."""
+"""`quorate get`: prints the value of a key."""
 
 from __future__ import annotations
 
 import click
 
 from quorate.cli.common.errors import CommandError
-from quorate.cli.kv.connect import EXIT_CODES, Cluster, cluster_options, not_empty, on_cluster
-from quorate.cli.kv.output import as_json, dump, write, write_line
+from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
+from quorate.cli.kv.output import entry_to_dict, to_json, write_line, write_value
 
 EPILOG = f"""\b
 Examples:
   quorate get greeting
-  quorate get config/tls.pem > tls.pem                 every byte as it is
-  quorate get greeting --json                          with its revision
-  quorate get /app/config --url zookeeper://db1:2181   a znode
+  quorate get config/tls.pem > tls.pem                 save the exact bytes
+  quorate get greeting --json                          include the revision
+  quorate get /app/config --url zookeeper://db1:2181   read a znode
 
-{EXIT_CODES}"""
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
-@click.argument("key", callback=not_empty)
-@click.option("--revision", type=click.IntRange(1), metavar="N", help="The value as of this revision of the cluster.")
-@click.option("--json", "json_", is_flag=True, help="Print an object: key, value (or value_base64), revision.")
+@click.argument("key", callback=require_nonempty)
+@click.option("--revision", type=click.IntRange(1), metavar="N", help="Read the value as of this revision.")
+@click.option(
+    "--json", "json_", is_flag=True, help="Print a JSON object with key, value (or value_base64) and revision."
+)
 @cluster_options
-def get(cluster: Cluster, key: str, revision: int | None, json_: bool) -> None:
-    """Print the value of a key, as it is."""
-    entry = on_cluster(cluster, lambda store: store.get(key, revision=revision or 0))
+def get(cluster: ConnectionConfig, key: str, revision: int | None, json_: bool) -> None:
+    """Print the value of a key."""
+    entry = run_with_store(cluster, lambda store: store.get(key, revision=revision or 0))
     if entry is None:
         raise CommandError(f"no such key: {key}")
     if json_:
-        write_line(dump(as_json(entry)))
+        write_line(to_json(entry_to_dict(entry)))
     else:
-        write(entry.value)
+        write_value(entry.value)

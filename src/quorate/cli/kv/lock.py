@@ -1,4 +1,4 @@
-"""`quorate lock`: run a command on one machine at a time."""
+"""`quorate lock`: runs a command while holding a distributed lock."""
 
 from __future__ import annotations
 
@@ -8,41 +8,42 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from quorate.cli.kv.connect import Cluster, cluster_options
-from quorate.cli.kv.run_locked import EXIT_CODES, PROMISE, Task, run_while_held, task_options
+from quorate.cli.kv.connect import ConnectionConfig, cluster_options
+from quorate.cli.kv.run_locked import EXIT_CODES_HELP, LOCK_LOSS_HELP, LockedCommand, run_with_lock, task_options
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Held
+    from quorate.cli.kv.connect import Lock
 
-PATIENCE_S: Final = 1.0
+REPORT_HOLDER_DELAY_S: Final = 1.0
 EPILOG = f"""\b
 Examples:
   quorate lock backup -- ./backup.sh --full
-  quorate lock backup --timeout 0 -- ./backup.sh       only if nobody else runs it now
+  quorate lock backup --timeout 0 -- ./backup.sh       run only if the lock is free
   quorate lock migration -- sh -c './migrate --fence "$QUORATE_FENCING_TOKEN"'
 
-The command finds the lock's name in QUORATE_LOCK, and in QUORATE_FENCING_TOKEN a number that grows from holder to
-holder: whoever stores what it writes can refuse a lower one than it has seen.
+The command receives the lock name in QUORATE_LOCK and a fencing token in QUORATE_FENCING_TOKEN. The token increases
+with each new holder, so a storage system can reject writes with a lower token than it has already seen.
 
-{PROMISE}
-{EXIT_CODES}"""
+{LOCK_LOSS_HELP}
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
 @task_options("QUORATE_LOCK")
 @cluster_options
-def lock(cluster: Cluster, task: Task) -> None:
-    """Run a command while this machine holds the lock NAME.
+def lock(cluster: ConnectionConfig, task: LockedCommand) -> None:
+    """Run a command while holding the lock NAME.
 
-    Others wait in line.  With a zookeeper:// URL it is the lock that kazoo takes at the path NAME.
+    Waiters acquire the lock in FIFO order. With a zookeeper:// URL, the lock is compatible with kazoo's lock at the
+    path NAME.
     """
 
-    async def wait(held: Held) -> None:
-        await asyncio.sleep(PATIENCE_S)
+    async def report_holders(pending_lock: Lock) -> None:
+        await asyncio.sleep(REPORT_HOLDER_DELAY_S)
         if sys.stderr.isatty():
-            for holder in await held.holders():
-                click.echo(f"waiting for {task.name}: {holder.owner} has it", err=True)
+            for holder in await pending_lock.holders():
+                click.echo(f"waiting for {task.name}: held by {holder.owner}", err=True)
 
-    run_while_held(
-        cluster, task, lambda store: store.lock(task.name, ttl=task.ttl_s, timeout=task.timeout_s), wait
-    ).leave()
+    run_with_lock(
+        cluster, task, lambda store: store.lock(task.name, ttl=task.ttl_s, timeout=task.timeout_s), report_holders
+    ).exit()

@@ -1,4 +1,4 @@
-"""`quorate ls`: which keys there are."""
+"""`quorate ls`: lists the keys that start with a prefix."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.tables import show_bytes
-from quorate.cli.kv.connect import EXIT_CODES, Cluster, cluster_options, on_cluster
-from quorate.cli.kv.output import as_json, dump, write_line
+from quorate.cli.common.tables import format_bytes
+from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, run_with_store
+from quorate.cli.kv.output import entry_to_dict, to_json, write_line
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import Store
@@ -18,44 +18,49 @@ EPILOG = f"""\b
 Examples:
   quorate ls
   quorate ls config/
-  quorate ls -l config/                    revision, size and age (which only znodes know), key
+  quorate ls -l config/                    show revision, size, age (znodes only) and key
   quorate ls --json config/ > backup.jsonl
-  quorate ls --url zookeeper://db1:2181    every znode
+  quorate ls --url zookeeper://db1:2181    list all znodes
 
-Keys that begin with `quorate/` belong to locks, elections and queues.
+Keys that start with `quorate/` belong to locks, elections and queues.
 
-{EXIT_CODES}"""
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
 @click.argument("prefix", default="")
-@click.option("-l", "--long", "long_", is_flag=True, help="Also revision, size and age.")
-@click.option("--json", "json_", is_flag=True, help="Print an object a line: key, value (or value_base64), revision.")
+@click.option("-l", "--long", "long_", is_flag=True, help="Also show each key's revision, size and age.")
+@click.option(
+    "--json",
+    "json_",
+    is_flag=True,
+    help="Print one JSON object per line, with key, value (or value_base64) and revision.",
+)
 @cluster_options
-def ls(cluster: Cluster, prefix: str, long_: bool, json_: bool) -> None:
+def ls(cluster: ConnectionConfig, prefix: str, long_: bool, json_: bool) -> None:
     """List keys.
 
-    Those that begin with PREFIX; of znodes, PREFIX and all below it.
+    Lists the keys that start with PREFIX. For znodes, lists PREFIX and its descendants.
     """
 
-    async def list_(store: Store) -> None:
+    async def print_keys(store: Store) -> None:
         async for entry in store.scan(prefix, keys_only=not (long_ or json_)):
             if json_:
-                write_line(dump(as_json(entry)))
+                write_line(to_json(entry_to_dict(entry)))
             elif long_:
-                # Only znodes know when they were changed.
+                # Only znodes have a modification time.
                 changed_at = getattr(entry, "changed_at", None)
-                age = "-" if changed_at is None else show_age(time.time() - changed_at)
-                write_line(f"{entry.revision:>10}  {show_bytes(len(entry.value)):>9}  {age:>5}  {entry.key}")
+                age = "-" if changed_at is None else format_age(time.time() - changed_at)
+                write_line(f"{entry.revision:>10}  {format_bytes(len(entry.value)):>9}  {age:>5}  {entry.key}")
             else:
                 write_line(entry.key)
 
-    on_cluster(cluster, list_)
+    run_with_store(cluster, print_keys)
 
 
-def show_age(seconds: float) -> str:
-    """`12s`, `5m`, `3h`, `40d`."""
-    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
-        if seconds >= length:
-            return f"{seconds / length:.0f}{unit}"
+def format_age(seconds: float) -> str:
+    """Format a duration in its largest unit, such as `12s`, `5m`, `3h` or `40d`."""
+    for unit, unit_s in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= unit_s:
+            return f"{seconds / unit_s:.0f}{unit}"
     return f"{max(seconds, 0):.0f}s"

@@ -1,4 +1,4 @@
-"""`quorate put`: write a key."""
+"""`quorate put`: writes a key, optionally only if a condition holds."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import CommandError
-from quorate.cli.kv.connect import EXIT_CODES, Cluster, cluster_options, not_empty, on_cluster
-from quorate.cli.kv.output import dump, key_of, text_or_base64, write_line
+from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
+from quorate.cli.kv.output import encode_key, text_or_base64, to_json, write_line
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import Store
@@ -19,23 +19,28 @@ EPILOG = f"""\b
 Examples:
   quorate put greeting hello
   quorate put config/tls.pem --file tls.pem
-  date | quorate put last-run -                     every byte of the input
-  quorate put offset -- -5                          a value that looks like an option
+  date | quorate put last-run -                     read the value from standard input
+  quorate put offset -- -5                          write a value that starts with a dash
   quorate put installed-by "$HOSTNAME" --if-missing && ./install.sh
 
-{EXIT_CODES}"""
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
-@click.argument("key", callback=not_empty)
+@click.argument("key", callback=require_nonempty)
 @click.argument("value", required=False)
-@click.option("--file", type=click.Path(path_type=Path), metavar="FILE", help="Take the value from a file.")
-@click.option("--if-missing", is_flag=True, help="Only if there is no such key.")
-@click.option("--if-revision", type=click.IntRange(1), metavar="N", help="Only if its last change has this revision.")
-@click.option("--json", "json_", is_flag=True, help="Print an object: key, revision.")
+@click.option("--file", type=click.Path(path_type=Path), metavar="FILE", help="Read the value from a file.")
+@click.option("--if-missing", is_flag=True, help="Write only if the key does not exist.")
+@click.option(
+    "--if-revision",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Write only if the key was last modified at this revision.",
+)
+@click.option("--json", "json_", is_flag=True, help="Print a JSON object with key and revision.")
 @cluster_options
 def put(
-    cluster: Cluster,
+    cluster: ConnectionConfig,
     key: str,
     value: str | None,
     file: Path | None,
@@ -45,11 +50,10 @@ def put(
 ) -> None:
     """Write a key.
 
-    Without VALUE, or with - for it, the value is read from the standard input.  The revision of the change is printed
-    on a terminal.
+    If VALUE is omitted or is -, the value is read from standard input. On a terminal, the new revision is printed.
     """
     if if_missing and if_revision is not None:
-        raise click.UsageError("--if-missing and --if-revision exclude each other")
+        raise click.UsageError("--if-missing and --if-revision are mutually exclusive")
     data = _read_value(value, file)
 
     async def write(store: Store) -> int:
@@ -59,13 +63,13 @@ def put(
             return await store.put(key, data)
         entry = await store.get(key)
         if entry is None or entry.revision != if_revision:
-            found = "does not exist" if entry is None else f"has revision {entry.revision}"
-            raise CommandError(f"nothing was written: {key} {found}")
+            actual_state = "does not exist" if entry is None else f"has revision {entry.revision}"
+            raise CommandError(f"nothing was written: {key} {actual_state}")
         return await store.replace(entry, data)
 
-    revision = on_cluster(cluster, write, changes=True)
+    revision = run_with_store(cluster, write, mutates=True)
     if json_:
-        write_line(dump({**text_or_base64("key", key_of(key)), "revision": revision}))
+        write_line(to_json({**text_or_base64("key", encode_key(key)), "revision": revision}))
     elif sys.stdout.isatty():
         write_line(f"revision {revision}")
 
@@ -73,7 +77,7 @@ def put(
 def _read_value(value: str | None, file: Path | None) -> bytes:
     if file is not None:
         if value is not None:
-            raise click.UsageError("VALUE and --file exclude each other")
+            raise click.UsageError("VALUE and --file are mutually exclusive")
         try:
             return file.read_bytes()
         except OSError as error:
@@ -81,5 +85,5 @@ def _read_value(value: str | None, file: Path | None) -> bytes:
     if value is not None and value != "-":
         return value.encode("utf-8", "surrogateescape")
     if value is None and sys.stdin.isatty():
-        raise click.UsageError("no value: give VALUE, --file, or - to type it")
+        raise click.UsageError("missing value: pass VALUE, --file, or - to read standard input")
     return sys.stdin.buffer.read()

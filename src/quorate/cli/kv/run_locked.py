@@ -1,4 +1,4 @@
-"""What `quorate lock` and `quorate elect` have in common: wait, run a command while it is held, give it back."""
+"""Acquires a lock, runs a command and releases the lock, for both `quorate lock` and `quorate elect`."""
 
 from __future__ import annotations
 
@@ -14,201 +14,235 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from quorate.cli.common.errors import CommandError
-from quorate.cli.kv.connect import ENVIRONMENT, Cluster, Command, end_by, not_empty, on_cluster
-from quorate.cli.kv.watchdog import Guard
+from quorate.cli.kv.connect import (
+    URL_ENV_VAR,
+    Command,
+    ConnectionConfig,
+    exit_with_signal,
+    require_nonempty,
+    run_with_store,
+)
+from quorate.cli.kv.watchdog import Watchdog
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Held, Store
-    from quorate.client.concurrency.cancel_scope import Interruptible
+    from quorate.cli.kv.connect import Lock, Store
+    from quorate.client.concurrency.cancel_scope import CancelScope
 
 EXIT_NOT_ACQUIRED: Final = 124
-"""As timeout(1) has it."""
+"""The same code as timeout(1) uses."""
 EXIT_LOST: Final = 125
 EXIT_CANNOT_RUN: Final = 126
 EXIT_NOT_FOUND: Final = 127
 
-EXIT_CODES: Final = """\b
-Exit codes: that of the command, 128 + N if signal N ended it; or
-  69   the cluster is unavailable; the command was not started
+EXIT_CODES_HELP: Final = """\b
+Exits with the command's exit code (128 + N if signal N killed it), or:
+  69   cluster unavailable; the command was not started
   124  not acquired within --timeout; the command was not started
-  125  lost; the command was ended
-  126, 127  the command cannot be run, or was not found
+  125  lock or leadership lost; the command was terminated
+  126  the command cannot be executed
+  127  the command was not found
 """
-PROMISE: Final = """\
-It is lost if no server of the cluster is heard for --ttl seconds.  The command and its children get SIGTERM when a
-quarter of that time is left, and SIGKILL when a tenth is left: with --ttl 10 after 7.5 and 9 seconds.  Only then can
-another client have it.  That holds also if this process is killed or stopped.
+LOCK_LOSS_HELP: Final = """\
+The lock or leadership is lost if no server responds for --ttl seconds. The command and its children receive SIGTERM
+when 25% of that time remains and SIGKILL when 10% remains (after 7.5 and 9 seconds with --ttl 10). Only then can
+another client take over. This also applies if the quorate process is killed or suspended.
 """
-TIMEOUT_HELP: Final = "Give up after so many seconds; with 0, unless it is free now.  [default: wait]"
-TTL_HELP: Final = "Seconds without a word from the cluster after which others can have it."
+TIMEOUT_HELP: Final = "Give up after this many seconds. 0 tries once.  [default: wait forever]"
+TTL_HELP: Final = "Seconds without contact with the cluster before another client can take over."
 
 
-class NotAcquired(CommandError):
+class NotAcquiredError(CommandError):
+    """The lock or leadership was not acquired within the timeout."""
+
     exit_code = EXIT_NOT_ACQUIRED
 
 
-class Lost(CommandError):
+class LockLostError(CommandError):
+    """The lock or leadership was lost, and the command was terminated."""
+
     exit_code = EXIT_LOST
 
 
-class CannotRun(CommandError):
+class CannotExecuteError(CommandError):
+    """The user's command could not be executed."""
+
     exit_code = EXIT_CANNOT_RUN
 
 
-class NotFound(CommandError):
+class CommandNotFoundError(CommandError):
+    """The user's command was not found."""
+
     exit_code = EXIT_NOT_FOUND
 
 
-class Signalled(Exception):
-    """This process was asked to end while it waited."""
+class SignalReceived(Exception):
+    """Interrupts the wait for a lock when this process receives a termination signal."""
 
-    def __init__(self, number: int) -> None:
-        super().__init__(number)
-        self.number = number
+    def __init__(self, signum: int) -> None:
+        super().__init__(signum)
+        self.signum = signum
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """How a command has ended."""
+class CommandResult:
+    """The exit status of the command that ran under the lock."""
 
     code: int
-    """Its exit code, negative for the signal that ended it."""
-    told_to_end: bool
-    """Because somebody asked this process to end."""
+    """The exit code, or -N if signal N killed the command."""
+    shutdown_requested: bool
+    """Whether this process received a termination signal while the command was running."""
 
-    def leave(self) -> None:
-        """End this process the same way."""
+    def exit(self) -> None:
+        """Exit this process with the same status as the command."""
         if self.code == -signal.SIGINT:
-            end_by(signal.SIGINT)
+            exit_with_signal(signal.SIGINT)
         raise SystemExit(self.code if self.code >= 0 else 128 - self.code)
 
 
 @dataclass(frozen=True, slots=True)
-class Task:
-    """A command, and what must be held while it runs."""
+class LockedCommand:
+    """A command to run, with the name, TTL and timeout of the lock or election that protects it."""
 
     name: str
-    """Of the lock or the election."""
+    """The name of the lock or election."""
     command: tuple[str, ...]
     ttl_s: float
     timeout_s: float | None
-    variables: Mapping[str, str]
-    """For the command's environment."""
+    extra_env: Mapping[str, str]
+    """Environment variables to add for the command."""
 
 
-def task_options(variable: str) -> Callable[[Command], Command]:
-    """Gives a command the argument `task`.  The task's command finds the name in the environment's `variable`."""
+def task_options(name_env_var: str) -> Callable[[Command], Command]:
+    """Return a decorator that adds the arguments of `lock` and `elect` to a command, which receives them as `task`.
+
+    The child process receives the lock's name in the environment variable `name_env_var`.
+    """
 
     def decorate(command: Command) -> Command:
-        @click.argument("name", callback=not_empty)
+        @click.argument("name", callback=require_nonempty)
         @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
         @click.option("--timeout", type=click.FloatRange(0), metavar="SECONDS", help=TIMEOUT_HELP)
         @click.option(
             "--ttl", type=click.FloatRange(2), default=10, show_default=True, metavar="SECONDS", help=TTL_HELP
         )
         @functools.wraps(command)
-        def with_task(name: str, timeout: float | None, ttl: float, **rest: Any) -> None:
-            command(task=Task(name, rest.pop("command"), ttl, timeout, {variable: name}), **rest)
+        def with_task(name: str, timeout: float | None, ttl: float, **kwargs: Any) -> None:
+            command(task=LockedCommand(name, kwargs.pop("command"), ttl, timeout, {name_env_var: name}), **kwargs)
 
         return with_task
 
     return decorate
 
 
-def run_while_held(
-    cluster: Cluster, task: Task, make: Callable[[Store], Held], wait: Callable[[Held], Coroutine[Any, Any, None]]
-) -> Ended:
-    """Acquire what `make` gives, run the command, and release it.  `wait` says meanwhile what is waited for.
+def run_with_lock(
+    cluster: ConnectionConfig,
+    task: LockedCommand,
+    create_lock: Callable[[Store], Lock],
+    report_waiting: Callable[[Lock], Coroutine[Any, Any, None]],
+) -> CommandResult:
+    """Acquire the lock returned by `create_lock`, run the command, and release the lock.
 
-    Raises NotAcquired, Lost, CannotRun, NotFound, and what `on_cluster` raises.
+    `report_waiting` runs concurrently while the lock is being acquired, to show progress. The errors of
+    `run_with_store` can be raised too.
+
+    Raises:
+        NotAcquiredError: The timeout expired.
+        LockLostError: The lock was lost while the command was running.
+        CannotExecuteError: The command could not be started.
+        CommandNotFoundError: The command does not exist.
     """
     program = task.command[0]
     if shutil.which(program) is None:
         if os.sep in program and os.path.exists(program):
-            raise CannotRun(f"{program} is not executable")
-        raise NotFound(f"command not found: {program}")
-    environment = {**os.environ, **task.variables}
+            raise CannotExecuteError(f"{program} is not executable")
+        raise CommandNotFoundError(f"command not found: {program}")
+    environment = {**os.environ, **task.extra_env}
     if cluster.url is not None:
-        environment[ENVIRONMENT] = cluster.url
+        environment[URL_ENV_VAR] = cluster.url
 
-    async def work(store: Store) -> Ended:
-        held = make(store)
-        await _acquire(task, held, wait)
-        return await _run(task, held, environment, guard)
+    async def acquire_and_run(store: Store) -> CommandResult:
+        lock = create_lock(store)
+        await _acquire(task, lock, report_waiting)
+        return await _run_and_release(task, lock, environment, watchdog)
 
-    # A fork, so before there are an event loop and its threads.
-    guard = Guard()
+    # The watchdog forks, so it must be created before the event loop and its threads.
+    watchdog = Watchdog()
     try:
-        return on_cluster(cluster, work, recipes=True)
-    except Signalled as error:
-        end_by(error.number)
+        return run_with_store(cluster, acquire_and_run, recipes=True)
+    except SignalReceived as error:
+        exit_with_signal(error.signum)
     finally:
-        guard.dismiss()
+        watchdog.close()
 
 
-async def _acquire(task: Task, held: Held, wait: Callable[[Held], Coroutine[Any, Any, None]]) -> None:
+async def _acquire(
+    task: LockedCommand, lock: Lock, report_waiting: Callable[[Lock], Coroutine[Any, Any, None]]
+) -> None:
     import asyncio
 
     from quorate import errors
 
-    saying = asyncio.ensure_future(wait(held))
-    # It only tells news: where it fails, the lock is still waited for.
-    saying.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    report_task = asyncio.ensure_future(report_waiting(lock))
+    # The task only prints progress, so its errors are ignored.
+    report_task.add_done_callback(lambda finished: finished.cancelled() or finished.exception())
     try:
-        with _until_signalled():
-            await held.acquire()
+        with _interrupt_on_signal():
+            await lock.acquire()
     except errors.NotAcquired as error:
-        after = f"after {task.timeout_s:g} seconds" if task.timeout_s else "now"
-        raise NotAcquired(f"another client has {task.name} {after}.") from error
+        when = f"after {task.timeout_s:g} seconds" if task.timeout_s else "now"
+        raise NotAcquiredError(f"another client holds {task.name} {when}.") from error
     finally:
-        saying.cancel()
+        report_task.cancel()
 
 
-async def _run(task: Task, held: Held, environment: Mapping[str, str], guard: Guard) -> Ended:
+async def _run_and_release(
+    task: LockedCommand, lock: Lock, environment: Mapping[str, str], watchdog: Watchdog
+) -> CommandResult:
     import asyncio
 
     from quorate import errors
-    from quorate.cli.kv.child_process import HeldCommand, Keeper
+    from quorate.cli.kv.child_process import ChildProcess, WatchdogFeeder
 
-    keeper = Keeper(held, task.ttl_s, guard)
-    keeping = asyncio.ensure_future(keeper.keep())
-    has_ended = False
+    feeder = WatchdogFeeder(lock, task.ttl_s, watchdog)
+    feeder_task = asyncio.ensure_future(feeder.run())
+    has_exited = False
     try:
-        running = HeldCommand(guard, task.command, {**environment, "QUORATE_FENCING_TOKEN": str(held.token)})
-        code = await running.wait()
-        has_ended = True
+        child = ChildProcess(watchdog, task.command, {**environment, "QUORATE_FENCING_TOKEN": str(lock.token)})
+        code = await child.wait()
+        has_exited = True
     except OSError as error:
-        raise CannotRun(f"{task.command[0]}: {error.strerror}") from error
+        raise CannotExecuteError(f"{task.command[0]}: {error.strerror}") from error
     finally:
-        keeping.cancel()
-        lost = keeper.is_lost()
-        if lost or not has_ended:
-            # The command may have obeyed SIGTERM, and a child of it not.  Nobody else may have the lock before it ends.
-            guard.kill()
+        feeder_task.cancel()
+        lost = feeder.is_lost()
+        if lost or not has_exited:
+            # The command may have exited on SIGTERM while one of its children did not. Kill them all before another
+            # client can acquire the lock.
+            watchdog.kill()
         with contextlib.suppress(errors.QuorateError):
-            await held.release()
+            await lock.release()
     if lost:
-        raise Lost(
-            f"{task.name} is lost, and the command was ended: the cluster was unreachable, the lease was revoked, "
-            "or an operator released it."
+        raise LockLostError(
+            f"lost {task.name} and terminated the command: the cluster was unreachable, the lease was revoked, or an "
+            "operator released it."
         )
-    return Ended(code, running.is_told_to_end)
+    return CommandResult(code, child.shutdown_requested)
 
 
-def _until_signalled() -> Interruptible:
-    """The block ends with Signalled when this process is asked to end: so its place in the line is given up."""
+def _interrupt_on_signal() -> CancelScope:
+    """Return a scope that raises `SignalReceived` on a termination signal, so that the client leaves the wait queue."""
     import asyncio
 
-    from quorate.client.concurrency.cancel_scope import Interruptible
+    from quorate.client.concurrency.cancel_scope import CancelScope
 
     received: list[int] = []
-    block = Interruptible(lambda: Signalled(received[0]))
+    scope = CancelScope(lambda: SignalReceived(received[0]))
 
-    def on_signal(number: int) -> None:
-        received.append(number)
-        block.interrupt()
+    def on_signal(signum: int) -> None:
+        received.append(signum)
+        scope.interrupt()
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:
-            asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
-    return block
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signum) != signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(signum, on_signal, signum)
+    return scope

@@ -1,4 +1,4 @@
-"""`quorate watch`: changes of keys as they come."""
+"""`quorate watch`: prints changes to keys as they happen."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.kv.connect import EXIT_CODES, Cluster, cluster_options, on_cluster
-from quorate.cli.kv.output import as_json, dump, key_of, one_line, text_or_base64, write_line
-from quorate.client.concurrency.cancel_scope import Interruptible
+from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, run_with_store
+from quorate.cli.kv.output import encode_key, entry_to_dict, escape_line, text_or_base64, to_json, write_line
+from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.shared.values import Change
 
 if TYPE_CHECKING:
@@ -22,58 +22,64 @@ if TYPE_CHECKING:
 EPILOG = f"""\b
 Examples:
   quorate watch config/
-  quorate watch config/ --revision 812        what has happened since, then what happens
+  quorate watch config/ --revision 812        replay changes from revision 812, then keep watching
   quorate watch config/ --json | while read -r change; do ./reload.sh "$change"; done
 
-It goes on over lost connections, without a gap.  If the cluster no longer keeps the changes in between, it says so and
-ends with exit code 1: read the keys again (quorate ls), then watch again.
+After a lost connection, the watch resumes without missing changes. If those changes have been compacted, it prints
+an error and exits with code 1. In that case, read the keys again (quorate ls) and start a new watch.
 
-{EXIT_CODES}"""
+{EXIT_CODES_HELP}"""
 
 
 @click.command(epilog=EPILOG)
 @click.argument("prefix", default="")
-@click.option("--revision", type=click.IntRange(1), metavar="N", help="Begin with the changes of this revision.")
+@click.option("--revision", type=click.IntRange(1), metavar="N", help="Start watching at this revision.")
 @click.option(
-    "--json", "json_", is_flag=True, help='Print an object a line: type ("put" or "delete"), key, value, revision.'
+    "--json",
+    "json_",
+    is_flag=True,
+    help='Print one JSON object per line, with type ("put" or "delete"), key, value and revision.',
 )
 @cluster_options
-def watch(cluster: Cluster, prefix: str, revision: int | None, json_: bool) -> None:
-    """Print changes of keys, until Ctrl-C.
+def watch(cluster: ConnectionConfig, prefix: str, revision: int | None, json_: bool) -> None:
+    """Print changes to keys until interrupted.
 
-    Those of keys that begin with PREFIX; of znodes, of PREFIX and all below it.  One line for each: `put KEY VALUE` or
-    `delete KEY`, with control characters as \\n, \\t and so on.
+    Watches the keys that start with PREFIX. For znodes, watches PREFIX and its descendants. Each change is printed on
+    one line, as `put KEY VALUE` or `delete KEY`, with control characters escaped.
     """
 
-    async def follow(store: Store) -> None:
-        with _while_read():
+    async def print_changes(store: Store) -> None:
+        with _interrupt_on_broken_pipe():
             async for change in store.watch(prefix, prefix=True, revision=revision or 0):
-                write_line(_json_line(change) if json_ else _text_line(change), flush=True)
+                write_line(_format_json(change) if json_ else _format_text(change), flush=True)
 
-    on_cluster(cluster, follow)
-
-
-def _text_line(change: Change) -> str:
-    key = one_line(key_of(change.key))
-    return f"delete {key}" if change.entry is None else f"put {key} {one_line(change.entry.value)}"
+    run_with_store(cluster, print_changes)
 
 
-def _json_line(change: Change) -> str:
+def _format_text(change: Change) -> str:
+    key = escape_line(encode_key(change.key))
+    return f"delete {key}" if change.entry is None else f"put {key} {escape_line(change.entry.value)}"
+
+
+def _format_json(change: Change) -> str:
     if change.entry is not None:
-        return dump({"type": "put", **as_json(change.entry)})
-    return dump({"type": "delete", **text_or_base64("key", key_of(change.key)), "revision": change.revision})
+        return to_json({"type": "put", **entry_to_dict(change.entry)})
+    return to_json({"type": "delete", **text_or_base64("key", encode_key(change.key)), "revision": change.revision})
 
 
-def _while_read() -> Interruptible:
-    """The block ends as soon as nobody reads the output any more: with `| head -1`, not only at the next change."""
-    reader_left = Interruptible(lambda: BrokenPipeError(errno.EPIPE, "nobody reads the output"))
-    output = sys.stdout.fileno()
-    if stat.S_ISFIFO(os.fstat(output).st_mode):
+def _interrupt_on_broken_pipe() -> CancelScope:
+    """Return a scope that raises `BrokenPipeError` as soon as the reader of stdout closes the pipe.
+
+    Without it, `quorate watch | head -1` would not exit until the next change.
+    """
+    scope = CancelScope(lambda: BrokenPipeError(errno.EPIPE, "the output pipe was closed"))
+    stdout_fd = sys.stdout.fileno()
+    if stat.S_ISFIFO(os.fstat(stdout_fd).st_mode):
         loop = asyncio.get_running_loop()
 
-        def end() -> None:
-            loop.remove_reader(output)
-            reader_left.interrupt()
+        def on_pipe_closed() -> None:
+            loop.remove_reader(stdout_fd)
+            scope.interrupt()
 
-        loop.add_reader(output, end)
-    return reader_left
+        loop.add_reader(stdout_fd, on_pipe_closed)
+    return scope

@@ -1,11 +1,11 @@
-"""Runs a command only as long as a lock is held, whatever becomes of the process that holds it.
+"""A watchdog process that kills a command before its lock expires, even if the lock holder crashes or hangs.
 
-Two processes stand over the command.  The *holder*, which the user has started, keeps the lock and starts the command.
-The *guard*, a fork of it made before anything else, leads the command's process group.  The holder tells it again and
-again until when the lock is certainly held.  When that time comes near, the guard asks the group to end, and then kills
-it, itself included.  So the command ends in time although the holder was killed or stands still.
+Two processes supervise the command. The *holder*, which the user started, keeps the lock alive and starts the command.
+The *watchdog* is forked from the holder at startup and leads the command's process group. The holder repeatedly sends
+it deadlines up to which the lock is guaranteed to be held. At the first deadline the watchdog sends SIGTERM to the
+group. At the second it sends SIGKILL, which also kills the watchdog.
 
-A process that leaves its process group (a daemon) leaves the guard's reach, too.
+A process that leaves the process group, such as a daemon, is not killed.
 """
 
 from __future__ import annotations
@@ -19,86 +19,91 @@ from math import inf
 from struct import Struct
 from typing import Final, NoReturn
 
-_TIMES: Final = Struct("dd")
-"""When to ask and when to kill, by time.monotonic, which all processes of a machine share."""
-_IGNORED: Final = (
+_DEADLINES: Final = Struct("dd")
+"""The message format: the SIGTERM and SIGKILL deadlines in `time.monotonic` seconds, a clock that all processes on a
+machine share.
+"""
+_IGNORED_SIGNALS: Final = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGPIPE, signal.SIGUSR1, signal.SIGUSR2),
     *(signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGALRM, signal.SIGWINCH),
 )
-"""What is sent to the group is meant for the command."""
+"""The watchdog ignores these signals, because signals sent to the group are meant for the command."""
 
 
-class Guard:
-    """Made while the process has no other thread.  `group` is the process group in which the command must run."""
+class Watchdog:
+    """A handle to a forked process that kills its process group when a deadline passes.
+
+    The constructor forks, so call it before starting any threads. The command must run in the process group `pgid`.
+    """
 
     def __init__(self) -> None:
-        reading, self._writing = os.pipe()
-        self.group = os.fork()
-        if not self.group:
+        read_fd, self._write_fd = os.pipe()
+        self.pgid = os.fork()
+        if not self.pgid:
             try:
-                os.close(self._writing)
-                _stand_guard(reading)
+                os.close(self._write_fd)
+                _run_watchdog(read_fd)
             finally:
                 os._exit(1)
-        os.close(reading)
-        self._stands = True
-        # The guard does it, too: whoever comes first.
+        os.close(read_fd)
+        self._is_alive = True
+        # Both processes call setpgid(), because either may run first.
         with contextlib.suppress(PermissionError, ProcessLookupError):
-            os.setpgid(self.group, self.group)
+            os.setpgid(self.pgid, self.pgid)
 
-    def allow_until(self, ask_at_s: float, kill_at_s: float) -> None:
-        """The group gets SIGTERM and SIGKILL at these times of time.monotonic."""
+    def set_deadlines(self, terminate_at_s: float, kill_at_s: float) -> None:
+        """Set the `time.monotonic` times at which the group receives SIGTERM and SIGKILL."""
         with contextlib.suppress(BrokenPipeError):
-            os.write(self._writing, _TIMES.pack(ask_at_s, kill_at_s))
+            os.write(self._write_fd, _DEADLINES.pack(terminate_at_s, kill_at_s))
 
     def kill(self) -> None:
-        """End the group at once."""
-        self.signal(signal.SIGKILL)
+        """Kill the process group immediately."""
+        self.send_signal(signal.SIGKILL)
 
-    def signal(self, number: int) -> None:
-        """To the command and its children."""
+    def send_signal(self, signum: int) -> None:
+        """Send a signal to the command and its children."""
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.group, number)
+            os.killpg(self.pgid, signum)
 
-    def stands(self) -> bool:
-        """Whether the guard still lives.  Without it, nobody would end the command in time."""
-        self._stands = self._stands and not os.waitpid(self.group, os.WNOHANG)[0]
-        return self._stands
+    def is_alive(self) -> bool:
+        """Return whether the watchdog is still running. Without it, nothing would stop the command in time."""
+        self._is_alive = self._is_alive and not os.waitpid(self.pgid, os.WNOHANG)[0]
+        return self._is_alive
 
-    def dismiss(self) -> None:
-        """There is no command any more.  What it left running goes on without a guard."""
-        os.close(self._writing)
-        if self.stands():
-            os.kill(self.group, signal.SIGKILL)
-            os.waitpid(self.group, 0)
+    def close(self) -> None:
+        """Stop the watchdog after the command has exited. Any processes that the command left behind keep running."""
+        os.close(self._write_fd)
+        if self.is_alive():
+            os.kill(self.pgid, signal.SIGKILL)
+            os.waitpid(self.pgid, 0)
 
 
-def _stand_guard(orders: int) -> NoReturn:
-    """The guard's life."""
+def _run_watchdog(read_fd: int) -> NoReturn:
+    """Run the main loop of the watchdog process, reading deadlines from `read_fd`."""
     with contextlib.suppress(PermissionError):
         os.setpgid(0, 0)
-    for number in _IGNORED:
-        signal.signal(number, signal.SIG_IGN)
-    for stream in range(3):
-        os.close(stream)  # whoever reads the command's output must not wait for the guard
-    with contextlib.suppress(OSError), open("/proc/self/comm", "w") as name:
-        name.write("quorate-guard")  # `killall quorate` is not meant for it
-    ask_at_s = kill_at_s = inf
-    holder_lives, asked = True, False
+    for signum in _IGNORED_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
+    for fd in range(3):
+        os.close(fd)  # readers of the command's output must not wait for the watchdog
+    with contextlib.suppress(OSError), open("/proc/self/comm", "w") as comm_file:
+        comm_file.write("quorate-guard")  # so that `killall quorate` does not kill it
+    terminate_at_s = kill_at_s = inf
+    holder_is_alive, sent_sigterm = True, False
     while True:
-        next_s = kill_at_s if asked else min(ask_at_s, kill_at_s)
-        wait_s = None if next_s == inf else max(next_s - time.monotonic(), 0.0)
-        if select.select([orders] if holder_lives else [], [], [], wait_s)[0]:
-            if told := os.read(orders, 1 << 16):
-                ask_at_s, kill_at_s = _TIMES.unpack(told[-_TIMES.size :])
+        next_deadline_s = kill_at_s if sent_sigterm else min(terminate_at_s, kill_at_s)
+        timeout_s = None if next_deadline_s == inf else max(next_deadline_s - time.monotonic(), 0.0)
+        if select.select([read_fd] if holder_is_alive else [], [], [], timeout_s)[0]:
+            if data := os.read(read_fd, 1 << 16):
+                terminate_at_s, kill_at_s = _DEADLINES.unpack(data[-_DEADLINES.size :])
                 continue
             if kill_at_s == inf:
-                os._exit(0)  # no lock was held yet
-            # Nobody keeps the lock any more, and nobody else can have it before `kill_at_s`.
-            holder_lives, ask_at_s = False, 0.0
+                os._exit(0)  # the lock was never acquired
+            # The holder died, so send SIGTERM now. No other client can acquire the lock before `kill_at_s`.
+            holder_is_alive, terminate_at_s = False, 0.0
         now_s = time.monotonic()
         if now_s >= kill_at_s:
             os.killpg(0, signal.SIGKILL)
-        if now_s >= ask_at_s and not asked:
-            asked = True
+        if now_s >= terminate_at_s and not sent_sigterm:
+            sent_sigterm = True
             os.killpg(0, signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""`quorate availability`: how probably is a decision reached, when nodes and links fail?"""
+"""`quorate availability`: computes the probability of reaching a quorum when nodes and links fail."""
 
 from __future__ import annotations
 
@@ -15,246 +15,267 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from quorate.cli.common.errors import CommandError
-from quorate.cli.common.plots import drawing, page, require_matplotlib, saved
+from quorate.cli.common.plots import html_page, inline_svg, render_figure, require_matplotlib
 from quorate.cli.common.progress import ProgressLine
 from quorate.cli.common.tables import render_table
-from quorate.cli.lab.availability_graph import Description, describe_graph
+from quorate.cli.lab.availability_graph import GraphSpec, parse_graph_options
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import PROTOCOL_NAMES
 from quorate.textbook.availability import (
     AvailabilityError,
-    Direct,
+    DirectLinkModel,
     Graph,
-    Needs,
-    Relayed,
-    check_flexible,
+    QuorumSizes,
+    RelayModel,
+    any_coordinator_quorums,
+    check_flexible_quorums,
+    failover_quorums,
+    fixed_coordinator_quorums,
     majority,
-    needs_of_any,
-    needs_of_leader_or_next,
-    needs_of_one,
-    textbook_undecided,
-    undecided,
+    textbook_unavailability,
+    unavailability,
 )
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from quorate.simulation.runner.availability import State
+    from quorate.simulation.runner.availability import FailureState
 
-SHOWN = 10
-"""States in which the cluster did not do what the model says."""
+MAX_MISMATCHES_SHOWN = 10
+"""The maximum number of states to list in which the simulation disagrees with the model."""
 
 
-def compare_with_simulation(graph: Graph, protocol: str, states: int, seed: int, undecided: float) -> str:
-    """Live through so many states of the graph, and say how what came of them compares with the model.
+def compare_with_simulation(
+    graph: Graph, protocol: str, state_count: int, seed: int, failure_probability: float
+) -> str:
+    """Simulate a cluster in random failure states of the graph, and return a report that compares it with the model.
 
-    `undecided` is the probability that no coordinator hears a majority over its own links.
+    `failure_probability` is the model's probability that no coordinator reaches a majority over direct links.
     """
-    # The simulator is not needed by anybody who only wants the sums.
+    # Imported lazily, because only --simulate needs the simulator.
     from quorate.services.zookeeper.service import ZOOKEEPER
-    from quorate.simulation.runner.availability import decides, draw_states
-    from quorate.simulation.runtime.gc_control import undisturbed
+    from quorate.simulation.runner.availability import is_available, sample_states
+    from quorate.simulation.runtime.gc_control import isolated_run
 
-    line = ProgressLine(sys.stderr)
-    decided = 0
-    contrary: list[State] = []
-    for number, state in enumerate(draw_states(graph, states, seed)):
-        with undisturbed():
-            found = decides(state, protocol, ZOOKEEPER, seed + number)
-        decided += found
-        if found != state.somebody_hears_a_majority():
-            contrary.append(state)
+    progress = ProgressLine(sys.stderr)
+    decided_count = 0
+    mismatches: list[FailureState] = []
+    for number, state in enumerate(sample_states(graph, state_count, seed)):
+        with isolated_run():
+            did_decide = is_available(state, protocol, ZOOKEEPER, seed + number)
+        decided_count += did_decide
+        if did_decide != state.any_node_reaches_majority():
+            mismatches.append(state)
         done = number + 1
-        line.show(lambda done=done: f"{done} of {states} states simulated")  # type: ignore[misc]
-    line.clear()
-    error = sqrt(undecided * (1 - undecided) / states)
+        progress.update(lambda done=done: f"{done} of {state_count} states simulated")  # type: ignore[misc]
+    progress.clear()
+    standard_error = sqrt(failure_probability * (1 - failure_probability) / state_count)
     text = (
-        f"Simulated: whole nodes on {protocol}, in {states} states drawn with these probabilities. They had a leader\n"
-        f"whom a majority answers in {decided}, {decided / states:.4f} of them; the model says {1 - undecided:.4f}"
-        f" (majority; any, direct),\nto be met within {2 * error:.4f} in 19 of 20 such draws."
+        f"Simulated complete {protocol} nodes in {state_count} random states with these probabilities. A majority "
+        f"followed\na leader in {decided_count} states ({decided_count / state_count:.4f}). The model predicts "
+        f"{1 - failure_probability:.4f} (majority; any, direct),\nwith a 95% margin of error of "
+        f"{2 * standard_error:.4f}."
     )
-    if not contrary:
-        return f"{text} In every one of the states the cluster did what the model says."
-    shown = "\n".join(f"  {_describe(state)}" for state in contrary[:SHOWN])
-    return f"{text}\nIn {len(contrary)} states the cluster did not do what the model says:\n{shown}"
+    if not mismatches:
+        return f"{text} The cluster matched the model in every state."
+    details = "\n".join(f"  {_describe_state(state)}" for state in mismatches[:MAX_MISMATCHES_SHOWN])
+    return f"{text}\nThe cluster did not match the model in {len(mismatches)} states:\n{details}"
 
 
-def _describe(state: State) -> str:
-    working = ", ".join(map(str, sorted(state.working))) or "none"
-    cut = ", ".join(f"{one}-{other}" for one, other in sorted(state.cut) if {one, other} <= state.working) or "none"
-    expected = "decides" if state.somebody_hears_a_majority() else "does not decide"
-    return f"by the model it {expected}: nodes that work: {working}; links cut between them: {cut}"
+def _describe_state(state: FailureState) -> str:
+    working = ", ".join(map(str, sorted(state.live_nodes))) or "none"
+    cut = (
+        ", ".join(
+            f"{first}-{second}" for first, second in sorted(state.cut_links) if {first, second} <= state.live_nodes
+        )
+        or "none"
+    )
+    expected = "decides" if state.any_node_reaches_majority() else "does not decide"
+    return f"the model predicts that it {expected}: working nodes: {working}; failed links between them: {cut}"
 
 
-FORMATS = (".svg", ".png", ".html")
-STYLES: Mapping[str, Literal[":", "-", "--"]] = MappingProxyType({"textbook": ":", "direct": "-", "relayed": "--"})
-LOWEST_SHOWN = 1e-12
-"""Below it curves are not drawn: what remains there is rounding."""
+PLOT_FORMATS = (".svg", ".png", ".html")
+LINE_STYLES: Mapping[str, Literal[":", "-", "--"]] = MappingProxyType({"textbook": ":", "direct": "-", "relayed": "--"})
+MIN_PLOTTED_PROBABILITY = 1e-12
+"""Smaller probabilities are dominated by rounding errors and are not plotted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One decision in one model over the failure of nodes."""
+    """One line in the plot: the probability of reaching no decision as a function of the node failure probability."""
 
     decision: str
     coordinator: str
-    """Whose panel it belongs to: `node 0`, `any`; empty for all panels."""
+    """The panel that shows the curve, such as `node 0` or `any`. Empty for all panels."""
     model: str
-    """A key of STYLES."""
+    """A key of `LINE_STYLES`."""
     node_failures: tuple[float, ...]
-    undecided: tuple[float, ...]
+    failure_probabilities: tuple[float, ...]
 
 
-def check_plot(file: Path) -> None:
-    """Before much is computed in vain.  Raises click.UsageError and CommandError."""
-    if file.suffix.lower() not in FORMATS:
-        raise click.UsageError(f"a plot is written as {', '.join(FORMATS)}, not as {file.suffix or 'a file without'!r}")
+def check_plot_file(file: Path) -> None:
+    """Check that the plot can be created before starting a long computation.
+
+    Raises:
+        click.UsageError: The file extension is not supported.
+        CommandError: matplotlib is not installed.
+    """
+    if file.suffix.lower() not in PLOT_FORMATS:
+        raise click.UsageError(
+            f"the plot file must end in one of {', '.join(PLOT_FORMATS)}, not {file.suffix or 'no extension'!r}"
+        )
     require_matplotlib()
 
 
 def write_plot(file: Path, curves: Sequence[Curve], title: str, table: str) -> None:
-    """Raises OSError.  `table` goes into an HTML page only."""
-    form = file.suffix.lower()
-    figure = _figure(curves, title)
-    if form == ".png":
-        content = saved(figure, "png")
-    elif form == ".svg":
-        content = saved(figure, "svg")
+    """Write the plot to `file`, or raise `OSError`. `table` is included only in HTML output."""
+    suffix = file.suffix.lower()
+    figure = _create_figure(curves, title)
+    if suffix == ".png":
+        content = render_figure(figure, "png")
+    elif suffix == ".svg":
+        content = render_figure(figure, "svg")
     else:
-        body = f"<h1>{html.escape(title)}</h1>\n{drawing(saved(figure, 'svg'))}\n<pre>{html.escape(table)}</pre>"
-        content = page("quorate availability", body).encode()
+        body = f"<h1>{html.escape(title)}</h1>\n{inline_svg(render_figure(figure, 'svg'))}\n<pre>{html.escape(table)}</pre>"
+        content = html_page("quorate availability", body).encode()
     file.write_bytes(content)
 
 
-def _figure(curves: Sequence[Curve], title: str) -> Figure:
+def _create_figure(curves: Sequence[Curve], title: str) -> Figure:
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
     panels = list(dict.fromkeys(curve.coordinator for curve in curves if curve.coordinator))
     decisions = list(dict.fromkeys(curve.decision for curve in curves))
-    swept = curves[0].node_failures
-    values = [value for curve in curves for value in curve.undecided if value >= LOWEST_SHOWN]
-    lowest = min(values, default=LOWEST_SHOWN)  # a logarithmic axis without a curve would have no limits
+    node_failures = curves[0].node_failures
+    values = [value for curve in curves for value in curve.failure_probabilities if value >= MIN_PLOTTED_PROBABILITY]
+    lowest = min(values, default=MIN_PLOTTED_PROBABILITY)  # an empty logarithmic axis needs explicit limits
     figure = Figure(figsize=(6 * len(panels), 6.2), layout="constrained")
     figure.suptitle(title, fontsize="medium", wrap=True)
     for axes, panel in zip(figure.subplots(1, len(panels), sharey=True, squeeze=False)[0], panels, strict=True):
         for curve in curves:
             if curve.coordinator in ("", panel):
-                points = zip(curve.node_failures, curve.undecided, strict=True)
-                shown = [(x, y) for x, y in points if y >= LOWEST_SHOWN]
+                points = zip(curve.node_failures, curve.failure_probabilities, strict=True)
+                visible = [(x, y) for x, y in points if y >= MIN_PLOTTED_PROBABILITY]
                 color = f"C{decisions.index(curve.decision)}"
-                axes.plot([x for x, _ in shown], [y for _, y in shown], STYLES[curve.model], color=color)
+                axes.plot([x for x, _ in visible], [y for _, y in visible], LINE_STYLES[curve.model], color=color)
         axes.set(
             xscale="log",
             yscale="log",
             ylim=(lowest / 2, 2),
-            xlim=(swept[0], swept[-1]),
+            xlim=(node_failures[0], node_failures[-1]),
             title=f"coordinator: {panel}",
             xlabel="probability that a node has failed",
         )
         axes.grid(alpha=0.3)
     figure.axes[0].set_ylabel("probability that no decision is reached")
     legend = [Line2D([], [], color=f"C{number}", label=decision) for number, decision in enumerate(decisions)]
-    legend += [Line2D([], [], color="gray", linestyle=style, label=model) for model, style in STYLES.items()]
+    legend += [Line2D([], [], color="gray", linestyle=style, label=model) for model, style in LINE_STYLES.items()]
     figure.legend(handles=legend, loc="outside lower center", ncols=4)
     return figure
 
 
 EPILOG = """\b
 Examples:
-  quorate availability                                five nodes, each linked to each
+  quorate availability                                five fully connected nodes
   quorate availability --nodes 3 --node-failure 0.05 --link-failure 0
   quorate availability --nodes 7 --flexible 6,2 --flexible 5,3
-  quorate availability --node-failure 4=0.2           the last of five nodes is a worse machine
-  quorate availability --links 0-1,1-2,2-3,3-0        a ring of four
+  quorate availability --node-failure 4=0.2           node 4 is less reliable than the others
+  quorate availability --links 0-1,1-2,2-3,3-0        a ring of four nodes
   quorate availability --graph zones.txt --plot zones.svg
   quorate availability --node-failure 0.2 --link-failure 0.3 --simulate 100 --protocol zab
 
 \b
-What counts as reaching a decision: some coordinator works and hears enough nodes, itself included.
+A decision needs a working coordinator that reaches a quorum, counting itself. The rows are:
   majority         more than half of the nodes
-  flexible Q1, Q2  phase 1 elects with Q1, phase 2 decides with Q2, and Q1 + Q2 > nodes
-                   phase 2: a leader was elected before anything failed
-                   both phases: election and decision among what works now, so the larger of Q1 and Q2
+  flexible Q1, Q2  Q1 nodes elect a leader (phase 1) and Q2 decide (phase 2), with Q1 + Q2 > nodes
+                   phase 2: the leader was elected before the failures
+                   both phases: an election is needed too, so the larger of Q1 and Q2 applies
   2-phase commit   all nodes
-The columns:
-  textbook         enough nodes work; links and coordinators do not come into it
-  node 0, direct   node 0 coordinates and hears others over its own links
-  any, direct      some working node, the best placed, hears enough over its own links; in the row "phase 2"
-                   node 0 leads, and another node needs both phases
-  ..., relayed     a node is heard over any path of working links between working nodes
 
 \b
-A graph in a file, one thing a line; without link lines each node is linked to each:
+The columns are:
+  textbook         enough nodes work; links and coordinators are ignored
+  node 0, direct   node 0 coordinates and reaches the others over direct links
+  any, direct      any working node may coordinate over direct links; in the "phase 2" row,
+                   node 0 is the leader and any other node needs both phases
+  ..., relayed     messages can take any path of working links and nodes
+
+\b
+A graph file has one item per line. Without link lines, the nodes are fully connected.
   nodes 4
-  node 3 0.2       node 3 fails with 0.2, the others as --node-failure says
+  node 3 0.2       node 3 fails with probability 0.2; other nodes use --node-failure
   link 0-1
-  link 1-2 0.05    this link fails with 0.05, the others as --link-failure says
+  link 1-2 0.05    this link fails with probability 0.05; other links use --link-failure
   link 2-3         # a comment
 
 \b
 Exit codes:
-  0    printed
-  1    the plot cannot be drawn or written
-  2    the options or the file are wrong, or ask for a quorum that is impossible or unsafe
+  0    success
+  1    the plot could not be created or written
+  2    invalid options or graph file, or an impossible or unsafe quorum
 
-docs/availability.md says how it is computed and what the model leaves out.
+See docs/availability.md for the method and the limits of the model.
 """
 
 
 @click.command(epilog=EPILOG)
 @click.option(
-    "--nodes", type=int, metavar="N", help="How many nodes, up to 12.  [default: 5, or as many as --links names]"
+    "--nodes", type=int, metavar="N", help="Number of nodes, at most 12.  [default: 5, or the number used in --links]"
 )
 @click.option(
     "--node-failure",
     "node_failures",
     metavar="P|NODE=P",
     multiple=True,
-    help="Probability that a node has failed: of all, or of one node. May be given several times.  [default: 0.01]",
+    help="Failure probability of every node, or of one node. Can be repeated.  [default: 0.01]",
 )
 @click.option(
     "--link-failure",
     "link_failures",
     metavar="P|A-B=P",
     multiple=True,
-    help="Probability that a link has failed: of all, or of one link. May be given several times.  [default: 0.01]",
+    help="Failure probability of every link, or of one link. Can be repeated.  [default: 0.01]",
 )
-@click.option("--links", metavar="A-B,...", help="The links that exist, instead of one between any two nodes.")
+@click.option("--links", metavar="A-B,...", help="Links between nodes.  [default: fully connected]")
 @click.option(
     "--graph",
     "graph_file",
     type=click.Path(path_type=Path, allow_dash=True),
-    help="Read nodes and links from a file; - is standard input.",
+    help="Read the nodes and links from a file, or from standard input with -.",
 )
 @click.option(
     "--flexible",
     "flexible_sizes",
     metavar="Q1,Q2",
     multiple=True,
-    help="Flexible quorums to compare. May be given several times.  "
-    "[default: Q2 one below a majority, Q1 the least that is safe]",
+    help="Flexible quorum sizes to compare. Can be repeated.  [default: Q2 is one less than a majority, Q1 is the "
+    "smallest safe size]",
 )
 @click.option(
-    "--coordinator", type=int, metavar="ID", default=0, show_default=True, help="The node of the columns that name one."
+    "--coordinator", type=int, metavar="ID", default=0, show_default=True, help="Node to use as the fixed coordinator."
 )
 @click.option(
     "--plot",
     "plot_file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Also draw it over a range of node failures: a .svg, .png or .html file.",
+    help="Also plot the results over a range of node failure probabilities, to a .svg, .png or .html file.",
 )
 @click.option(
     "--simulate",
     "states",
     metavar="STATES",
     type=click.IntRange(min=1),
-    help="Also draw so many states of the nodes and links, let a simulated cluster live through each, and compare.",
+    help="Also simulate a cluster in this many random failure states, and compare it with the model.",
 )
 @click.option(
-    "--protocol", type=click.Choice(PROTOCOL_NAMES), default=PROTOCOL_NAMES[0], show_default=True, help="Of --simulate."
+    "--protocol",
+    type=click.Choice(PROTOCOL_NAMES),
+    default=PROTOCOL_NAMES[0],
+    show_default=True,
+    help="Consensus protocol for --simulate.",
 )
-@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="Of --simulate.")
+@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="Random seed for --simulate.")
 def availability(
     nodes: int | None,
     node_failures: Sequence[str],
@@ -268,177 +289,206 @@ def availability(
     protocol: str,
     seed: int,
 ) -> None:
-    """Compute the exact probability that a decision is reached, for several kinds of quorums.
+    """Compute the exact availability of several quorum systems.
 
-    Nodes and links fail independently, with the probabilities given; the sum goes over every state that they can be
-    in. Beside it stands what the textbooks' formulas say, and why the two differ.
+    Nodes and links fail independently with the given probabilities, and the result is summed over all possible states.
+    The output also shows the textbook formula and explains why it differs.
     """
     try:
-        description = describe_graph(nodes, links, graph_file, node_failures, link_failures)
-        graph = description.graph()
+        spec = parse_graph_options(nodes, links, graph_file, node_failures, link_failures)
+        graph = spec.build_graph()
         if not 0 <= coordinator < graph.size:
-            raise AvailabilityError(f"node {coordinator} cannot coordinate: the nodes are 0 to {graph.size - 1}")
-        decisions = choose_decisions(graph.size, coordinator, flexible_sizes)
+            raise AvailabilityError(
+                f"node {coordinator} cannot be the coordinator: the nodes are 0 to {graph.size - 1}"
+            )
+        decisions = build_rows(graph.size, coordinator, flexible_sizes)
     except AvailabilityError as error:
         raise click.UsageError(str(error)) from error
     if states is not None and graph.size > MAX_MEMBERS:
-        raise click.UsageError(f"a cluster has {MAX_MEMBERS} nodes at most: --simulate cannot have {graph.size}")
+        raise click.UsageError(f"--simulate supports at most {MAX_MEMBERS} nodes, not {graph.size}")
     if plot_file is not None:
-        check_plot(plot_file)
-    columns = compute(graph, decisions, coordinator)
-    text = render(description, graph, decisions, columns, coordinator)
+        check_plot_file(plot_file)
+    columns = compute_columns(graph, decisions, coordinator)
+    text = render_report(spec, graph, decisions, columns, coordinator)
     click.echo(text)
     if plot_file is not None:
         try:
-            write_plot(plot_file, sweep(description, decisions, columns), description.title(), text)
+            write_plot(plot_file, compute_curves(spec, decisions, columns), spec.title(), text)
         except OSError as error:
             raise CommandError(f"cannot write {plot_file}: {error.strerror}") from error
-        click.echo(f"\nThe plot is in {plot_file}.")
+        click.echo(f"\nWrote the plot to {plot_file}.")
     if states is not None:
-        any_direct = undecided(graph.node_failure, columns[1].stuck[0])
+        any_direct = unavailability(graph.node_failure, columns[1].failure_by_node_set[0])
         click.echo(f"\n{compare_with_simulation(graph, protocol, states, seed, any_direct)}")
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
-    """One row of the table."""
+class QuorumRow:
+    """One row of the availability table: a kind of quorum and the nodes that its coordinator must reach."""
 
     name: str
     quorum: int
-    of_one: Needs
-    of_any: Needs
+    fixed_coordinator: QuorumSizes
+    any_coordinator: QuorumSizes
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
-    """One model: for each decision the probability that it is not reached, by set of working nodes."""
+class ModelColumn:
+    """One column of the availability table: the results for one choice of coordinator and message routing.
+
+    For each row, `failure_by_node_set` gives the probability of reaching no decision for each set of working nodes.
+    """
 
     coordinator: str
-    reach: str
-    stuck: tuple[list[float], ...]
+    routing: str
+    failure_by_node_set: tuple[list[float], ...]
 
 
-def choose_decisions(nodes: int, coordinator: int, flexible_sizes: Sequence[str]) -> list[Decision]:
-    """Raises AvailabilityError for quorums that are impossible or unsafe."""
+def build_rows(nodes: int, coordinator: int, flexible_sizes: Sequence[str]) -> list[QuorumRow]:
+    """Return the rows of the table, or raise `AvailabilityError` if a quorum is impossible or unsafe."""
 
-    def plain(name: str, quorum: int) -> Decision:
-        return Decision(name, quorum, needs_of_one(nodes, coordinator, quorum), needs_of_any(nodes, quorum))
+    def simple_row(name: str, quorum: int) -> QuorumRow:
+        return QuorumRow(
+            name, quorum, fixed_coordinator_quorums(nodes, coordinator, quorum), any_coordinator_quorums(nodes, quorum)
+        )
 
-    decisions = [plain("majority", majority(nodes))]
-    # One below a majority: for even n that costs phase 1 nothing.
-    below = max(1, majority(nodes) - 1)
-    for election, decision in [_sizes(text) for text in flexible_sizes] or [(nodes + 1 - below, below)]:
-        check_flexible(nodes, election, decision)
-        name = f"flexible {election}, {decision}"
-        leader_or_next = needs_of_leader_or_next(nodes, coordinator, election, decision)
-        of_leader = needs_of_one(nodes, coordinator, decision)
-        decisions.append(Decision(f"{name}: phase 2", decision, of_leader, leader_or_next))
-        decisions.append(plain(f"{name}: both phases", max(election, decision)))
-    decisions.append(plain("2-phase commit", nodes))
+    decisions = [simple_row("majority", majority(nodes))]
+    # With an even number of nodes, a phase 2 quorum of one less than a majority does not enlarge the phase 1 quorum.
+    below_majority = max(1, majority(nodes) - 1)
+    for phase_1_size, phase_2_size in [_parse_quorum_sizes(text) for text in flexible_sizes] or [
+        (nodes + 1 - below_majority, below_majority)
+    ]:
+        check_flexible_quorums(nodes, phase_1_size, phase_2_size)
+        name = f"flexible {phase_1_size}, {phase_2_size}"
+        leader_or_next = failover_quorums(nodes, coordinator, phase_1_size, phase_2_size)
+        leader_only = fixed_coordinator_quorums(nodes, coordinator, phase_2_size)
+        decisions.append(QuorumRow(f"{name}: phase 2", phase_2_size, leader_only, leader_or_next))
+        decisions.append(simple_row(f"{name}: both phases", max(phase_1_size, phase_2_size)))
+    decisions.append(simple_row("2-phase commit", nodes))
     return decisions
 
 
-def _sizes(text: str) -> tuple[int, int]:
+def _parse_quorum_sizes(text: str) -> tuple[int, int]:
     parts = text.split(",")
     if len(parts) != 2 or not all(part.strip().isdecimal() and len(part) < 10 for part in parts):
-        raise AvailabilityError(f"--flexible wants two sizes like 4,2 and not {text!r}")
+        raise AvailabilityError(f"--flexible expects two sizes such as 4,2, not {text!r}")
     return int(parts[0]), int(parts[1])
 
 
-def compute(graph: Graph, decisions: Sequence[Decision], coordinator: int) -> list[Column]:
-    """What does not depend on the probabilities of the nodes, so that a plot can vary them."""
-    asked = dict.fromkeys(needs for decision in decisions for needs in (decision.of_one, decision.of_any))
-    line = ProgressLine(sys.stderr)
-    direct, relayed = Direct(graph), Relayed(graph)
-    stuck: dict[str, dict[Needs, list[float]]] = {"direct": {}, "relayed": {}}
-    for number, needs in enumerate(asked, 1):
+def compute_columns(graph: Graph, decisions: Sequence[QuorumRow], coordinator: int) -> list[ModelColumn]:
+    """Compute the columns of the table.
 
-        def show(done: int, number: int = number) -> None:
-            line.show(
-                lambda: f"sum {number} of {len(asked)} over direct links: {done:,} of {1 << graph.size:,} sets of nodes"
+    The results do not depend on the node failure probabilities, so a plot can reuse them for many values.
+    """
+    requirements = dict.fromkeys(
+        needs for decision in decisions for needs in (decision.fixed_coordinator, decision.any_coordinator)
+    )
+    progress = ProgressLine(sys.stderr)
+    direct, relayed = DirectLinkModel(graph), RelayModel(graph)
+    results: dict[str, dict[QuorumSizes, list[float]]] = {"direct": {}, "relayed": {}}
+    for number, needs in enumerate(requirements, 1):
+
+        def on_progress(done: int, number: int = number) -> None:
+            progress.update(
+                lambda: (
+                    f"computing sum {number} of {len(requirements)} for direct links: {done:,} of {1 << graph.size:,} "
+                    "node sets"
+                )
             )
 
-        stuck["direct"][needs] = direct.stuck(needs, show)
-        stuck["relayed"][needs] = relayed.stuck(needs)
-    line.clear()
+        results["direct"][needs] = direct.conditional_unavailability(needs, on_progress)
+        results["relayed"][needs] = relayed.conditional_unavailability(needs)
+    progress.clear()
     columns = []
-    for reach, known in stuck.items():
-        columns.append(Column(f"node {coordinator}", reach, tuple(known[decision.of_one] for decision in decisions)))
-        columns.append(Column("any", reach, tuple(known[decision.of_any] for decision in decisions)))
+    for routing, by_requirement in results.items():
+        columns.append(
+            ModelColumn(
+                f"node {coordinator}",
+                routing,
+                tuple(by_requirement[decision.fixed_coordinator] for decision in decisions),
+            )
+        )
+        columns.append(
+            ModelColumn("any", routing, tuple(by_requirement[decision.any_coordinator] for decision in decisions))
+        )
     return columns
 
 
-POINTS = 25
-LOWEST_SWEPT, HIGHEST_SWEPT = 0.001, 0.5
+SWEEP_POINTS = 25
+SWEEP_MIN, SWEEP_MAX = 0.001, 0.5
 
 
-def sweep(description: Description, decisions: Sequence[Decision], columns: Sequence[Column]) -> list[Curve]:
-    """Over failures of nodes, evenly spaced by their logarithm; nodes with a probability of their own keep it."""
-    step = (HIGHEST_SWEPT / LOWEST_SWEPT) ** (1 / (POINTS - 1))
-    swept = tuple(LOWEST_SWEPT * step**number for number in range(POINTS))
-    states = [description.node_failure_with(failure) for failure in swept]
+def compute_curves(spec: GraphSpec, decisions: Sequence[QuorumRow], columns: Sequence[ModelColumn]) -> list[Curve]:
+    """Compute the plot's curves for logarithmically spaced node failure probabilities.
+
+    Nodes that have an individual probability keep it.
+    """
+    step = (SWEEP_MAX / SWEEP_MIN) ** (1 / (SWEEP_POINTS - 1))
+    node_failures = tuple(SWEEP_MIN * step**number for number in range(SWEEP_POINTS))
+    states = [spec.node_failure_probabilities(failure) for failure in node_failures]
     curves = []
     for row, decision in enumerate(decisions):
-        textbook = tuple(textbook_undecided(state, decision.quorum) for state in states)
-        curves.append(Curve(decision.name, "", "textbook", swept, textbook))
+        textbook = tuple(textbook_unavailability(state, decision.quorum) for state in states)
+        curves.append(Curve(decision.name, "", "textbook", node_failures, textbook))
         for column in columns:
-            values = tuple(undecided(state, column.stuck[row]) for state in states)
-            curves.append(Curve(decision.name, column.coordinator, column.reach, swept, values))
+            values = tuple(unavailability(state, column.failure_by_node_set[row]) for state in states)
+            curves.append(Curve(decision.name, column.coordinator, column.routing, node_failures, values))
     return curves
 
 
-# --- what is printed ---------------------------------------------------------------------------
+# --- Text output -------------------------------------------------------------------------------
 
 
-def render(
-    description: Description, graph: Graph, decisions: Sequence[Decision], columns: Sequence[Column], coordinator: int
+def render_report(
+    spec: GraphSpec, graph: Graph, decisions: Sequence[QuorumRow], columns: Sequence[ModelColumn], coordinator: int
 ) -> str:
     failures = [
         [
-            textbook_undecided(graph.node_failure, decision.quorum),
-            *(undecided(graph.node_failure, column.stuck[row]) for column in columns),
+            textbook_unavailability(graph.node_failure, decision.quorum),
+            *(unavailability(graph.node_failure, column.failure_by_node_set[row]) for column in columns),
         ]
         for row, decision in enumerate(decisions)
     ]
-    heads = ["decision", "needs", "textbook", *(f"{column.coordinator}, {column.reach}" for column in columns)]
+    headers = ["decision", "needs", "textbook", *(f"{column.coordinator}, {column.routing}" for column in columns)]
     rows = [
-        [decision.name, f"{decision.quorum} of {graph.size}", *map(show_chance, row)]
+        [decision.name, f"{decision.quorum} of {graph.size}", *map(format_availability, row)]
         for decision, row in zip(decisions, failures, strict=True)
     ]
-    table = render_table(heads, rows, right=frozenset(heads[2:]))
-    reasons = "\n".join(_reasons(graph, failures[0], coordinator))
-    return f"{description.summary()}\nThe probability that a decision is reached:\n\n{table}\n\n{reasons}"
+    table = render_table(headers, rows, right_aligned=frozenset(headers[2:]))
+    explanation = "\n".join(_explain_columns(graph, failures[0], coordinator))
+    return f"{spec.summary()}\nProbability of reaching a decision:\n\n{table}\n\n{explanation}"
 
 
-def show_chance(failure: float) -> str:
-    """The probability of the contrary, with digits enough to see how it differs from 1."""
+def format_availability(failure: float) -> str:
+    """Format `1 - failure` with enough digits to show how it differs from 1."""
     if failure <= 0:
         return "1"
     if failure < 1e-12:
-        return f"1 - {failure:.2g}"  # below what a float near 1 can hold
-    chance = 1 - failure
-    if chance < 1e-12:
-        return "0"  # what is left is rounding
-    if chance < 1e-4:
-        return f"{chance:.3g}"
-    return f"{chance:.{max(6, math.ceil(-math.log10(failure)) + 2)}f}"
+        return f"1 - {failure:.2g}"  # too small for a float near 1 to represent accurately
+    success = 1 - failure
+    if success < 1e-12:
+        return "0"  # only rounding error remains
+    if success < 1e-4:
+        return f"{success:.3g}"
+    return f"{success:.{max(6, math.ceil(-math.log10(failure)) + 2)}f}"
 
 
-def _reasons(graph: Graph, majority_row: Sequence[float], coordinator: int) -> list[str]:
-    """Why the columns differ, by the example of the majority."""
-    textbook, one_direct, any_direct, _, any_relayed = majority_row
-    if graph.links_are_perfect:
-        first = 'Links never fail here, so whoever works is heard: "any" is the textbook, but for phase 2 alone.'
+def _explain_columns(graph: Graph, majority_row: Sequence[float], coordinator: int) -> list[str]:
+    """Return paragraphs that explain why the columns differ, using the majority row as the example."""
+    textbook, fixed_direct, any_direct, _, any_relayed = majority_row
+    if graph.has_perfect_links:
+        links_note = 'Links never fail here, so "any" equals the textbook value, except in the "phase 2" rows.'
     else:
-        first = (
-            "The textbook counts nodes that work and takes it that they hear each other; here a vote needs links that\n"
-            f"work, too. A majority fails with {textbook:.3g} in the textbook and, whoever coordinates, with "
-            f"{any_direct:.3g} over\ndirect links, {any_relayed:.3g} where messages are relayed around failed ones."
+        links_note = (
+            "The textbook formula assumes that working nodes can always communicate, but a vote also needs working "
+            f"links.\nA majority fails with probability {textbook:.3g} in the textbook. With any coordinator, it "
+            f"fails with {any_direct:.3g} over\ndirect links, and with {any_relayed:.3g} if messages are relayed "
+            "around failed links."
         )
     return [
-        first,
-        f"A coordinator that nobody replaces must itself work: node {coordinator} fails with "
-        f"{graph.node_failure[coordinator]:.3g}, and so a majority\naround it fails with {one_direct:.3g}.",
-        f"Phase 2 alone counts on a leader elected before, node {coordinator}; where that one cannot decide, "
-        '"any" needs an election\namong what still works: both phases.',
+        links_note,
+        f"A fixed coordinator must itself be working. Node {coordinator} fails with probability "
+        f"{graph.node_failure[coordinator]:.3g}, so a majority\nthat it coordinates fails with {fixed_direct:.3g}.",
+        f'The "phase 2" rows assume that node {coordinator} is already the leader. If it cannot reach a quorum, "any" '
+        "needs\nan election among the working nodes, and therefore both phases.",
     ]

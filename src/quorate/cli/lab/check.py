@@ -1,4 +1,4 @@
-"""`quorate check`: is a recorded history linearizable?"""
+"""`quorate check`: checks whether a recorded history of operations is linearizable."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 import click
 
-from quorate.checking.history import HistoryError, Operation, describe, read_json_lines
+from quorate.checking.history import HistoryError, Operation, format_value, read_json_lines
 from quorate.checking.jepsen import read_jepsen
 from quorate.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult
 from quorate.checking.linearizability import check as check_history
@@ -21,43 +21,43 @@ EXIT_INVALID = 1
 EXIT_UNREADABLE = 2
 EXIT_UNDECIDED = 3
 EXIT_INTERRUPTED = 130
-EXIT_CODES_OF_VERDICTS = MappingProxyType({"valid": 0, "invalid": EXIT_INVALID, "undecided": EXIT_UNDECIDED})
+VERDICT_EXIT_CODES = MappingProxyType({"valid": 0, "invalid": EXIT_INVALID, "undecided": EXIT_UNDECIDED})
 
-MOST_LINES = 40
-"""A part with more operations shows its last ones."""
-MOST_COLUMNS = 60
-"""Width of the time line."""
+MAX_OPERATIONS_SHOWN = 40
+"""Only the last operations of a longer counterexample are shown."""
+TIMELINE_WIDTH = 60
+"""The target width of the timeline, in characters."""
 
 EPILOG = """\b
 Examples:
   quorate check history.jsonl --model kv
   quorate check store/latest/history.edn --model register --independent
-  my-recorder | quorate check - --model lock && echo sound
+  my-recorder | quorate check - --model lock && echo valid
 
 \b
-A history in JSON lines, one event a line, in the order in which they happened:
+A JSON Lines history has one event per line, in chronological order:
   {"type": "invoke", "process": 0, "f": "put", "key": "x", "value": 1}
   {"type": "ok",     "process": 0, "f": "put", "key": "x", "value": 1}
   {"type": "invoke", "process": 1, "f": "get", "key": "x"}
   {"type": "ok",     "process": 1, "f": "get", "key": "x", "value": 1}
-"fail" says that it certainly did not happen, "info" that nobody knows.
+The type "fail" means that the operation had no effect, and "info" that its outcome is unknown.
 
 \b
 Models:
-  register  read, write, cas                one value, null at first
-  kv        get, put, append, delete, cas   a value for each key
-  queue     enqueue, dequeue                first in, first out; null from an empty one
-  lock      acquire, release                one holder, by process
+  register  read, write, cas                a single value, initially null
+  kv        get, put, append, delete, cas   one value per key
+  queue     enqueue, dequeue                FIFO; an empty queue returns null
+  lock      acquire, release                held by one process at a time
 
 \b
 Exit codes:
-  0    valid: some order explains what every client saw
-  1    invalid: no order does; the smallest part that cannot be ordered is shown
-  2    the file cannot be read or is malformed, or the options are wrong
-  3    undecided: --max-steps ran out first
-  130  ended by Ctrl-C
+  0    valid: some order of the operations explains every result
+  1    invalid: no such order exists; a minimal counterexample is printed
+  2    unreadable or malformed file, or invalid options
+  3    undecided: the search reached --max-steps
+  130  interrupted by Ctrl-C
 
-docs/checking.md has the formats and models in full.
+See docs/checking.md for details of the formats and models.
 """
 
 
@@ -68,7 +68,7 @@ docs/checking.md has the formats and models in full.
     "model_name",
     required=True,
     type=click.Choice(tuple(MODELS)),
-    help="What the operations were done to.",
+    help="Data type that the operations act on.",
 )
 @click.option(
     "--format",
@@ -76,56 +76,62 @@ docs/checking.md has the formats and models in full.
     default="auto",
     show_default=True,
     type=click.Choice(["auto", "jsonl", "edn"]),
-    help="JSON lines, or Jepsen's history.edn; auto looks at the first characters.",
+    help="JSON Lines, or Jepsen's history.edn. auto detects the format from the first characters.",
 )
-@click.option("--independent", is_flag=True, help="Values of an EDN history are [key value], as of jepsen.independent.")
+@click.option(
+    "--independent", is_flag=True, help="Treat values in an EDN history as [key value] pairs (jepsen.independent)."
+)
 @click.option(
     "--max-steps",
     metavar="N",
     type=click.IntRange(min=1),
     default=DEFAULT_MAX_STEPS,
     show_default=True,
-    help="How much to try before giving up; twenty million take 5 to 26 seconds and up to a GB.",
+    help="Give up after this many search steps. 20 million steps take 5 to 26 seconds and up to 1 GB.",
 )
 def check(file: Path, model_name: str, file_format: str, independent: bool, max_steps: int) -> None:
     """Check whether a history of operations is linearizable.
 
-    FILE holds what clients invoked and what they were answered; - reads it from standard input. The history is
-    linearizable if its operations could have happened one at a time, each while it ran.
+    FILE contains the requests of clients and their responses. Use - to read standard input. A history is linearizable
+    if each operation could have taken effect atomically at some point between its request and its response.
     """
     model = MODELS[model_name]
-    begin = time.monotonic()
+    started_s = time.monotonic()
     try:
-        operations = _read(file, file_format, independent, model)
+        operations = _read_history(file, file_format, independent, model)
         progress = _Progress(len(operations)) if sys.stderr.isatty() else None
         try:
-            answer = check_history(operations, model, max_steps, progress)
+            result = check_history(operations, model, max_steps, progress)
         finally:
             if progress is not None:
                 progress.clear()
     except HistoryError as error:
-        raise _Unreadable(f"{_name(file)}: {error}") from error
+        raise _UnreadableHistoryError(f"{_display_name(file)}: {error}") from error
     except OSError as error:
-        raise _Unreadable(f"cannot read {_name(file)}: {error.strerror}") from error
+        raise _UnreadableHistoryError(f"cannot read {_display_name(file)}: {error.strerror}") from error
     except KeyboardInterrupt:
-        # Click would answer with 1, which means invalid here.
-        click.echo("Interrupted: nothing is decided.", err=True)
+        # Click would exit with code 1, which this command uses for an invalid history.
+        click.echo("Interrupted before reaching a verdict.", err=True)
         sys.exit(EXIT_INTERRUPTED)
     except click.ClickException:
         raise
     except Exception as error:
-        # Python would end with 1, which means invalid here.
-        raise _Unreadable(f"{_name(file)}: quorate has a bug with this history: {error!r:.200}") from error
-    _print(answer, model_name, time.monotonic() - begin)
-    sys.exit(EXIT_CODES_OF_VERDICTS[answer.verdict.value])
+        # An uncaught exception would exit with code 1, which this command uses for an invalid history.
+        raise _UnreadableHistoryError(
+            f"{_display_name(file)}: internal error while checking this history: {error!r:.200}"
+        ) from error
+    _print_result(result, model_name, time.monotonic() - started_s)
+    sys.exit(VERDICT_EXIT_CODES[result.verdict.value])
 
 
-class _Unreadable(click.ClickException):
+class _UnreadableHistoryError(click.ClickException):
+    """The history could not be read, parsed or checked."""
+
     exit_code = EXIT_UNREADABLE
 
 
 class _Progress:
-    """One line on a terminal that is written over and over."""
+    """A progress callback for the checker that redraws one line on the terminal."""
 
     def __init__(self, operations: int) -> None:
         self._operations = operations
@@ -141,19 +147,25 @@ class _Progress:
             click.echo("\r" + " " * self._width + "\r", nl=False, err=True)
 
 
-def _name(file: Path) -> str:
+def _display_name(file: Path) -> str:
     return "standard input" if str(file) == "-" else str(file)
 
 
-def _read(file: Path, file_format: str, independent: bool, model: Model) -> list[Operation]:
-    """Raises HistoryError, OSError and, for options that do not fit the file, click.UsageError."""
+def _read_history(file: Path, file_format: str, independent: bool, model: Model) -> list[Operation]:
+    """Read a history from a file or standard input.
+
+    Raises:
+        HistoryError: The history is malformed.
+        OSError: The file cannot be read.
+        click.UsageError: The options do not apply to the file's format.
+    """
     content = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
     content = content.removeprefix(b"\xef\xbb\xbf")
     if file_format == "auto":
         file_format = "jsonl" if _looks_like_json(content) else "edn"
     if file_format == "jsonl":
         if independent:
-            raise click.UsageError('--independent is for EDN; in JSON lines the key is in the field "key"')
+            raise click.UsageError('--independent only applies to EDN; in JSON Lines, use the field "key"')
         return read_json_lines(content.split(b"\n"), model.action)
     try:
         text = content.decode()
@@ -164,81 +176,90 @@ def _read(file: Path, file_format: str, independent: bool, model: Model) -> list
 
 
 def _looks_like_json(content: bytes) -> bool:
-    """An object begins with a brace and a quote; in EDN a colon follows, or it begins with something else.
+    """Return whether `content` starts like JSON rather than EDN.
 
-    So does an array of objects, which the reader of JSON lines refuses in better words.
+    In JSON the opening brace is followed by a quote, and in EDN by a colon. An array of objects counts as JSON too,
+    because the JSON Lines reader rejects it with a clearer message.
     """
-    begin = content.lstrip()[:100]
-    if begin[:1] == b"[":
-        begin = begin[1:].lstrip()
-        return begin[:1] == b"{" and begin[1:].lstrip()[:1] == b'"'
-    return not begin or (begin[:1] == b"{" and begin[1:].lstrip()[:1] in (b'"', b"}", b""))
+    prefix = content.lstrip()[:100]
+    if prefix[:1] == b"[":
+        prefix = prefix[1:].lstrip()
+        return prefix[:1] == b"{" and prefix[1:].lstrip()[:1] == b'"'
+    return not prefix or (prefix[:1] == b"{" and prefix[1:].lstrip()[:1] in (b'"', b"}", b""))
 
 
-def _print(answer: CheckResult, model_name: str, taken_s: float) -> None:
-    keys = f" on {answer.keys:,} keys" if answer.keys > 1 else ""
+def _print_result(result: CheckResult, model_name: str, elapsed_s: float) -> None:
+    keys = f" on {result.keys:,} keys" if result.keys > 1 else ""
     click.echo(
-        f"{answer.verdict.value}: {answer.operations:,} operations{keys} of a {model_name}, "
-        f"{answer.steps:,} steps, {taken_s:.1f} s"
+        f"{result.verdict.value}: {result.operations:,} operations{keys} of a {model_name}, "
+        f"{result.steps:,} steps, {elapsed_s:.1f} s"
     )
-    where = "" if answer.key is None else f" on key {_show(answer.key)}"
-    if answer.verdict.value == "undecided":
-        click.echo(f"The steps ran out{where}. It may be valid or not; --max-steps tries longer.")
-    elif answer.verdict.value == "invalid":
-        _print_counterexample(answer, where)
+    key_suffix = "" if result.key is None else f" on key {_format_value(result.key)}"
+    if result.verdict.value == "undecided":
+        click.echo(
+            f"The search reached the step limit{key_suffix}. The history may or may not be valid; try a higher "
+            "--max-steps."
+        )
+    elif result.verdict.value == "invalid":
+        _print_counterexample(result, key_suffix)
 
 
-def _print_counterexample(answer: CheckResult, where: str) -> None:
-    count = len(answer.counterexample)
-    what = "This operation" if count == 1 else f"These {count} operations"
-    click.echo(f"\n{what}{where} cannot be put in an order, whatever else happened:\n")
-    shown = answer.counterexample[-MOST_LINES:]
+def _print_counterexample(result: CheckResult, key_suffix: str) -> None:
+    count = len(result.counterexample)
+    subject = "This operation" if count == 1 else f"These {count} operations"
+    click.echo(f"\n{subject}{key_suffix} cannot be linearized, regardless of the other operations:\n")
+    shown = result.counterexample[-MAX_OPERATIONS_SHOWN:]
     if len(shown) < count:
-        click.echo(f"({count - len(shown)} earlier ones are left out)")
-    lines = _time_lines(shown)
+        click.echo(f"({count - len(shown)} earlier operations omitted)")
+    lines = _render_timelines(shown)
     rows = [
-        [str(each.line), _show(each.process), _describe(each), line] for each, line in zip(shown, lines, strict=True)
+        [str(op.line), _format_value(op.process), _format_operation(op), line]
+        for op, line in zip(shown, lines, strict=True)
     ]
-    click.echo(render_table(["line", "process", "operation", "time"], rows, right=frozenset({"line", "process"})))
-    if answer.stuck or answer.order:
-        click.echo("\nThe longest order that was found:\n")
-        first = max(0, len(answer.order) - MOST_LINES)
+    click.echo(
+        render_table(["line", "process", "operation", "time"], rows, right_aligned=frozenset({"line", "process"}))
+    )
+    if result.stuck or result.order:
+        click.echo("\nLongest valid order found:\n")
+        first = max(0, len(result.order) - MAX_OPERATIONS_SHOWN)
         if first:
             click.echo(f"  ... {first} operations")
-        for number, operation in enumerate(answer.order[first:], first + 1):
-            click.echo(f"  {number}. {_describe(operation)} (line {operation.line})")
-        click.echo(f"  Then {answer.state}.")
-        for operation in answer.stuck[:MOST_LINES]:
-            click.echo(f"  {_describe(operation)} (line {operation.line}) cannot follow.")
+        for number, operation in enumerate(result.order[first:], first + 1):
+            click.echo(f"  {number}. {_format_operation(operation)} (line {operation.line})")
+        click.echo(f"  Then {result.state}.")
+        for operation in result.stuck[:MAX_OPERATIONS_SHOWN]:
+            click.echo(f"  {_format_operation(operation)} (line {operation.line}) cannot follow.")
 
 
-def _time_lines(operations: Sequence[Operation]) -> list[str]:
-    """For each operation when it ran, beside the others: only the order of events counts, not the time between."""
-    moments = sorted(
-        {each.invoked_at for each in operations}
-        | {each.returned_at for each in operations if each.returned_at is not None}
+def _render_timelines(operations: Sequence[Operation]) -> list[str]:
+    """Draw each operation as a bar from its invocation to its return.
+
+    The bars show only the order of events, not their durations.
+    """
+    timestamps = sorted(
+        {op.invoked_at for op in operations} | {op.returned_at for op in operations if op.returned_at is not None}
     )
-    step = max(1, min(6, MOST_COLUMNS // max(1, len(moments))))
-    column = {moment: number * step for number, moment in enumerate(moments)}
-    end = len(moments) * step
+    step = max(1, min(6, TIMELINE_WIDTH // max(1, len(timestamps))))
+    column = {timestamp: number * step for number, timestamp in enumerate(timestamps)}
+    end = len(timestamps) * step
     lines = []
-    for each in operations:
-        start = column[each.invoked_at]
-        if each.returned_at is None:
+    for op in operations:
+        start = column[op.invoked_at]
+        if op.returned_at is None:
             lines.append(" " * start + "|" + "-" * (end - start - 1) + "?")
         else:
-            lines.append(" " * start + "|" + "-" * (column[each.returned_at] - start - 1) + "|")
+            lines.append(" " * start + "|" + "-" * (column[op.returned_at] - start - 1) + "|")
     return lines
 
 
-def _describe(operation: Operation) -> str:
-    """`get -> 3`, `put 3`, `cas [1,2] -> false`, `put 4 (outcome unknown)`."""
-    text = operation.f if operation.argument is None else f"{operation.f} {_show(operation.argument)}"
+def _format_operation(operation: Operation) -> str:
+    """Format an operation, such as `get -> 3`, `put 3`, `cas [1,2] -> false` or `put 4 (outcome unknown)`."""
+    text = operation.f if operation.argument is None else f"{operation.f} {_format_value(operation.argument)}"
     if operation.returned_at is None:
         return f"{text} (outcome unknown)"
-    finds = operation.f in ("read", "get", "dequeue") or isinstance(operation.result, bool)
-    return f"{text} -> {_show(operation.result)}" if finds else text
+    has_result = operation.f in ("read", "get", "dequeue") or isinstance(operation.result, bool)
+    return f"{text} -> {_format_value(operation.result)}" if has_result else text
 
 
-def _show(value: object) -> str:
-    return describe(value)
+def _format_value(value: object) -> str:
+    return format_value(value)

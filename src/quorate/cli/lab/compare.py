@@ -1,4 +1,4 @@
-"""`quorate compare`: the measured answer to "which protocol should I choose?"."""
+"""`quorate compare`: benchmarks Raft, Paxos and ZAB against each other, in simulation and with real nodes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.errors import CommandError, Interrupted
+from quorate.cli.common.errors import CommandError, CommandInterruptedError
 from quorate.cli.common.plots import require_matplotlib
 from quorate.cli.common.progress import ProgressLine
 from quorate.node.config.config import MAX_MEMBERS
@@ -16,54 +16,64 @@ from quorate.node.config.protocols import quorum_sizes
 
 PROFILE_NAMES = ("rack", "zones", "continents", "slow-node", "lossy")
 VARIANT_NAMES = ("raft", "paxos", "zab", "flexible")
-LEAST_NODES = 3
-QUICK_REQUESTS, QUICK_LOADED, QUICK_CRASHES = 30, 500, 5
+MIN_NODES = 3
+QUICK_REQUESTS, QUICK_LOADED_REQUESTS, QUICK_CRASHES = 30, 500, 5
 QUICK_ROUNDS, QUICK_KILLS = 2, 2
 
 EPILOG = """\b
 Examples:
-  quorate compare                                   everything; some minutes
-  quorate compare --quick                           fewer of everything
-  quorate compare --profile continents --no-real    one network, simulated only
+  quorate compare                                   run everything; takes a few minutes
+  quorate compare --quick                           use fewer requests, crashes and rounds
+  quorate compare --profile continents --no-real    simulate a single network
   quorate compare --protocol paxos --protocol paxos:5+3 --nodes 7
-  quorate compare --output report                   also report/report.html, plots as SVG and PNG, figures.json
+  quorate compare --output report                   also write report.html, plots and figures.json
 
 \b
-Networks (--profile): rack, zones (three zones), continents (three continents), slow-node (one slow node in a
-rack), lossy (three zones, 1 % of packets lost). flexible is Paxos that writes with one node less than a
-majority and elects with as many more; paxos:4+2 elects with 4 nodes and writes with 2.
+Networks (--profile):
+  rack        a single rack
+  zones       three zones
+  continents  three continents
+  slow-node   a rack with one slow node
+  lossy       three zones with 1% packet loss
 
-\b
-Simulated figures come from whole nodes on a simulated network: the same seed gives the same figures. Real ones
-come from three nodes of each protocol on this machine, loaded in turn, with data in a folder that is removed;
-paxos:4+2 and its like are among them only with --nodes 3, and without them there is a partition of four
-nodes into halves.
+The protocol paxos:4+2 is Paxos with an election quorum of 4 nodes and a write quorum of 2. The protocol flexible is
+Paxos with a write quorum of one less than a majority, and a correspondingly larger election quorum.
+
+Simulated results come from complete nodes on a simulated network, and the same seed always gives the same results.
+Real results come from a three-node cluster per protocol on this machine. The clusters are loaded one at a time and
+keep their data in a temporary directory. Custom quorums such as paxos:4+2 run on real nodes only with --nodes 3.
+Without custom quorums, the simulation also splits four nodes into two halves.
 
 \b
 Exit codes:
-  0    measured
-  1    a trial failed, nodes did not start, or the report cannot be written
-  2    wrong options
-  130  ended by Ctrl-C
+  0    success
+  1    a trial failed, nodes did not start, or the report could not be written
+  2    invalid options
+  130  interrupted by Ctrl-C
 
-docs/choosing.md says what follows from the figures.
+See docs/choosing.md for how to interpret the results.
 """
 
 
 if TYPE_CHECKING:
     StringChoice = click.Choice[str]
 else:
-    StringChoice = click.Choice  # takes no type before click 8.2
+    StringChoice = click.Choice  # not generic before click 8.2
 
 
-class VariantName(StringChoice):
-    """Also paxos:4+2 and its like."""
+class ProtocolChoice(StringChoice):
+    """A click choice of protocol names that also accepts custom quorum sizes, such as `paxos:4+2`."""
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
         if quorum_sizes(value) is not None:
             return value
         if value not in self.choices:
-            self.fail(f"{value!r} is not one of {', '.join(map(repr, self.choices))} or like 'paxos:4+2'.", param, ctx)
+            self.fail(
+                f"{value!r} is not one of {', '.join(map(repr, self.choices))}, or a custom quorum such as "
+                "'paxos:4+2'.",
+                param,
+                ctx,
+            )
         return value
 
 
@@ -73,35 +83,33 @@ class VariantName(StringChoice):
     "profiles",
     type=click.Choice(PROFILE_NAMES),
     multiple=True,
-    help="A simulated network. May be given several times.  [default: all]",
+    help="Network to simulate. Can be repeated.  [default: all]",
 )
 @click.option(
     "--protocol",
     "protocols",
-    type=VariantName(VARIANT_NAMES),
+    type=ProtocolChoice(VARIANT_NAMES),
     multiple=True,
-    help="What to compare, these or paxos:4+2 and its like. May be given several times.  [default: all of these]",
+    help="Protocol to compare, or a custom quorum such as paxos:4+2. Can be repeated.  [default: all listed]",
 )
 @click.option(
     "--nodes",
-    type=click.IntRange(LEAST_NODES, MAX_MEMBERS),
+    type=click.IntRange(MIN_NODES, MAX_MEMBERS),
     default=5,
     show_default=True,
     metavar="N",
-    help="Nodes of a simulated cluster.",
+    help="Number of nodes in a simulated cluster.",
 )
-@click.option(
-    "--seed", type=int, metavar="N", default=0, show_default=True, help="What the simulated figures follow from."
-)
-@click.option("--quick", is_flag=True, help="Fewer requests, crashes and rounds.")
+@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="Random seed for the simulation.")
+@click.option("--quick", is_flag=True, help="Use fewer requests, crashes and rounds.")
 @click.option("--real/--no-real", default=True, help="Also measure real nodes on this machine.  [default: real]")
 @click.option(
     "--output",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="Also write a report with plots to this folder.",
+    help="Also write an HTML report with plots to this directory.",
 )
-@click.option("--json", "wants_json", is_flag=True, help="Print all figures as JSON instead of tables.")
+@click.option("--json", "wants_json", is_flag=True, help="Print all results as JSON instead of tables.")
 def compare(
     profiles: tuple[str, ...],
     protocols: tuple[str, ...],
@@ -112,66 +120,81 @@ def compare(
     output: Path | None,
     wants_json: bool,
 ) -> None:
-    """Compare Raft, Paxos and ZAB: what writes cost, how long there is no leader, who can do what when parted.
+    """Benchmark Raft, Paxos and ZAB against each other.
 
-    The same work over each protocol, and over Paxos with quorums of other sizes: simulated on named networks, and
-    for real on this machine.
+    Measures latency, message counts, failover time and availability during partitions. The same workload runs on each
+    protocol, including Paxos with flexible quorums, both on simulated networks and with real nodes on this machine.
     """
-    # Imported only here: `quorate --help` asks each command for its first line, and must not wait for whole nodes.
-    from quorate.cli.lab.compare_processes import NODES, RealFailed, RealSize, measure_real, real_protocols
-    from quorate.cli.lab.compare_report import REPORT, as_json, write_report
-    from quorate.cli.lab.compare_tables import introduction, sections_of
-    from quorate.comparison.commits import CommitSize
-    from quorate.comparison.jobs import Choice, TaskFailed
+    # Imported lazily, because `quorate --help` imports every command and should not load the server code.
+    from quorate.cli.lab.compare_processes import (
+        REAL_NODE_COUNT,
+        RealBenchmarkSize,
+        RealClusterError,
+        measure_real,
+        real_protocols,
+    )
+    from quorate.cli.lab.compare_report import REPORT_FILE, results_to_json, write_report
+    from quorate.cli.lab.compare_tables import build_sections, format_introduction
+    from quorate.comparison.commits import CommitWorkload
+    from quorate.comparison.jobs import ComparisonOptions, TaskFailedError
     from quorate.comparison.jobs import compare as compare_simulated
-    from quorate.comparison.profiles import variant_of
+    from quorate.comparison.profiles import parse_variant
 
     if output is not None:
         require_matplotlib()
-    folder = _existing(output)
-    chosen = protocols or VARIANT_NAMES
-    # `flexible` may have a row by its sizes already.
-    named = {variant_of(name).title(nodes) for name in chosen if name in VARIANT_NAMES}
-    own_sizes = tuple(name for name in dict.fromkeys(chosen) if name not in (*VARIANT_NAMES, *named))
-    for name in own_sizes:
-        if (problem := variant_of(name).problem(nodes)) is not None:
+    directory = _prepare_directory(output)
+    selected = protocols or VARIANT_NAMES
+    # Skip custom sizes that equal those of `flexible`, which already has a row.
+    builtin_titles = {parse_variant(name).title(nodes) for name in selected if name in VARIANT_NAMES}
+    custom_quorums = tuple(name for name in dict.fromkeys(selected) if name not in (*VARIANT_NAMES, *builtin_titles))
+    for name in custom_quorums:
+        if (problem := parse_variant(name).validation_error(nodes)) is not None:
             raise click.BadParameter(f"{name} on {nodes} nodes: {problem}", param_hint="'--protocol'")
-    choice = Choice(
+    options = ComparisonOptions(
         profiles=tuple(name for name in PROFILE_NAMES if name in (profiles or PROFILE_NAMES)),
-        variants=(*(name for name in VARIANT_NAMES if name in chosen), *own_sizes),
+        variants=(*(name for name in VARIANT_NAMES if name in selected), *custom_quorums),
         nodes=nodes,
         seed=seed,
-        commits=CommitSize(QUICK_REQUESTS, QUICK_LOADED) if quick else CommitSize(),
+        commits=CommitWorkload(QUICK_REQUESTS, QUICK_LOADED_REQUESTS) if quick else CommitWorkload(),
         **({"crashes": QUICK_CRASHES} if quick else {}),
     )
-    line = ProgressLine(sys.stderr)
+    progress = ProgressLine(sys.stderr)
     try:
-        found = compare_simulated(choice, lambda done, tasks: line.show(lambda: f"simulated: {done} of {tasks} trials"))
-        measured = []
-        titles = real_protocols(choice)
-        if real and titles:
-            size = RealSize(QUICK_ROUNDS, QUICK_KILLS) if quick else RealSize()
-            measured = measure_real(titles, size, folder, lambda text: line.show(lambda: text))
-    except (TaskFailed, RealFailed) as error:
+        simulated = compare_simulated(
+            options, lambda done, tasks: progress.update(lambda: f"simulated: {done} of {tasks} trials")
+        )
+        real_results = []
+        real_names = real_protocols(options)
+        if real and real_names:
+            size = RealBenchmarkSize(QUICK_ROUNDS, QUICK_KILLS) if quick else RealBenchmarkSize()
+            real_results = measure_real(real_names, size, directory, lambda text: progress.update(lambda: text))
+    except (TaskFailedError, RealClusterError) as error:
         raise CommandError(str(error)) from error
     except KeyboardInterrupt:
-        line.clear()
-        raise Interrupted("ended by Ctrl-C; no process is left behind.") from None
-    line.clear()
-    if real and len(titles) < len(choice.variants):
-        click.echo(f"{', '.join(own_sizes)}: not measured with real nodes, of which there are {NODES}.", err=True)
+        progress.clear()
+        raise CommandInterruptedError("interrupted; all child processes have been stopped.") from None
+    progress.clear()
+    if real and len(real_names) < len(options.variants):
+        click.echo(
+            f"{', '.join(custom_quorums)}: not measured with real nodes, because the real clusters have "
+            f"{REAL_NODE_COUNT} nodes.",
+            err=True,
+        )
     if wants_json:
-        click.echo(as_json(choice, found, measured).decode(), nl=False)
+        click.echo(results_to_json(options, simulated, real_results).decode(), nl=False)
     else:
-        sections = (section.render() for section in sections_of(choice, found, measured))
-        click.echo("\n\n\n".join([introduction(choice), *sections]))
+        sections = (section.render() for section in build_sections(options, simulated, real_results))
+        click.echo("\n\n\n".join([format_introduction(options), *sections]))
     if output is not None:
-        write_report(output, choice, found, measured)
-        click.echo(f"\nThe report is in {output / REPORT}.", err=wants_json)
+        write_report(output, options, simulated, real_results)
+        click.echo(f"\nWrote the report to {output / REPORT_FILE}.", err=wants_json)
 
 
-def _existing(output: Path | None) -> Path:
-    """Where the report goes, and real nodes keep their data meanwhile: on a disk that the user works on."""
+def _prepare_directory(output: Path | None) -> Path:
+    """Create and return the directory for the report and for the temporary data of real nodes.
+
+    The default is the current directory, so that the nodes are measured on a disk that the user works on.
+    """
     if output is None:
         return Path.cwd()
     try:

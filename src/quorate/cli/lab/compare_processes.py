@@ -1,7 +1,8 @@
-"""The part of `quorate compare` with real processes: three nodes of each protocol on this machine, loaded in turn.
+"""Benchmarks a real three-node cluster of each protocol on this machine, for `quorate compare`.
 
-All clusters are up at once, and rounds go from one to the next: a machine whose speed changes then changes it for all
-of them, and ratios within a round say more than rates.  Nodes run as `quorate up` runs them, under its supervisor.
+All clusters run at the same time, and each round loads them one after another. A change in the machine's speed then
+affects all of them, so ratios within a round are more reliable than absolute rates. The nodes run under the same
+supervisor as in `quorate up`.
 """
 
 from __future__ import annotations
@@ -20,291 +21,329 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from quorate.cli.common.admin_client import ANYBODY, NoAnswer, NodeStatus, fetch_status
+from quorate.cli.common.admin_client import ANONYMOUS, AdminRequestError, NodeStatus, fetch_status
 from quorate.cli.common.cluster_dir import write_node_config
 from quorate.cli.run.supervisor import NodeCommand, Supervisor
-from quorate.comparison.commits import WRITERS, Times, times_of
-from quorate.comparison.jobs import Choice
-from quorate.comparison.profiles import variant_of
-from quorate.comparison.testbed import get, put
+from quorate.comparison.commits import WRITERS, Latencies, summarize_latencies
+from quorate.comparison.jobs import ComparisonOptions
+from quorate.comparison.profiles import parse_variant
+from quorate.comparison.testbed import put_request, range_request
 from quorate.net.grpc.client.channel import Channel, NotSentError
 from quorate.net.grpc.status import GrpcError
 from quorate.node.config.address import Address
 from quorate.node.config.config import make_config
 
-NODES: Final = 3
+REAL_NODE_COUNT: Final = 3
 HOST: Final = "127.0.0.1"
 KEY: Final = b"key"
 CONNECTIONS: Final = 4
-LOADED_S: Final = 1.2
-LONE_S: Final = 0.5
-READS_S: Final = 0.2
+LOAD_DURATION_S: Final = 1.2
+SEQUENTIAL_WRITE_DURATION_S: Final = 0.5
+SEQUENTIAL_READ_DURATION_S: Final = 0.2
 WARM_UP_S: Final = 0.3
-READY_LIMIT_S: Final = 60.0
-KILL_LIMIT_S: Final = 30.0
-LOOK_S: Final = 0.05
-RETRY_S: Final = 0.002
-CALM_S: Final = 0.5
-"""Between a cluster's being whole again and the next kill."""
+READY_TIMEOUT_S: Final = 60.0
+FAILOVER_TIMEOUT_S: Final = 30.0
+POLL_INTERVAL_S: Final = 0.05
+RETRY_DELAY_S: Final = 0.002
+SETTLE_DELAY_S: Final = 0.5
+"""The delay between the cluster's recovery and the next kill."""
 
 
-class RealFailed(Exception):
-    """The nodes did not come to serve; the text says where to look."""
+class RealClusterError(Exception):
+    """A benchmark cluster did not start or recover in time. The message says where to find its logs."""
 
 
 @dataclass(frozen=True, slots=True)
-class RealSize:
-    """How much is asked."""
+class RealBenchmarkSize:
+    """The number of load rounds and leader kills to measure for each protocol."""
 
     rounds: int = 5
     kills: int = 5
 
 
 @dataclass(frozen=True, slots=True)
-class RealFigures:
-    """Of one protocol.  Ratios are to the first protocol measured, round by round; more is more of the figure."""
+class RealResults:
+    """The throughput, latency and failover times measured with real nodes for one protocol.
+
+    Each ratio divides this protocol's value by that of the `reference` protocol in the same round.
+    """
 
     protocol: str
     reference: str
     writes_per_s: float
-    """The median of the rounds."""
+    """The median over all rounds."""
     writes_ratios: tuple[float, ...]
-    sequential_write: Times
+    sequential_write: Latencies
     sequential_write_ratios: tuple[float, ...]
-    """Of the p50."""
-    sequential_read: Times
+    """The ratios of the median latencies."""
+    sequential_read: Latencies
     without_leader_s: tuple[float, ...]
-    """Ascending."""
+    """The failover times, in ascending order."""
 
     @property
     def median_without_leader_s(self) -> float:
         return statistics.median(self.without_leader_s)
 
     @staticmethod
-    def spread(ratios: Sequence[float]) -> str:
+    def format_ratios(ratios: Sequence[float]) -> str:
         return f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
 
 
 @dataclass(slots=True)
-class _Round:
+class _RoundResult:
+    """The write throughput and sequential latencies of one cluster in one round."""
+
     writes_per_s: float
-    lone_write_s: list[float]
-    lone_read_s: list[float]
+    write_latencies_s: list[float]
+    read_latencies_s: list[float]
 
 
-def real_protocols(choice: Choice) -> list[str]:
-    """What real nodes can be compared with: sizes of quorums that were given are meant for `choice.nodes`."""
-    variants = map(variant_of, choice.variants)
-    return [of.title(NODES) for of in variants if of.given_sizes is None or choice.nodes == NODES]
+def real_protocols(options: ComparisonOptions) -> list[str]:
+    """Return the protocols that can run on real nodes. Custom quorum sizes only apply to `options.nodes` nodes."""
+    variants = map(parse_variant, options.variants)
+    return [
+        variant.title(REAL_NODE_COUNT)
+        for variant in variants
+        if variant.explicit_sizes is None or options.nodes == REAL_NODE_COUNT
+    ]
 
 
 def measure_real(
-    protocols: Sequence[str], size: RealSize, folder: Path, progress: Callable[[str], None]
-) -> list[RealFigures]:
-    """Blocks.  Data is in a new folder below `folder`, gone at the end.  Raises RealFailed, KeyboardInterrupt."""
-    with tempfile.TemporaryDirectory(prefix="quorate-compare-", dir=folder) as data, asyncio.Runner() as runner:
-        return runner.run(_measure(protocols, size, Path(data), progress))
+    protocols: Sequence[str], size: RealBenchmarkSize, directory: Path, progress: Callable[[str], None]
+) -> list[RealResults]:
+    """Run the benchmark, blocking until it finishes. The nodes use a temporary directory under `directory`.
+
+    Raises:
+        RealClusterError: A cluster did not start or recover in time.
+    """
+    with tempfile.TemporaryDirectory(prefix="quorate-compare-", dir=directory) as data_dir, asyncio.Runner() as runner:
+        return runner.run(_measure(protocols, size, Path(data_dir), progress))
 
 
 async def _measure(
-    protocols: Sequence[str], size: RealSize, data: Path, progress: Callable[[str], None]
-) -> list[RealFigures]:
+    protocols: Sequence[str], size: RealBenchmarkSize, data_dir: Path, progress: Callable[[str], None]
+) -> list[RealResults]:
     async with contextlib.AsyncExitStack() as stack:
         clusters = [
-            await stack.enter_async_context(running(protocol, _new(data / str(number))))
+            await stack.enter_async_context(run_cluster(protocol, _make_directory(data_dir / str(number))))
             for number, protocol in enumerate(protocols)
         ]
-        rounds: dict[str, list[_Round]] = {protocol: [] for protocol in protocols}
-        kills: dict[str, list[float]] = {protocol: [] for protocol in protocols}
+        rounds: dict[str, list[_RoundResult]] = {protocol: [] for protocol in protocols}
+        failovers_s: dict[str, list[float]] = {protocol: [] for protocol in protocols}
         for number in range(size.rounds):
             progress(f"real nodes: round {number + 1} of {size.rounds} under load")
-            for cluster in _in_turn(clusters, number):
-                rounds[cluster.protocol].append(await _load(cluster))
+            for cluster in _rotate(clusters, number):
+                rounds[cluster.protocol].append(await _measure_round(cluster))
         for number in range(size.kills):
             progress(f"real nodes: kill {number + 1} of {size.kills}")
-            for cluster in _in_turn(clusters, number):
-                kills[cluster.protocol].append(await _kill(cluster))
-    first = rounds[protocols[0]]
-    return [_figures(protocol, protocols[0], rounds[protocol], first, kills[protocol]) for protocol in protocols]
+            for cluster in _rotate(clusters, number):
+                failovers_s[cluster.protocol].append(await _measure_failover(cluster))
+    reference_rounds = rounds[protocols[0]]
+    return [
+        _summarize(protocol, protocols[0], rounds[protocol], reference_rounds, failovers_s[protocol])
+        for protocol in protocols
+    ]
 
 
-def _in_turn(clusters: Sequence[_Cluster], number: int) -> list[_Cluster]:
-    """None of them always comes behind the same one."""
+def _rotate(clusters: Sequence[_Cluster], number: int) -> list[_Cluster]:
+    """Rotate the clusters by `number`, so that each round starts with a different one."""
     shift = number % len(clusters)
     return [*clusters[shift:], *clusters[:shift]]
 
 
-def _figures(
-    protocol: str, reference: str, rounds: Sequence[_Round], first: Sequence[_Round], kills: Sequence[float]
-) -> RealFigures:
-    pairs = list(zip(rounds, first, strict=True))
-    return RealFigures(
+def _summarize(
+    protocol: str,
+    reference: str,
+    rounds: Sequence[_RoundResult],
+    reference_rounds: Sequence[_RoundResult],
+    failovers_s: Sequence[float],
+) -> RealResults:
+    pairs = list(zip(rounds, reference_rounds, strict=True))
+    return RealResults(
         protocol=protocol,
         reference=reference,
-        writes_per_s=statistics.median(one.writes_per_s for one in rounds),
-        writes_ratios=tuple(one.writes_per_s / other.writes_per_s for one, other in pairs),
-        sequential_write=times_of([took_s for one in rounds for took_s in one.lone_write_s]),
-        sequential_write_ratios=tuple(
-            statistics.median(one.lone_write_s) / statistics.median(other.lone_write_s) for one, other in pairs
+        writes_per_s=statistics.median(result.writes_per_s for result in rounds),
+        writes_ratios=tuple(result.writes_per_s / reference_result.writes_per_s for result, reference_result in pairs),
+        sequential_write=summarize_latencies(
+            [latency_s for result in rounds for latency_s in result.write_latencies_s]
         ),
-        sequential_read=times_of([took_s for one in rounds for took_s in one.lone_read_s]),
-        without_leader_s=tuple(sorted(kills)),
+        sequential_write_ratios=tuple(
+            statistics.median(result.write_latencies_s) / statistics.median(reference_result.write_latencies_s)
+            for result, reference_result in pairs
+        ),
+        sequential_read=summarize_latencies([latency_s for result in rounds for latency_s in result.read_latencies_s]),
+        without_leader_s=tuple(sorted(failovers_s)),
     )
 
 
-# --- load ------------------------------------------------------------------------------------------
+# --- Measurements ----------------------------------------------------------------------------------
 
 
-async def _load(cluster: _Cluster) -> _Round:
-    leader = await cluster.leader()
+async def _measure_round(cluster: _Cluster) -> _RoundResult:
+    leader = await cluster.wait_for_leader()
     async with contextlib.AsyncExitStack() as stack:
-        channels = [await stack.enter_async_context(connected(cluster.clients[leader])) for _ in range(CONNECTIONS)]
-        await _ask_for(WARM_UP_S, channels[0], put(KEY))
-        lone_write_s = await _ask_for(LONE_S, channels[0], put(KEY))
-        lone_read_s = await _ask_for(READS_S, channels[0], get(KEY))
-        began_s = time.perf_counter()
-        writers = [_ask_for(LOADED_S, channels[number % CONNECTIONS], put(KEY)) for number in range(WRITERS)]
-        written = sum(len(took_s) for took_s in await asyncio.gather(*writers))
-        return _Round(written / (time.perf_counter() - began_s), lone_write_s, lone_read_s)
+        channels = [await stack.enter_async_context(open_channel(cluster.clients[leader])) for _ in range(CONNECTIONS)]
+        await _measure_latencies(WARM_UP_S, channels[0], put_request(KEY))
+        write_latencies_s = await _measure_latencies(SEQUENTIAL_WRITE_DURATION_S, channels[0], put_request(KEY))
+        read_latencies_s = await _measure_latencies(SEQUENTIAL_READ_DURATION_S, channels[0], range_request(KEY))
+        started_s = time.perf_counter()
+        writers = [
+            _measure_latencies(LOAD_DURATION_S, channels[number % CONNECTIONS], put_request(KEY))
+            for number in range(WRITERS)
+        ]
+        written = sum(len(latencies_s) for latencies_s in await asyncio.gather(*writers))
+        return _RoundResult(written / (time.perf_counter() - started_s), write_latencies_s, read_latencies_s)
 
 
-async def _ask_for(duration_s: float, channel: Channel, request: tuple[str, bytes]) -> list[float]:
-    """One request after the other for so long: how long each took, in seconds."""
+async def _measure_latencies(duration_s: float, channel: Channel, request: tuple[str, bytes]) -> list[float]:
+    """Send `request` sequentially for `duration_s` seconds, and return each latency in seconds."""
     method, message = request
-    took_s = []
+    latencies_s = []
     now_s = time.perf_counter()
-    until_s = now_s + duration_s
-    while now_s < until_s:
-        await channel.unary(method, message, KILL_LIMIT_S)
-        began_s, now_s = now_s, time.perf_counter()
-        took_s.append(now_s - began_s)
-    return took_s
+    deadline_s = now_s + duration_s
+    while now_s < deadline_s:
+        await channel.unary(method, message, FAILOVER_TIMEOUT_S)
+        started_s, now_s = now_s, time.perf_counter()
+        latencies_s.append(now_s - started_s)
+    return latencies_s
 
 
-async def _kill(cluster: _Cluster) -> float:
-    """SIGKILL to the leader: seconds from the signal to the answer of the first write that began after it."""
-    leader = await cluster.leader()
-    follower = (leader + 1) % NODES
-    await asyncio.sleep(CALM_S)
-    async with connected(cluster.clients[follower]) as channel:
-        await channel.unary(*put(KEY), KILL_LIMIT_S)
+async def _measure_failover(cluster: _Cluster) -> float:
+    """Kill the leader with SIGKILL, and return the seconds until a write sent after the signal succeeds."""
+    leader = await cluster.wait_for_leader()
+    follower = (leader + 1) % REAL_NODE_COUNT
+    await asyncio.sleep(SETTLE_DELAY_S)
+    async with open_channel(cluster.clients[follower]) as channel:
+        await channel.unary(*put_request(KEY), FAILOVER_TIMEOUT_S)
         process_id = cluster.supervisor.process_id(leader)
         assert process_id is not None
-        began_s = time.perf_counter()
+        started_s = time.perf_counter()
         os.kill(process_id, signal.SIGKILL)
-        while time.perf_counter() - began_s < KILL_LIMIT_S:
+        while time.perf_counter() - started_s < FAILOVER_TIMEOUT_S:
             try:
-                await channel.unary(*put(KEY), KILL_LIMIT_S)
+                await channel.unary(*put_request(KEY), FAILOVER_TIMEOUT_S)
             except GrpcError:
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
-                return time.perf_counter() - began_s
-    raise RealFailed(f"{cluster.protocol}: no write for {KILL_LIMIT_S:g} s after a kill; see {cluster.folder}")
+                return time.perf_counter() - started_s
+    raise RealClusterError(
+        f"{cluster.protocol}: no write succeeded within {FAILOVER_TIMEOUT_S:g} s of killing the leader; see "
+        f"{cluster.directory}"
+    )
 
 
 @contextlib.asynccontextmanager
-async def connected(address: Address) -> AsyncIterator[Channel]:
+async def open_channel(address: Address) -> AsyncIterator[Channel]:
     channel = Channel(*address)
-    await _within(READY_LIMIT_S, channel.connect, f"nobody answers at {address}")
+    await _retry_until_timeout(READY_TIMEOUT_S, channel.connect, f"cannot connect to {address}")
     try:
         yield channel
     finally:
         await channel.close()
 
 
-async def _within(limit_s: float, attempt: Callable[[], Awaitable[None]], problem: str) -> None:
-    until_s = time.perf_counter() + limit_s
+async def _retry_until_timeout(timeout_s: float, attempt: Callable[[], Awaitable[None]], error_message: str) -> None:
+    deadline_s = time.perf_counter() + timeout_s
     while True:
         try:
             await attempt()
             return
         except NotSentError as error:
-            if time.perf_counter() > until_s:
-                raise RealFailed(f"{problem}: {error}") from error
-        await asyncio.sleep(LOOK_S)
+            if time.perf_counter() > deadline_s:
+                raise RealClusterError(f"{error_message}: {error}") from error
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-# --- nodes -----------------------------------------------------------------------------------------
+# --- Cluster lifecycle -----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class _Cluster:
+    """A running benchmark cluster: its protocol, addresses and supervisor."""
+
     protocol: str
-    folder: Path
+    directory: Path
     clients: tuple[Address, ...]
     admins: tuple[Address, ...]
     supervisor: Supervisor
 
-    async def leader(self) -> int:
-        """Waits until all nodes serve, follow one ready leader and have what that has.  Raises RealFailed."""
-        until_s = time.perf_counter() + READY_LIMIT_S
-        while time.perf_counter() < until_s:
-            found = await self._agreed_leader()
-            if found is not None:
-                return found
-            await asyncio.sleep(LOOK_S)
-        raise RealFailed(f"{self.protocol}: the nodes found no leader in {READY_LIMIT_S:g} s; see {self.folder}")
+    async def wait_for_leader(self) -> int:
+        """Wait until all nodes follow the same ready leader and have caught up, and return the leader's ID.
+
+        Raises:
+            RealClusterError: That did not happen within `READY_TIMEOUT_S` seconds.
+        """
+        deadline_s = time.perf_counter() + READY_TIMEOUT_S
+        while time.perf_counter() < deadline_s:
+            leader = await self._agreed_leader()
+            if leader is not None:
+                return leader
+            await asyncio.sleep(POLL_INTERVAL_S)
+        raise RealClusterError(
+            f"{self.protocol}: no leader was elected within {READY_TIMEOUT_S:g} s; see {self.directory}"
+        )
 
     async def _agreed_leader(self) -> int | None:
         try:
-            statuses = [(await fetch_status(admin, ANYBODY, 1.0)).status for admin in self.admins]
-        except NoAnswer:
+            statuses = [(await fetch_status(admin, ANONYMOUS, 1.0)).status for admin in self.admins]
+        except AdminRequestError:
             return None
         leaders = {status.leader for status in statuses}
         leader = leaders.pop()
         if leaders or leader is None or not statuses[leader].ready:
             return None
-        reached = _applied(statuses[leader])
-        return leader if all(_applied(status) >= reached for status in statuses) else None
+        leader_applied = _applied_index(statuses[leader])
+        return leader if all(_applied_index(status) >= leader_applied for status in statuses) else None
 
 
-def _applied(status: NodeStatus) -> int:
+def _applied_index(status: NodeStatus) -> int:
     return max((group.applied_index for group in status.groups[:1]), default=-1)
 
 
 @contextlib.asynccontextmanager
-async def running(protocol: str, folder: Path) -> AsyncIterator[_Cluster]:
-    """A cluster in a new folder, once it has a leader.  All of its processes end with the context."""
-    ports = free_ports(3 * NODES)
+async def run_cluster(protocol: str, directory: Path) -> AsyncIterator[_Cluster]:
+    """Start a cluster in a new directory and yield it once it has a leader. Stop all of its processes on exit."""
+    ports = free_ports(3 * REAL_NODE_COUNT)
     clients, peers, admins = (
-        tuple(Address(HOST, port) for port in ports[start : start + NODES]) for start in range(0, 3 * NODES, NODES)
+        tuple(Address(HOST, port) for port in ports[start : start + REAL_NODE_COUNT])
+        for start in range(0, 3 * REAL_NODE_COUNT, REAL_NODE_COUNT)
     )
     commands = []
-    for node in range(NODES):
+    for node in range(REAL_NODE_COUNT):
         config = make_config(
             {
                 "cluster": "compare",
                 "node": node,
-                "data": str((folder / f"node-{node}" / "data").absolute()),
+                "data": str((directory / f"node-{node}" / "data").absolute()),
                 "protocol": protocol,
                 "services": ["etcd"],
                 "members": {str(member): str(address) for member, address in enumerate(peers)},
                 "listen": {"etcd": str(clients[node]), "peer": str(peers[node]), "admin": str(admins[node])},
             }
         )
-        file = write_node_config(folder, config)
+        file = write_node_config(directory, config)
         arguments = (sys.executable, "-P", "-m", "quorate", "node", "--config", str(file.absolute()))
         commands.append(NodeCommand(node, arguments, file.with_name("node.log")))
     supervisor = Supervisor(commands, restart=True, report=lambda line: None)
-    supervising = asyncio.create_task(supervisor.run())
+    supervisor_task = asyncio.create_task(supervisor.run())
     try:
-        cluster = _Cluster(protocol, folder, clients, admins, supervisor)
-        await cluster.leader()
+        cluster = _Cluster(protocol, directory, clients, admins, supervisor)
+        await cluster.wait_for_leader()
         yield cluster
     finally:
         supervisor.stop()
-        await supervising
+        await supervisor_task
 
 
-def _new(folder: Path) -> Path:
-    folder.mkdir()
-    return folder
+def _make_directory(directory: Path) -> Path:
+    directory.mkdir()
+    return directory
 
 
 def free_ports(count: int) -> list[int]:
-    """Of 127.0.0.1, which nobody has at this moment."""
+    """Return `count` ports that are currently free on 127.0.0.1."""
     with contextlib.ExitStack() as stack:
-        holders = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for holder in holders:
-            holder.bind((HOST, 0))
-        return [int(holder.getsockname()[1]) for holder in holders]
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for sock in sockets:
+            sock.bind((HOST, 0))
+        return [int(sock.getsockname()[1]) for sock in sockets]

@@ -1,4 +1,4 @@
-"""What `quorate compare` prints: its figures as sections of a report, each a table with what it means."""
+"""Formats the results of `quorate compare` as report sections, each with a table and an explanation."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from quorate.cli.common.tables import render_table
-from quorate.cli.lab.compare_processes import RealFigures
-from quorate.comparison.commits import CommitFigures, Times
-from quorate.comparison.crashes import LIMIT_S, Crash, CrashFigures, mean
-from quorate.comparison.jobs import Choice, Found
-from quorate.comparison.partitions import PartitionFigures, SideFigures
-from quorate.comparison.profiles import PROFILES, STEPS, variant_of
+from quorate.cli.lab.compare_processes import RealResults
+from quorate.comparison.commits import CommitResult, Latencies
+from quorate.comparison.crashes import MAX_FAILOVER_S, CrashResult, CrashType, mean
+from quorate.comparison.jobs import ComparisonOptions, ComparisonResults
+from quorate.comparison.partitions import PartitionResult, SideResult
+from quorate.comparison.profiles import PROFILES, STEPS, parse_variant
 
 WIDTH = 118
 STEP_ROUND_TRIP_MS = 2000 * STEPS.same_place_s[0]
@@ -20,75 +20,81 @@ STEP_ROUND_TRIP_MS = 2000 * STEPS.same_place_s[0]
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """One table with its words."""
+    """One section of the comparison report: a title, a description and a table."""
 
     title: str
-    about: str
-    heads: tuple[str, ...]
+    description: str
+    headers: tuple[str, ...]
     rows: Sequence[tuple[str, ...]]
-    left: frozenset[str] = field(default_factory=lambda: frozenset({"protocol", "network"}))
-    """Heads of columns of words; the others are numbers."""
+    left_aligned: frozenset[str] = field(default_factory=lambda: frozenset({"protocol", "network"}))
+    """The headers of text columns, which are left-aligned. All other columns are numeric."""
 
     def render(self) -> str:
-        table = render_table(self.heads, self.rows, right=frozenset(self.heads) - self.left)
-        about = "\n".join(textwrap.fill(line, WIDTH) for line in self.about.splitlines())
-        return f"{self.title}\n{about}\n\n{table}"
+        table = render_table(self.headers, self.rows, right_aligned=frozenset(self.headers) - self.left_aligned)
+        description = "\n".join(textwrap.fill(line, WIDTH) for line in self.description.splitlines())
+        return f"{self.title}\n{description}\n\n{table}"
 
 
-def sections_of(choice: Choice, found: Found, real: Sequence[RealFigures]) -> list[Section]:
-    """All that was measured, in the order in which it is shown."""
-    title = titles(choice)
-    sections = [_steps(found.steps, title), *_commits(found.commits, title)]
-    sections += [_crashes(found.crashes, title, choice.crashes), _duels(found.crashes, title)]
-    sections.append(_partitions(found.partitions, title))
+def build_sections(
+    options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealResults]
+) -> list[Section]:
+    """Return all sections of the report, in display order."""
+    title = variant_titles(options)
+    sections = [_steps_section(simulated.steps, title), *_latency_sections(simulated.commits, title)]
+    sections += [
+        _failover_section(simulated.crashes, title, options.crashes),
+        _failed_elections_section(simulated.crashes, title),
+    ]
+    sections.append(_partitions_section(simulated.partitions, title))
     if real:
-        sections += [_load(real), _kills(real)]
+        sections += [_real_load_section(real), _real_failover_section(real)]
     return sections
 
 
-def titles(choice: Choice) -> Callable[[str], str]:
-    """Variant to what it is called in tables."""
-    return lambda variant: variant_of(variant).title(choice.nodes)
+def variant_titles(options: ComparisonOptions) -> Callable[[str], str]:
+    """Return a function that maps a protocol variant to its display name."""
+    return lambda variant: parse_variant(variant).title(options.nodes)
 
 
-def introduction(choice: Choice) -> str:
-    lines = [f"{choice.nodes} nodes, seed {choice.seed}; node 0 leads where nothing else is said."]
-    for variant in choice.variants:
-        sizes = variant_of(variant).sizes(choice.nodes)
+def format_introduction(options: ComparisonOptions) -> str:
+    lines = [f"{options.nodes} nodes, seed {options.seed}. Node 0 is the leader unless stated otherwise."]
+    for variant in options.variants:
+        sizes = parse_variant(variant).sizes(options.nodes)
         if sizes is not None:
-            name = variant_of(variant).title(choice.nodes)
+            name = parse_variant(variant).title(options.nodes)
             lines.append(
-                f"{name}: Paxos that elects with {sizes[0]} nodes and writes with {sizes[1]}; others, majorities."
+                f"{name}: Paxos with an election quorum of {sizes[0]} and a write quorum of {sizes[1]}. Plain "
+                "protocols use majorities."
             )
     return "\n".join(lines)
 
 
-def _steps(steps: Mapping[str, CommitFigures], title: Callable[[str], str]) -> Section:
+def _steps_section(steps: Mapping[str, CommitResult], title: Callable[[str], str]) -> Section:
     rows = [
         (
             title(variant),
             *(
                 f"{times.p50_ms / STEP_ROUND_TRIP_MS:.2f}"
                 for times in (
-                    figures.write_at_leader,
-                    figures.write_at_follower,
-                    figures.read_at_leader,
-                    figures.read_at_follower,
-                    figures.stale_read,
+                    results.write_at_leader,
+                    results.write_at_follower,
+                    results.read_at_leader,
+                    results.read_at_follower,
+                    results.stale_read,
                 )
             ),
-            f"{figures.messages:.1f}",
-            f"{figures.message_bytes:.0f}",
-            f"{figures.loaded_messages:.1f}",
-            f"{figures.idle_messages_per_s:.0f}",
+            f"{results.messages:.1f}",
+            f"{results.message_bytes:.0f}",
+            f"{results.loaded_messages:.1f}",
+            f"{results.idle_messages_per_s:.0f}",
         )
-        for variant, figures in steps.items()
+        for variant, results in steps.items()
     ]
     return Section(
-        "Steps: what a request takes in round trips, and what nodes say for it",
-        "Every message takes 50 ms one way and disks take no time, so what is left is the protocol. Messages and bytes "
-        "are those between nodes for one write of 100 bytes, alone and among 64 writers at a time; heartbeats stand "
-        "apart. Elsewhere is a client beside another node.",
+        "Steps: round trips and messages per request",
+        "Every message takes 50 ms one way and disks take no time, so only the protocol's cost remains. Messages and "
+        "bytes are the traffic between nodes per 100-byte write, excluding heartbeats, with one writer and with 64 "
+        "concurrent writers (among 64). In the columns named elsewhere, the client is next to a follower.",
         (
             *("protocol", "write at leader", "elsewhere", "read at leader", "elsewhere", "stale read"),
             *("messages", "bytes", "among 64", "idle msg/s"),
@@ -97,47 +103,49 @@ def _steps(steps: Mapping[str, CommitFigures], title: Callable[[str], str]) -> S
     )
 
 
-def _ms(milliseconds: float) -> str:
+def _format_ms(milliseconds: float) -> str:
     if milliseconds < 10:
         return f"{milliseconds:.2f}"
     return f"{milliseconds:.1f}" if milliseconds < 100 else f"{milliseconds:.0f}"
 
 
-def _pair(times: Times) -> str:
-    return f"{_ms(times.p50_ms)} {_ms(times.p99_ms):>5}"
+def _format_percentiles(times: Latencies) -> str:
+    return f"{_format_ms(times.p50_ms)} {_format_ms(times.p99_ms):>5}"
 
 
-def _trips(figures: CommitFigures) -> str:
-    """Of the quorum; a leader that needs nobody else waits for none."""
-    if not figures.quorum_round_trip_ms:
+def _format_round_trips(results: CommitResult) -> str:
+    """Format the write latency in quorum round trips, or "-" if the leader alone is a quorum."""
+    if not results.quorum_round_trip_ms:
         return "-"
-    return f"{figures.write_at_leader.p50_ms / figures.quorum_round_trip_ms:.1f}"
+    return f"{results.write_at_leader.p50_ms / results.quorum_round_trip_ms:.1f}"
 
 
-def _commits(commits: Mapping[str, Mapping[str, CommitFigures]], title: Callable[[str], str]) -> Iterator[Section]:
+def _latency_sections(
+    commits: Mapping[str, Mapping[str, CommitResult]], title: Callable[[str], str]
+) -> Iterator[Section]:
     rows = [
         (
             PROFILES[profile].title,
             title(variant),
-            _ms(figures.quorum_round_trip_ms),
-            _pair(figures.write_at_leader),
-            _trips(figures),
-            _pair(figures.write_at_follower),
-            _pair(figures.read_at_leader),
-            _pair(figures.read_at_follower),
-            _ms(figures.stale_read.p50_ms),
-            f"{figures.writes_per_s:,.0f}",
+            _format_ms(results.quorum_round_trip_ms),
+            _format_percentiles(results.write_at_leader),
+            _format_round_trips(results),
+            _format_percentiles(results.write_at_follower),
+            _format_percentiles(results.read_at_leader),
+            _format_percentiles(results.read_at_follower),
+            _format_ms(results.stale_read.p50_ms),
+            f"{results.writes_per_s:,.0f}",
         )
         for profile, by_variant in commits.items()
-        for variant, figures in by_variant.items()
+        for variant, results in by_variant.items()
     ]
     yield Section(
-        "Latency: milliseconds for one request now and then, p50 and p99",
+        "Latency: milliseconds per request on an otherwise idle cluster, p50 and p99",
         "\n".join(
             [
                 *(f"{PROFILES[profile].title}: {PROFILES[profile].about}." for profile in commits),
-                "quorum: there and back to the node that completes the leader's quorum, in which trips are counted. "
-                "write/s: 64 writers beside the leader.",
+                "quorum: round-trip time to the node that completes the leader's quorum. trips: write latency in "
+                "units of that time. write/s: throughput of 64 writers next to the leader.",
             ]
         ),
         (
@@ -148,17 +156,17 @@ def _commits(commits: Mapping[str, Mapping[str, CommitFigures]], title: Callable
     )
 
 
-CrashTable = Mapping[str, Mapping[str, Mapping[str, CrashFigures]]]
+CrashTable = Mapping[str, Mapping[str, Mapping[str, CrashResult]]]
 
 
-def _seconds(seconds: float) -> str:
-    if seconds >= LIMIT_S:
-        return f"> {LIMIT_S:.0f}"
+def _format_seconds(seconds: float) -> str:
+    if seconds >= MAX_FAILOVER_S:
+        return f"> {MAX_FAILOVER_S:.0f}"
     return f"{seconds:.3f}" if seconds < 10 else f"{seconds:.1f}"
 
 
-def _crashes(crashes: CrashTable, title: Callable[[str], str], trials: int) -> Section:
-    kinds = (Crash.PROCESS.value, Crash.MACHINE.value)
+def _failover_section(crashes: CrashTable, title: Callable[[str], str], trials: int) -> Section:
+    kinds = (CrashType.PROCESS.value, CrashType.POWER_LOSS.value)
     rows = [
         (
             PROFILES[profile].title,
@@ -167,9 +175,9 @@ def _crashes(crashes: CrashTable, title: Callable[[str], str], trials: int) -> S
                 cell
                 for kind in kinds
                 for cell in (
-                    _seconds(by_kind[kind][variant].median_s),
-                    _seconds(by_kind[kind][variant].worst_s),
-                    _spent(by_kind[kind][variant]),
+                    _format_seconds(by_kind[kind][variant].median_s),
+                    _format_seconds(by_kind[kind][variant].worst_s),
+                    _format_election_messages(by_kind[kind][variant]),
                 )
             ),
         )
@@ -177,10 +185,10 @@ def _crashes(crashes: CrashTable, title: Callable[[str], str], trials: int) -> S
         for variant in by_kind[kinds[0]]
     ]
     return Section(
-        "Without a leader: seconds from the loss of a leader to when the next one takes writes",
-        f"Median and worst of {trials} losses. A process that is killed has its connections closed by the kernel, and "
-        "the others know at once; a machine that loses its power is silent, and they wait for an election timeout "
-        "(0.3 s to 0.6 s, more where round trips are long). Messages are what was said to find the next leader.",
+        "Without a leader: seconds from the leader's failure until its successor accepts writes",
+        f"Median and worst of {trials} failures. When a process is killed, the kernel closes its connections and the "
+        "other nodes notice immediately. When a machine loses power, they wait for an election timeout (0.3 s to 0.6 "
+        "s, or longer on slow networks). The messages are those sent to elect the next leader.",
         (
             *("network", "protocol", "killed: median", "worst", "messages"),
             *("power lost: median", "worst", "messages"),
@@ -189,34 +197,35 @@ def _crashes(crashes: CrashTable, title: Callable[[str], str], trials: int) -> S
     )
 
 
-def _spent(figures: CrashFigures) -> str:
-    return f"{mean(figures.election_messages):.0f}"
+def _format_election_messages(results: CrashResult) -> str:
+    return f"{mean(results.election_messages):.0f}"
 
 
-def _duels(crashes: CrashTable, title: Callable[[str], str]) -> Section:
-    kind = Crash.ALIKE.value
+def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) -> Section:
+    kind = CrashType.POWER_LOSS_NARROW_TIMEOUTS.value
     rows = []
     for profile, by_kind in crashes.items():
-        for variant, figures in by_kind[kind].items():
-            usual = by_kind[Crash.MACHINE.value][variant]
+        for variant, results in by_kind[kind].items():
+            baseline = by_kind[CrashType.POWER_LOSS.value][variant]
             rows.append(
                 (
                     PROFILES[profile].title,
                     title(variant),
-                    f"{mean(usual.failed_elections):.1f}",
-                    str(max(usual.failed_elections)),
-                    f"{mean(figures.failed_elections):.1f}",
-                    str(max(figures.failed_elections)),
-                    _seconds(figures.median_s),
-                    _seconds(figures.worst_s),
-                    _spent(figures),
+                    f"{mean(baseline.failed_elections):.1f}",
+                    str(max(baseline.failed_elections)),
+                    f"{mean(results.failed_elections):.1f}",
+                    str(max(results.failed_elections)),
+                    _format_seconds(results.median_s),
+                    _format_seconds(results.worst_s),
+                    _format_election_messages(results),
                 )
             )
     return Section(
-        "Duels: candidacies that led nowhere, for one loss of power",
-        "Terms (Raft), ballots (Paxos) or epochs (ZAB) that a node stood in and nobody came to lead: on average, and "
-        "most at once. First with election timeouts as they are; then with timeouts that differ by 1 % at most, so "
-        "that all nodes stand together, and with seconds without a leader and messages for that.",
+        "Duels: failed elections per power loss",
+        "The mean (lost) and maximum (most) number of terms (Raft), ballots (Paxos) or epochs (ZAB) in which a node "
+        "campaigned but no leader was elected. The first two columns use normal election timeouts. The others "
+        "(alike) use timeouts within 1% of each other, so that all nodes campaign at the same time, and also show "
+        "the seconds without a leader and the messages sent.",
         (
             *("network", "protocol", "lost", "most", "alike: lost", "most"),
             *("seconds: median", "worst", "messages"),
@@ -225,91 +234,93 @@ def _duels(crashes: CrashTable, title: Callable[[str], str]) -> Section:
     )
 
 
-# --- partitions ------------------------------------------------------------------------------------
+# --- Partitions ------------------------------------------------------------------------------------
 
 
-def answers(side: SideFigures) -> tuple[str, str, str]:
-    """(write, linearizable read, serializable read) in a word each."""
-    serializable = _how_many(side.serializable_reads, side.nodes)
+def describe_side(side: SideResult) -> tuple[str, str, str]:
+    """Return table cells that say whether writes, linearizable reads and serializable reads work on one side."""
+    serializable = _format_count(side.serializable_reads, side.nodes)
     if side.stale_reads:
         serializable = "stale" if side.stale_reads == side.serializable_reads else "some stale"
-    return _how_many(side.writes, side.nodes), _how_many(side.linearizable_reads, side.nodes), serializable
+    return _format_count(side.writes, side.nodes), _format_count(side.linearizable_reads, side.nodes), serializable
 
 
-def _how_many(count: int, nodes: int) -> str:
+def _format_count(count: int, nodes: int) -> str:
     return "yes" if count == nodes else "no" if count == 0 else f"{count} of {nodes}"
 
 
-def alike(partitions: Mapping[str, Mapping[str, PartitionFigures]]) -> list[tuple[str, ...]]:
-    """Variants whose clients fare the same in every partition, together."""
-    groups: dict[tuple[PartitionFigures, ...], list[str]] = {}
+def group_equivalent_variants(partitions: Mapping[str, Mapping[str, PartitionResult]]) -> list[tuple[str, ...]]:
+    """Group the variants that give clients the same results in every partition."""
+    groups: dict[tuple[PartitionResult, ...], list[str]] = {}
     for variant in next(iter(partitions.values())):
         groups.setdefault(tuple(by_variant[variant] for by_variant in partitions.values()), []).append(variant)
     return [tuple(group) for group in groups.values()]
 
 
-def _partitions(partitions: Mapping[str, Mapping[str, PartitionFigures]], title: Callable[[str], str]) -> Section:
-    groups = alike(partitions)
+def _partitions_section(
+    partitions: Mapping[str, Mapping[str, PartitionResult]], title: Callable[[str], str]
+) -> Section:
+    groups = group_equivalent_variants(partitions)
     rows = []
     for partition, by_variant in partitions.items():
         for number, side in enumerate(by_variant[groups[0][0]].sides):
-            cells = [word for group in groups for word in answers(by_variant[group[0]].sides[number])]
+            cells = [cell for group in groups for cell in describe_side(by_variant[group[0]].sides[number])]
             nodes = "1 node" if side.nodes == 1 else f"{side.nodes} nodes"
             rows.append((partition if number == 0 else "", f"{side.side} ({nodes})", *cells))
-    heads = ["partition", "at"]
+    headers = ["partition", "at"]
     for group in groups:
-        heads += [f"{', '.join(map(title, group))}: write", "linearizable", "serializable"]
+        headers += [f"{', '.join(map(title, group))}: write", "linearizable", "serializable"]
     return Section(
-        "Partitions: who can write, and who can read what",
-        "Asked 15 s after links were cut, at every node by a client beside it. Linearizable reads see every answered "
-        "write or do not come about; serializable ones show what the node has: stale where that misses an answered "
-        "write.",
-        tuple(heads),
+        "Partitions: which nodes can serve writes and reads",
+        "A client next to each node sends requests 15 s after the links are cut. A linearizable read either sees "
+        "every acknowledged write or fails. A serializable read returns the node's local state, and is stale if it "
+        "misses an acknowledged write.",
+        tuple(headers),
         rows,
-        left=frozenset(heads),
+        left_aligned=frozenset(headers),
     )
 
 
-# --- real processes --------------------------------------------------------------------------------
+# --- Real processes --------------------------------------------------------------------------------
 
 
-def _load(real: Sequence[RealFigures]) -> Section:
+def _real_load_section(real: Sequence[RealResults]) -> Section:
     rows = [
         (
-            figures.protocol,
-            f"{figures.writes_per_s:,.0f}",
-            figures.spread(figures.writes_ratios),
-            _ms(figures.sequential_write.p50_ms),
-            _ms(figures.sequential_write.p99_ms),
-            figures.spread(figures.sequential_write_ratios),
-            _ms(figures.sequential_read.p50_ms),
+            results.protocol,
+            f"{results.writes_per_s:,.0f}",
+            results.format_ratios(results.writes_ratios),
+            _format_ms(results.sequential_write.p50_ms),
+            _format_ms(results.sequential_write.p99_ms),
+            results.format_ratios(results.sequential_write_ratios),
+            _format_ms(results.sequential_read.p50_ms),
         )
-        for figures in real
+        for results in real
     ]
     return Section(
-        "This machine: three real nodes of each protocol, loaded in turn",
-        "Writes of 100 bytes through etcd's door at the leader, by a client in Python that takes its share of the "
-        f"processors: look at the ratios to {real[0].reference} (median of the rounds, least and greatest), not at "
-        "rates.",
+        "This machine: three real nodes per protocol, loaded one cluster at a time",
+        "100-byte writes through the leader's etcd API. The Python client competes with the nodes for CPU, so "
+        f"compare the ratios to {real[0].reference} (median, minimum and maximum over the rounds) rather than the "
+        "absolute rates.",
         ("protocol", "write/s, 64 writers", "ratio", "one write ms: p50", "p99", "ratio", "one read ms: p50"),
         rows,
     )
 
 
-def _kills(real: Sequence[RealFigures]) -> Section:
+def _real_failover_section(real: Sequence[RealResults]) -> Section:
     rows = [
         (
-            figures.protocol,
-            str(len(figures.without_leader_s)),
-            _seconds(figures.median_without_leader_s),
-            _seconds(figures.without_leader_s[-1]),
+            results.protocol,
+            str(len(results.without_leader_s)),
+            _format_seconds(results.median_without_leader_s),
+            _format_seconds(results.without_leader_s[-1]),
         )
-        for figures in real
-        if figures.without_leader_s
+        for results in real
+        if results.without_leader_s
     ]
     return Section(
         "This machine: seconds without writes after kill -9 of the leader",
-        "From the signal to the answer of the first write that was begun after it, at a follower.",
+        "Measured at a follower, from the signal until the first write sent after it succeeds.",
         ("protocol", "kills", "median", "worst"),
         rows,
     )

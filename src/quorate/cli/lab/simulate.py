@@ -1,4 +1,4 @@
-"""`quorate simulate`: the same nodes on a simulated network, disk and clock, from seeds."""
+"""`quorate simulate`: runs the production node code on a simulated network, disk and clock, with seeded faults."""
 
 from __future__ import annotations
 
@@ -22,106 +22,108 @@ import msgspec
 from click.core import ParameterSource
 
 from quorate.cli.common.errors import EXIT_FAILURE
-from quorate.cli.common.progress import REWRITE_S, ProgressLine
+from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressLine
 from quorate.cli.common.tables import render_table
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import PROTOCOL_NAMES
 from quorate.simulation.runner import report
 from quorate.simulation.runner.campaign import (
-    COVERAGE_NODES,
-    COVERAGE_RUNS,
-    COVERAGE_S,
-    DETERMINISM,
-    EVERY_FAULT_RUNS,
+    COVERAGE_MIN_NODES,
+    COVERAGE_MIN_RUNS,
+    COVERAGE_MIN_SIMULATED_S,
+    DETERMINISM_CHECK,
+    FULL_COVERAGE_MIN_RUNS,
+    CampaignTotals,
     Runner,
     Summary,
-    Totals,
-    campaign,
+    run_campaign,
     time_limit_s,
 )
-from quorate.simulation.runner.process_pool import HANG, Lost, Workers
-from quorate.simulation.runner.report import Recorded, Recording
-from quorate.simulation.runner.shrink import Progress, shrink
+from quorate.simulation.runner.process_pool import HANG, ProcessPool, TaskFailure
+from quorate.simulation.runner.report import RecordedRun, RecordingOptions
+from quorate.simulation.runner.shrink import ShrinkProgress, shrink
 from quorate.simulation.runtime.plan import (
-    MOST_CLIENTS,
-    MOST_DURATION_S,
-    MOST_OPERATIONS_PER_S,
+    MAX_CLIENTS,
+    MAX_DURATION_S,
+    MAX_OPERATIONS_PER_S,
     Injection,
     Plan,
-    problem_of,
+    find_plan_error,
     read_plan,
     write_plan,
 )
 
-EXIT_UNWRITTEN = 2
-"""Of a wrong option, too: that of the file."""
+EXIT_WRITE_FAILED = 2
+"""An output file could not be written. This is the code for a usage error, since the path was an option."""
 EXIT_INTERRUPTED = 130
-NARROWEST, USUAL_WIDTH, WIDEST = 80, 120, 200
-"""Letters that a line of a diagram has at least, where there is no terminal, and at most."""
+MIN_WIDTH, DEFAULT_WIDTH, MAX_WIDTH = 80, 120, 200
+"""The minimum width of a diagram, its width without a terminal, and its maximum width, in characters."""
 PLAN_SUFFIX = ".plan.json"
-COUNTS = ("times", "in runs")
+COUNT_HEADERS = ("times", "in runs")
 
 ALL, NONE = "all", "none"
-SHRINK_TRIES = 200
+DEFAULT_SHRINK_RUNS = 200
 
-DRAWN_BY = ("seed", "seeds", "protocol", "service", "nodes", "clients", "rate", "duration", "faults")
-"""What a plan from a file has already decided."""
+PLAN_OPTIONS = ("seed", "seeds", "protocol", "service", "nodes", "clients", "rate", "duration", "faults")
+"""The options whose values a plan file already contains, and which therefore conflict with --plan."""
 
 EPILOG = """\b
 Examples:
-  quorate simulate                              one run, seed 0, all faults, a minute of simulated time
-  quorate simulate --seeds 1000                 a campaign on all cores; stops at the first violation
+  quorate simulate                              one run with seed 0, all faults and 60 simulated seconds
+  quorate simulate --seeds 1000                 a campaign on all cores that stops at the first violation
   quorate simulate --seeds 300 --nodes 5 --keep-going
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
   quorate simulate --faults crash,power-loss --duration 20
-  quorate simulate --seeds 20 --check-determinism   is every run the same when it is run again?
+  quorate simulate --seeds 20 --check-determinism   run each seed twice and compare
   quorate simulate --plan quorate-failure-17.plan.json
 
-\b
-Every run follows from its seed and these options, byte for byte. After a violation the run is made smaller
-as long as the same check is violated, and what is left is written to files, drawn, and can be repeated by
-one command. Ctrl-C ends a campaign and shows how far it came.
+The seed and options determine a run exactly. After a violation, the run is shrunk for as long as the same check
+still fails. Its plan, trace and diagram are then saved, and a command to reproduce it is printed. Ctrl-C stops a
+campaign and prints the results so far.
 
 \b
 Exit codes:
-  0    no check was violated, and a campaign that had to exercise everything did
-  1    a violation, or something was not exercised
-  2    wrong options, a file that is no plan, or a file that could not be written
-  130  ended by Ctrl-C
+  0    no violations, and any required coverage was reached
+  1    a violation, or missing coverage
+  2    invalid options or plan file, or a file could not be written
+  130  interrupted by Ctrl-C
 
-\b
-A campaign must exercise everything (elections, snapshots, torn writes ...) if it has all faults, 3 nodes or
-more, and 20 runs or more with 1200 simulated seconds in all; from 100 such runs on, every fault must act.
+A campaign must reach full coverage (elections, snapshots, torn writes and so on) if it has all faults, at least 3
+nodes, at least 20 runs and at least 1200 simulated seconds in total. With 100 or more such runs, every fault must
+also take effect.
 
-docs/simulation.md says what is simulated and how to read a failure.
+See docs/simulation.md for what is simulated and how to read a failure.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Laboratory:
-    """What the command needs of the simulator."""
+class SimulatorApi:
+    """The simulator functions and tables that `quorate simulate` uses, bundled so that they can be imported lazily."""
 
     run: Runner
-    draw_plan: Callable[[int, Plan], Plan]
-    """The plan of a seed, with the settings of another plan."""
+    generate_plan: Callable[[int, Plan], Plan]
+    """Generates the plan for a seed, taking all other settings from a template plan."""
     faults: Mapping[str, str]
-    """Name -> what it does, in a line."""
-    problem_of_injection: Callable[[Injection], str]
-    """Why there can be no such fault; "" where there can."""
+    """Maps each fault name to a one-line description."""
+    find_injection_error: Callable[[Injection], str]
+    """Returns the reason why a fault injection is invalid, or "" if it is valid."""
     services: tuple[str, ...]
     required_coverage: Callable[[Plan, int], tuple[str, ...]]
-    """Of campaigns of so many plans like this one."""
+    """Returns the coverage counters that a campaign must hit, given one of its plans and its number of runs."""
 
 
-def load_laboratory() -> Laboratory:
-    """Imported only here: `quorate --help` asks each command for its first line, and must not wait for whole nodes."""
+def load_simulator() -> SimulatorApi:
+    """Import the simulator.
+
+    This is done lazily, because `quorate --help` imports every command and should not load the server code.
+    """
     from quorate.simulation.faults import FAULTS
-    from quorate.simulation.faults.limits import problem_of_injection
-    from quorate.simulation.runner.run import Options, draw_plan, required_coverage, run
+    from quorate.simulation.faults.limits import find_injection_error
+    from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run
     from quorate.simulation.workloads.registry import SERVICES
 
-    def draw(seed: int, settings: Plan) -> Plan:
-        options = Options(
+    def generate(seed: int, settings: Plan) -> Plan:
+        options = PlanOptions(
             protocol=settings.protocol,
             service=settings.service,
             nodes=settings.nodes,
@@ -130,77 +132,82 @@ def load_laboratory() -> Laboratory:
             duration_s=settings.duration_s,
             faults=settings.faults,
         )
-        plan = draw_plan(seed, options)
-        # A very short run is over before some of its faults.  They have no length then, which no plan may say.
-        begun = tuple(injection for injection in plan.injections if injection.at_s < plan.duration_s)
-        return msgspec.structs.replace(plan, injections=begun)
+        plan = generate_plan(seed, options)
+        # A very short run can end before some of its faults start. Drop those, because a plan may not contain a fault
+        # with no duration.
+        injections = tuple(injection for injection in plan.injections if injection.at_s < plan.duration_s)
+        return msgspec.structs.replace(plan, injections=injections)
 
-    about = {name: fault.about for name, fault in FAULTS.items()}
-    return Laboratory(run, draw, about, problem_of_injection, tuple(SERVICES), required_coverage)
+    descriptions = {name: fault.description for name, fault in FAULTS.items()}
+    return SimulatorApi(run, generate, descriptions, find_injection_error, tuple(SERVICES), required_coverage)
 
 
 class FiniteRange(click.FloatRange):
-    """NaN is in every range, as it is neither below nor above it."""
+    """A `click.FloatRange` that also rejects NaN, which would otherwise pass every range check."""
 
     def convert(self, value: float, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = float(super().convert(value, param, ctx))
         if not math.isfinite(number):
-            self.fail(f"{value} is no number that one can count to.", param, ctx)
+            self.fail(f"{value} is not a finite number.", param, ctx)
         return number
 
 
 @click.command(epilog=EPILOG)
-@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="The first seed.")
-@click.option("--seeds", type=click.IntRange(1), default=1, show_default=True, metavar="N", help="How many seeds.")
+@click.option("--seed", type=int, metavar="N", default=0, show_default=True, help="First seed.")
+@click.option(
+    "--seeds", type=click.IntRange(1), default=1, show_default=True, metavar="N", help="Number of seeds to run."
+)
 @click.option(
     "--protocol",
     metavar="NAME",
-    help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, paxos:4+2 for quorums of 4 nodes in phase 1 and 2 in "
-    "phase 2, or one for each group, as in cluster=raft,zookeeper=zab.  "
-    "[default: zab for zookeeper, else raft; raft for the cluster's own group]",
+    help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, or paxos:4+2 for quorums of 4 in phase 1 and 2 in phase 2. "
+    "Can be set per group, as in cluster=raft,zookeeper=zab.  [default: zab for zookeeper, raft for other "
+    "services and the cluster group]",
 )
 @click.option(
     "--service",
     default="zookeeper",
     show_default=True,
     metavar="NAME",
-    help="What clients use: zookeeper, etcd, objects, or recipes (quorate.AsyncClient, on etcd's service).",
+    help="Workload: zookeeper, etcd, objects, or recipes (quorate.AsyncClient on the etcd service).",
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, MAX_MEMBERS), default=3, show_default=True, metavar="N", help="How many nodes."
+    "--nodes", type=click.IntRange(1, MAX_MEMBERS), default=3, show_default=True, metavar="N", help="Number of nodes."
 )
 @click.option(
     "--clients",
-    type=click.IntRange(1, MOST_CLIENTS),
+    type=click.IntRange(1, MAX_CLIENTS),
     default=10,
     show_default=True,
     metavar="N",
-    help="Clients at a time.",
+    help="Number of concurrent clients.",
 )
 @click.option(
     "--rate",
-    type=FiniteRange(0, MOST_OPERATIONS_PER_S, min_open=True),
+    type=FiniteRange(0, MAX_OPERATIONS_PER_S, min_open=True),
     default=100.0,
     show_default=True,
     metavar="N",
-    help="Operations per simulated second, of all clients together.",
+    help="Total operations per simulated second, over all clients.",
 )
 @click.option(
     "--duration",
-    type=FiniteRange(0, MOST_DURATION_S, min_open=True),
+    type=FiniteRange(0, MAX_DURATION_S, min_open=True),
     default=60.0,
     show_default=True,
     metavar="SECONDS",
-    help="Simulated time with faults. Healing follows it.",
+    help="Simulated seconds during which faults are injected. A recovery phase follows.",
 )
 @click.option(
-    "--faults", default=ALL, show_default=True, metavar="LIST", help="Names with commas between them, `all` or `none`."
+    "--faults", default=ALL, show_default=True, metavar="LIST", help="Comma-separated fault names, `all` or `none`."
 )
-@click.option("--list-faults", is_flag=True, help="Print the names of the faults and what each does.")
-@click.option("--jobs", type=click.IntRange(1, 1024), metavar="N", help="Processes.  [default: one for each core]")
-@click.option("--keep-going", is_flag=True, help="Run all seeds, also after a violation.")
+@click.option("--list-faults", is_flag=True, help="List the available faults and exit.")
 @click.option(
-    "--check-determinism", is_flag=True, help="Run each seed twice; a difference is a violation of determinism."
+    "--jobs", type=click.IntRange(1, 1024), metavar="N", help="Number of worker processes.  [default: one per core]"
+)
+@click.option("--keep-going", is_flag=True, help="Continue with the remaining seeds after a violation.")
+@click.option(
+    "--check-determinism", is_flag=True, help="Run each seed twice, and report any difference as a violation."
 )
 @click.option(
     "--plan",
@@ -210,30 +217,33 @@ class FiniteRange(click.FloatRange):
     help="Run a plan from a file.",
 )
 @click.option(
-    "--trace", type=click.Path(path_type=Path), metavar="FILE", help="Write the events of the one run, as JSON lines."
+    "--trace", type=click.Path(path_type=Path), metavar="FILE", help="Write the events of a single run as JSON Lines."
 )
 @click.option(
-    "--diagram", type=click.Path(path_type=Path), metavar="FILE", help="Draw the end of the one run, as HTML."
+    "--diagram",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Write an HTML diagram of the end of a single run.",
 )
 @click.option(
-    "--shrink/--no-shrink", default=None, help="Make a failing run smaller.  [default: yes, but not with --plan]"
+    "--shrink/--no-shrink", default=None, help="Minimize a failing run.  [default: shrink, except with --plan]"
 )
 @click.option(
     "--max-shrink-runs",
     type=click.IntRange(1),
-    default=SHRINK_TRIES,
+    default=DEFAULT_SHRINK_RUNS,
     show_default=True,
     metavar="N",
-    help="Runs that may be spent on it.",
+    help="Maximum number of runs to spend on shrinking.",
 )
 @click.option(
     "--output",
     type=click.Path(path_type=Path),
     default=Path(),
     metavar="DIR",
-    help="Where the files of a failure go.  [default: the current folder]",
+    help="Directory for the plan, trace and diagram of a failure.  [default: the current directory]",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print what came of it as JSON, and nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print only the results, as JSON.")
 @click.pass_context
 def simulate(
     ctx: click.Context,
@@ -258,14 +268,14 @@ def simulate(
     output: Path,
     as_json: bool,
 ) -> None:
-    """Run whole clusters under faults in simulated time, and check every history."""
-    laboratory = load_laboratory()
+    """Test simulated clusters under faults and check every history."""
+    simulator = load_simulator()
     if list_faults:
-        click.echo(render_table(["fault", "what it does"], list(laboratory.faults.items())))
+        click.echo(render_table(["fault", "description"], list(simulator.faults.items())))
         return
-    _refuse_contradictions(ctx)
+    _check_option_conflicts(ctx)
     if plan_file is not None:
-        settings = _read_plan(plan_file, laboratory)
+        settings = _read_plan(plan_file, simulator)
     else:
         settings = Plan(
             seed=seed,
@@ -275,14 +285,14 @@ def simulate(
             clients=clients,
             operations_per_s=rate,
             duration_s=duration,
-            faults=_parse_faults(faults, laboratory.faults),
+            faults=_parse_faults(faults, simulator.faults),
         )
-        if problem := _problem_of(settings, laboratory):
+        if problem := _validate_plan(settings, simulator):
             raise click.UsageError(problem)
-    _refuse_unwritable(output, plan_file, trace, diagram)
-    request = Request(
+    _check_output_paths(output, plan_file, trace, diagram)
+    options = CampaignOptions(
         seeds=range(settings.seed, settings.seed + seeds),
-        plan_of=lambda number: settings if plan_file is not None else laboratory.draw_plan(number, settings),
+        plan_for_seed=lambda number: settings if plan_file is not None else simulator.generate_plan(number, settings),
         plan_file=plan_file,
         jobs=jobs or os.cpu_count() or 1,
         keep_going=keep_going,
@@ -293,345 +303,362 @@ def simulate(
         output=output,
         as_json=as_json,
     )
-    sys.exit(Console(laboratory, request).run())
+    sys.exit(SimulateCommand(simulator, options).run())
 
 
-def _refuse_contradictions(ctx: click.Context) -> None:
+def _check_option_conflicts(ctx: click.Context) -> None:
     given = {name for name in ctx.params if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE}
     if "plan_file" in given:
-        for name in DRAWN_BY:
+        for name in PLAN_OPTIONS:
             if name in given:
-                raise click.UsageError(f"--{name} and --plan contradict each other: the plan says it already.")
+                raise click.UsageError(f"--{name} cannot be combined with --plan, which already sets it.")
     for name in ("trace", "diagram"):
         if name in given and (ctx.params["seeds"] > 1 or ctx.params["check_determinism"]):
-            raise click.UsageError(f"--{name} is of a single run: leave --seeds and --check-determinism out.")
+            raise click.UsageError(
+                f"--{name} needs a single run and cannot be combined with --seeds or --check-determinism."
+            )
     if "max_shrink_runs" in given and ctx.params["shrink"] is False:
-        raise click.UsageError("--max-shrink-runs and --no-shrink contradict each other.")
+        raise click.UsageError("--max-shrink-runs cannot be combined with --no-shrink.")
 
 
-def _refuse_unwritable(output: Path, plan: Path | None, trace: Path | None, diagram: Path | None) -> None:
-    """A long campaign must not end with its failure lost."""
-    for folder in (output, *(file.parent for file in (trace, diagram) if file is not None)):
-        if not folder.is_dir():
-            raise click.UsageError(f"{folder} is no folder. Make it first, or write elsewhere.")
-    named = [(name, file) for name, file in (("plan", plan), ("trace", trace), ("diagram", diagram)) if file]
-    for (one, file), (other, same) in combinations(named, 2):
-        if file.resolve() == same.resolve():
-            raise click.UsageError(f"--{one} and --{other} are the same file: {same}")
+def _check_output_paths(output: Path, plan: Path | None, trace: Path | None, diagram: Path | None) -> None:
+    """Check the output paths in advance, so that a long campaign cannot lose its failure to a write error."""
+    for directory in (output, *(file.parent for file in (trace, diagram) if file is not None)):
+        if not directory.is_dir():
+            raise click.UsageError(f"{directory} is not a directory. Create it first, or choose another path.")
+    paths = [(name, file) for name, file in (("plan", plan), ("trace", trace), ("diagram", diagram)) if file]
+    for (option, file), (other_option, other_file) in combinations(paths, 2):
+        if file.resolve() == other_file.resolve():
+            raise click.UsageError(f"--{option} and --{other_option} are the same file: {other_file}")
     try:
         with tempfile.TemporaryFile(dir=output):
             pass
     except OSError as error:
         raise click.UsageError(
-            f"cannot write in {output.absolute()}: {error.strerror}. Choose another --output."
+            f"cannot write to {output.absolute()}: {error.strerror}. Choose another directory with --output."
         ) from error
 
 
 def _parse_faults(text: str, known: Mapping[str, str]) -> tuple[str, ...]:
-    """In the order of `known`, so that the order in which they were typed makes no other plan."""
+    """Parse --faults. The result is in the order of `known`, so that the order of the names does not affect the
+    plan.
+    """
     if text in (ALL, NONE):
         return tuple(known) if text == ALL else ()
     names = [name.strip() for name in text.split(",")]
     for name in names:
         if name not in known:
             raise click.BadParameter(
-                f"there is no fault {name!r}. Known are: {', '.join(known)}; or `all`, or `none`.",
+                f"unknown fault {name!r}. Use `all`, `none`, or any of: {', '.join(known)}.",
                 param_hint="--faults",
             )
     return tuple(name for name in known if name in names)
 
 
-def _read_plan(file: Path, laboratory: Laboratory) -> Plan:
+def _read_plan(file: Path, simulator: SimulatorApi) -> Plan:
     try:
         plan = read_plan(file)
     except OSError as error:
         raise click.BadParameter(f"cannot read {file}: {error.strerror}", param_hint="--plan") from error
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--plan") from error
-    if problem := _problem_of(plan, laboratory):
+    if problem := _validate_plan(plan, simulator):
         raise click.BadParameter(f"{file}: {problem}", param_hint="--plan")
     return plan
 
 
-def _problem_of(plan: Plan, laboratory: Laboratory) -> str:
-    """Why this plan cannot be run here; "" where it can."""
-    if plan.service not in laboratory.services:
-        return f"service {plan.service!r} is none of: {', '.join(laboratory.services)}"
+def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
+    """Return the reason why the plan cannot be run, or "" if it is valid."""
+    if plan.service not in simulator.services:
+        return f"unknown service {plan.service!r}; expected one of: {', '.join(simulator.services)}"
     for name in plan.faults:
-        if name not in laboratory.faults:
-            return f"faults: there is no fault {name!r}; known are: {', '.join(laboratory.faults)}"
-    for place, injection in enumerate(plan.injections):
-        if problem := laboratory.problem_of_injection(injection):
-            return f"injections[{place}]: {problem}"
-    return problem_of(plan)
+        if name not in simulator.faults:
+            return f"faults: unknown fault {name!r}; expected one of: {', '.join(simulator.faults)}"
+    for index, injection in enumerate(plan.injections):
+        if problem := simulator.find_injection_error(injection):
+            return f"injections[{index}]: {problem}"
+    return find_plan_error(plan)
 
 
-# --- the call ------------------------------------------------------------------------------------
+# --- Running the command -------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
-    """What was asked for."""
+class CampaignOptions:
+    """The validated options of one `quorate simulate` invocation."""
 
     seeds: range
-    plan_of: Callable[[int], Plan]
-    """By seed."""
+    plan_for_seed: Callable[[int], Plan]
+    """Returns the plan to run for a seed."""
     plan_file: Path | None
-    """Where the only plan came from, if from a file."""
+    """The file given with --plan, if any."""
     jobs: int
     keep_going: bool
     check_determinism: bool
     trace: Path | None
     diagram: Path | None
     max_shrink_runs: int
-    """0: do not shrink."""
+    """0 disables shrinking."""
     output: Path
     as_json: bool
 
 
 @dataclass(slots=True)
-class Files:
-    """Where the record of a failure goes."""
+class FailureFiles:
+    """The paths of the plan, trace and diagram that are saved for a failing run."""
 
     plan: Path
     trace: Path
-    page: Path
+    diagram: Path
 
-    def named(self) -> Iterator[tuple[str, Path]]:
-        yield from (("plan", self.plan), ("trace", self.trace), ("diagram", self.page))
+    def items(self) -> Iterator[tuple[str, Path]]:
+        yield from (("plan", self.plan), ("trace", self.trace), ("diagram", self.diagram))
 
 
 @dataclass(slots=True)
-class Console:
-    """One call of the command."""
+class SimulateCommand:
+    """Runs a simulation campaign, prints its results, and shrinks and saves its failures."""
 
-    laboratory: Laboratory
-    request: Request
+    simulator: SimulatorApi
+    options: CampaignOptions
     progress: ProgressLine = field(default_factory=lambda: ProgressLine(sys.stderr))
-    totals: Totals = field(default_factory=Totals)
-    started: float = field(default_factory=time.monotonic)
+    totals: CampaignTotals = field(default_factory=CampaignTotals)
+    started_s: float = field(default_factory=time.monotonic)
     failures: list[dict[str, object]] = field(default_factory=list)
-    """For `--json`."""
-    unwritten: list[str] = field(default_factory=list)
-    """Why a file could not be written, of each."""
+    """The failures as they appear in the `--json` output."""
+    write_errors: list[str] = field(default_factory=list)
+    """An error message for each file that could not be written."""
 
     def run(self) -> int:
-        """The exit code."""
+        """Run the campaign, report the results and return the exit code."""
         interrupted = False
         try:
             self._run_all()
         except KeyboardInterrupt:
             interrupted = True
-        real_s = time.monotonic() - self.started
+        elapsed_s = time.monotonic() - self.started_s
         self.progress.clear()
-        missing = self._missing() if not interrupted else []
-        self._say_totals(real_s, missing, interrupted)
+        missing = self._missing_coverage() if not interrupted else []
+        self._print_totals(elapsed_s, missing, interrupted)
         if not interrupted:
             try:
-                self._explain_failures()
+                self._report_failures()
             except KeyboardInterrupt:
                 interrupted = True
                 self.progress.clear()
-                self._say("Interrupted.")
-        for problem in self.unwritten:
+                self._print("Interrupted.")
+        for problem in self.write_errors:
             click.echo(f"Error: {problem}", err=True)
-        if self.request.as_json:
-            data = report.as_data(self.totals, real_s) | {
+        if self.options.as_json:
+            data = report.totals_to_json(self.totals, elapsed_s) | {
                 "interrupted": interrupted,
                 "missing_coverage": missing,
                 "failures": self.failures,
-                "write_errors": self.unwritten,
+                "write_errors": self.write_errors,
             }
             click.echo(json.dumps(data, indent=2))
         if interrupted:
             return EXIT_INTERRUPTED
         if self.totals.failures or missing:
             return EXIT_FAILURE
-        return EXIT_UNWRITTEN if self.unwritten else 0
+        return EXIT_WRITE_FAILED if self.write_errors else 0
 
-    # --- the runs ----------------------------------------------------------------------------
+    # --- Runs --------------------------------------------------------------------------------
 
     def _run_all(self) -> None:
-        request = self.request
-        if request.trace is not None or request.diagram is not None:
-            plan = request.plan_of(request.seeds[0])
-            recorded = self._record(plan, self._command(plan), request.trace, request.diagram)
+        options = self.options
+        if options.trace is not None or options.diagram is not None:
+            plan = options.plan_for_seed(options.seeds[0])
+            recorded = self._record(plan, self._reproduce_command(plan), options.trace, options.diagram)
             self.totals.add(recorded.summary)
             return
-        summaries = campaign(
-            map(request.plan_of, request.seeds),
-            self.laboratory.run,
-            request.jobs,
-            keep_going=request.keep_going,
-            twice=request.check_determinism,
-            on_tick=lambda: self.progress.show(self._progress_text),
+        summaries = run_campaign(
+            map(options.plan_for_seed, options.seeds),
+            self.simulator.run,
+            options.jobs,
+            keep_going=options.keep_going,
+            twice=options.check_determinism,
+            on_tick=lambda: self.progress.update(self._progress_text),
         )
         with closing(summaries):
             for summary in summaries:
                 self.totals.add(summary)
                 if summary.check:
                     self.progress.clear()
-                    if request.keep_going:
+                    if options.keep_going:
                         click.echo(f"seed {summary.plan.seed}: {summary.check}", err=True)
 
     def _progress_text(self) -> str:
-        totals, real_s = self.totals, max(time.monotonic() - self.started, 0.001)
+        totals, elapsed_s = self.totals, max(time.monotonic() - self.started_s, 0.001)
         return (
-            f"{totals.runs}/{len(self.request.seeds)} seeds, {totals.simulated_s:.0f} simulated s, "
-            f"{totals.simulated_s / real_s:.1f} per s, {totals.coverage['operations'] / real_s:.0f} operations/s, "
+            f"{totals.runs}/{len(self.options.seeds)} seeds, {totals.simulated_s:.0f} simulated s, "
+            f"{totals.simulated_s / elapsed_s:.1f} per s, {totals.coverage['operations'] / elapsed_s:.0f} "
+            "operations/s, "
             f"{len(totals.failures)} violations"
         )
 
-    def _record(self, plan: Plan, command: str, trace: Path | None, page: Path | None) -> Recorded:
-        width = min(WIDEST, max(NARROWEST, shutil.get_terminal_size((USUAL_WIDTH, 24)).columns))
-        recording = Recording(plan, command, width, trace, page, ascii_only=not _can_show_boxes(sys.stdout))
-        with Workers(1, partial(report.record, self.laboratory.run)) as workers:
-            workers.begin(0, recording, 3 * time_limit_s(plan))
-            while not (ended := workers.wait(REWRITE_S)):
-                self.progress.show(lambda: f"recording seed {plan.seed} ...")
+    def _record(self, plan: Plan, command: str, trace: Path | None, diagram: Path | None) -> RecordedRun:
+        """Run `plan` in a worker process with tracing enabled, and write the trace and diagram if requested."""
+        width = min(MAX_WIDTH, max(MIN_WIDTH, shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns))
+        recording = RecordingOptions(plan, command, width, trace, diagram, ascii_only=not _supports_unicode(sys.stdout))
+        with ProcessPool(1, partial(report.record_run, self.simulator.run)) as workers:
+            workers.submit(0, recording, 3 * time_limit_s(plan))
+            while not (finished := workers.wait(REDRAW_INTERVAL_S)):
+                self.progress.update(lambda: f"recording seed {plan.seed} ...")
         self.progress.clear()
-        _, _, result = ended[0]
-        if isinstance(result, Lost):
-            return Recorded(Summary(plan, result.why, result.text), "")
-        self.unwritten += result.unwritten
+        _, _, result = finished[0]
+        if isinstance(result, TaskFailure):
+            return RecordedRun(Summary(plan, result.reason, result.text), "")
+        self.write_errors += result.write_errors
         return result
 
-    # --- what came of them -------------------------------------------------------------------
+    # --- Reporting ---------------------------------------------------------------------------
 
-    def _missing(self) -> list[str]:
-        """What the campaign had to exercise and did not."""
-        seeds, totals = self.request.seeds, self.totals
-        if len(seeds) < COVERAGE_RUNS or totals.runs < len(seeds):
+    def _missing_coverage(self) -> list[str]:
+        """Return the required coverage that the campaign missed. Small or incomplete campaigns have no requirements."""
+        seeds, totals = self.options.seeds, self.totals
+        if len(seeds) < COVERAGE_MIN_RUNS or totals.runs < len(seeds):
             return []
-        first = self.request.plan_of(seeds[0])
-        is_small = first.nodes < COVERAGE_NODES or len(seeds) * first.duration_s < COVERAGE_S
-        if is_small or set(first.faults) != set(self.laboratory.faults):
+        first = self.options.plan_for_seed(seeds[0])
+        is_small = first.nodes < COVERAGE_MIN_NODES or len(seeds) * first.duration_s < COVERAGE_MIN_SIMULATED_S
+        if is_small or set(first.faults) != set(self.simulator.faults):
             return []
-        every_fault = [f"fault {name}" for name in totals.missing(self.laboratory.faults)]
-        missing = totals.missing(self.laboratory.required_coverage(first, len(seeds)))
-        return missing + (every_fault if len(seeds) >= EVERY_FAULT_RUNS else [])
+        missing_faults = [f"fault {name}" for name in totals.missing_coverage(self.simulator.faults)]
+        missing = totals.missing_coverage(self.simulator.required_coverage(first, len(seeds)))
+        return missing + (missing_faults if len(seeds) >= FULL_COVERAGE_MIN_RUNS else [])
 
-    def _say_totals(self, real_s: float, missing: Sequence[str], interrupted: bool) -> None:
+    def _print_totals(self, elapsed_s: float, missing: Sequence[str], interrupted: bool) -> None:
         totals = self.totals
         if totals.coverage:
             others = [name for name in totals.coverage if name not in totals.faults]
-            for head, names in (("exercised", others), ("fault", list(totals.faults))):
+            for header, names in (("exercised", others), ("fault", list(totals.faults))):
                 if names:
                     rows = report.coverage_rows(totals, names)
-                    self._say(render_table([head, *COUNTS], rows, right=frozenset(COUNTS)) + "\n")
+                    self._print(
+                        render_table([header, *COUNT_HEADERS], rows, right_aligned=frozenset(COUNT_HEADERS)) + "\n"
+                    )
         if interrupted:
-            self._say(f"Interrupted after {totals.runs} of {len(self.request.seeds)} runs.")
-        self._say(report.render_totals(totals, real_s))
+            self._print(f"Interrupted after {totals.runs} of {len(self.options.seeds)} runs.")
+        self._print(report.render_totals(totals, elapsed_s))
         if missing:
-            self._say("\n" + report.render_missing(missing, totals.runs))
+            self._print("\n" + report.render_missing_coverage(missing, totals.runs))
         if len(totals.failures) > 1:
             rows = report.failure_rows(failed for _, failed in sorted(totals.failures.items()))
-            self._say("\n" + render_table(["seed", "check", "at s", "seen"], rows, right=frozenset({"seed", "at s"})))
+            self._print(
+                "\n" + render_table(["seed", "check", "at s", "seen"], rows, right_aligned=frozenset({"seed", "at s"}))
+            )
 
-    def _explain_failures(self) -> None:
-        """The first failure; with --keep-going, the first of each check."""
-        told = {}
+    def _report_failures(self) -> None:
+        """Report the first failure or, with --keep-going, the first failure of each check."""
+        failure_data = {}
         for seed, failed in sorted(self.totals.failures.items()):
-            told[seed] = report.failure_as_data(failed, self._command(failed.plan, failed.check))
-            self.failures.append(told[seed])
+            failure_data[seed] = report.failure_to_json(failed, self._reproduce_command(failed.plan, failed.check))
+            self.failures.append(failure_data[seed])
         first = self.totals.first_failures()
-        for failed in first if self.request.keep_going else first[:1]:
-            self._explain(failed, told[failed.plan.seed])
+        for failed in first if self.options.keep_going else first[:1]:
+            self._report_failure(failed, failure_data[failed.plan.seed])
 
-    def _explain(self, failed: Summary, told: dict[str, object]) -> None:
-        request = self.request
-        self._say("\n" + report.render_violation(failed, self._command(failed.plan, failed.check)))
-        if failed.check in (HANG, DETERMINISM):
-            self._say(f"A violation of {failed.check} is neither shrunk nor drawn: no run of it can be relied on.")
+    def _report_failure(self, failed: Summary, failure_data: dict[str, object]) -> None:
+        options = self.options
+        self._print("\n" + report.render_violation(failed, self._reproduce_command(failed.plan, failed.check)))
+        if failed.check in (HANG, DETERMINISM_CHECK):
+            self._print(
+                f"A {failed.check} violation is not shrunk or recorded, because it cannot be reproduced reliably."
+            )
             return
-        progress = Progress(failed, request.max_shrink_runs)
-        is_copy = request.plan_file is not None and not request.max_shrink_runs
-        files = _files(request.plan_file) if is_copy and request.plan_file else _files_of_seed(request, failed)
+        progress = ShrinkProgress(failed, options.max_shrink_runs)
+        reuses_plan_file = options.plan_file is not None and not options.max_shrink_runs
+        files = (
+            _files_for_plan(options.plan_file)
+            if reuses_plan_file and options.plan_file
+            else _files_for_seed(options, failed)
+        )
         try:
-            if request.max_shrink_runs:
+            if options.max_shrink_runs:
                 self._shrink(progress)
         finally:
-            # Also where Ctrl-C ends the shrinking: what was found so far is worth having.
-            if not is_copy:
-                self._say_shrunk(failed, progress)
+            # Save the smallest plan found so far, even if Ctrl-C interrupts the shrinking.
+            if not reuses_plan_file:
+                self._print_shrink_result(failed, progress)
                 self._write_plan(progress.smallest.plan, files.plan)
-        told |= {"shrink_runs": progress.tries, "shrunk_size": report.describe_size(progress.smallest.plan)}
-        self._draw(progress.smallest, files)
-        told |= {name: str(file) for name, file in files.named() if file.exists()}
-        told["reproduce_shrunk_command"] = report.command_of_file(files.plan)
+        failure_data |= {"shrink_runs": progress.tries, "shrunk_size": report.describe_size(progress.smallest.plan)}
+        self._record_failure(progress.smallest, files)
+        failure_data |= {name: str(file) for name, file in files.items() if file.exists()}
+        failure_data["reproduce_shrunk_command"] = report.command_for_plan_file(files.plan)
 
-    def _shrink(self, progress: Progress) -> None:
+    def _shrink(self, progress: ShrinkProgress) -> None:
         def text() -> str:
             plan = progress.smallest.plan
-            return f"shrinking: {progress.tries} of {progress.max_tries} tries; left: {report.describe_size(plan)}"
+            return (
+                f"shrinking: {progress.tries} of {progress.max_tries} runs; current size: {report.describe_size(plan)}"
+            )
 
-        self._say(f"Shrinking, by {progress.max_tries} runs at most ...")
+        self._print(f"Shrinking with at most {progress.max_tries} runs ...")
         try:
-            shrink(progress, self.laboratory.run, self.request.jobs, on_tick=lambda: self.progress.show(text))
+            shrink(progress, self.simulator.run, self.options.jobs, on_tick=lambda: self.progress.update(text))
         finally:
             self.progress.clear()
 
-    def _say_shrunk(self, failed: Summary, progress: Progress) -> None:
+    def _print_shrink_result(self, failed: Summary, progress: ShrinkProgress) -> None:
         before, after = failed.plan, progress.smallest.plan
         if after == before:
-            self._say(f"Nothing could be taken from it: {report.describe_size(before)}." if progress.tries else "")
+            self._print(f"Could not shrink the run: {report.describe_size(before)}." if progress.tries else "")
             return
-        self._say(f"Shrunk by {progress.tries} runs:")
-        self._say(f"  from     {report.describe_size(before)}\n  to       {report.describe_size(after)}")
+        self._print(f"Shrunk in {progress.tries} runs:")
+        self._print(f"  from     {report.describe_size(before)}\n  to       {report.describe_size(after)}")
         for injection in after.injections:
-            self._say(f"             {report.describe_injection(injection)}")
+            self._print(f"             {report.describe_injection(injection)}")
         if progress.smallest.text != failed.text:
-            self._say(report.render_seen(progress.smallest.text))
+            self._print(report.render_shrunk_message(progress.smallest.text))
 
-    def _draw(self, smallest: Summary, files: Files) -> None:
-        command = report.command_of_file(files.plan)
-        recorded = self._record(smallest.plan, command, files.trace, files.page)
+    def _record_failure(self, smallest: Summary, files: FailureFiles) -> None:
+        command = report.command_for_plan_file(files.plan)
+        recorded = self._record(smallest.plan, command, files.trace, files.diagram)
         if recorded.summary.check != smallest.check or recorded.summary.digest != smallest.digest:
-            self._say(
-                "WARNING: the recorded run was not the same as the run before it "
-                f"({recorded.summary.check or 'no violation'}, digest {recorded.summary.digest[:16]} "
-                f"instead of {smallest.digest[:16]}). The simulation is not deterministic; "
-                "--check-determinism finds out more."
+            self._print(
+                f"WARNING: the recorded run differs from the original ({recorded.summary.check or 'no violation'}, "
+                f"digest {recorded.summary.digest[:16]} instead of {smallest.digest[:16]}). The simulation is not "
+                "deterministic; investigate with --check-determinism."
             )
         if recorded.diagram:
-            self._say(f"\nThe last relevant events:\n\n{recorded.diagram}\n")
-        for name, file in files.named():
-            if name != "plan" and not any(str(file) in problem for problem in self.unwritten):
-                self._say_file(name, file)
-        self._say(f"  repeat   {command}")
+            self._print(f"\nThe last relevant events:\n\n{recorded.diagram}\n")
+        for name, file in files.items():
+            if name != "plan" and not any(str(file) in problem for problem in self.write_errors):
+                self._print_file(name, file)
+        self._print(f"  repeat   {command}")
 
     def _write_plan(self, plan: Plan, file: Path) -> None:
         try:
             write_plan(plan, file)
         except OSError as error:
-            self.unwritten.append(f"cannot write {file}: {error.strerror}")
+            self.write_errors.append(f"cannot write {file}: {error.strerror}")
         else:
-            self._say_file("plan", file)
+            self._print_file("plan", file)
 
-    def _say_file(self, name: str, file: Path) -> None:
-        self._say(f"  {name:<8} {file}")
+    def _print_file(self, name: str, file: Path) -> None:
+        self._print(f"  {name:<8} {file}")
 
-    def _command(self, plan: Plan, check: str = "") -> str:
-        if self.request.plan_file is not None:
-            command = report.command_of_file(self.request.plan_file)
+    def _reproduce_command(self, plan: Plan, check: str = "") -> str:
+        if self.options.plan_file is not None:
+            command = report.command_for_plan_file(self.options.plan_file)
         else:
-            command = report.command_of(plan, tuple(self.laboratory.faults))
-        return f"{command} --check-determinism" if check == DETERMINISM else command
+            command = report.command_for_seed(plan, tuple(self.simulator.faults))
+        return f"{command} --check-determinism" if check == DETERMINISM_CHECK else command
 
-    def _say(self, text: str) -> None:
-        if text and not self.request.as_json:
+    def _print(self, text: str) -> None:
+        if text and not self.options.as_json:
             click.echo(text)
 
 
-def _files_of_seed(request: Request, failed: Summary) -> Files:
-    return _files(request.output / f"quorate-failure-{failed.plan.seed}{PLAN_SUFFIX}")
+def _files_for_seed(options: CampaignOptions, failed: Summary) -> FailureFiles:
+    return _files_for_plan(options.output / f"quorate-failure-{failed.plan.seed}{PLAN_SUFFIX}")
 
 
-def _files(plan: Path) -> Files:
+def _files_for_plan(plan: Path) -> FailureFiles:
     stem = plan.name.removesuffix(PLAN_SUFFIX)
-    return Files(plan, plan.with_name(f"{stem}.trace.jsonl"), plan.with_name(f"{stem}.html"))
+    return FailureFiles(plan, plan.with_name(f"{stem}.trace.jsonl"), plan.with_name(f"{stem}.html"))
 
 
-def _can_show_boxes(stream: TextIO) -> bool:
-    """Whether lines and arrows can be printed there."""
+def _supports_unicode(stream: TextIO) -> bool:
+    """Return whether the stream can print box-drawing characters and arrows."""
     return (stream.encoding or "").lower().replace("-", "") == "utf8"

@@ -1,4 +1,4 @@
-"""`quorate certs`: certificates for those who have no authority of their own."""
+"""`quorate certs`: creates a certificate authority and issues certificates, for users without their own PKI."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from click.decorators import FC
 
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.tables import render_table
-from quorate.security.ca import AUTHORITY, Authority, CertificateError, Issued, listed
-from quorate.security.certificate_identity import KINDS, RENEWAL_S, Kind
+from quorate.security.ca import CA_FILE_STEM, CertificateAuthority, CertificateError, CertificateInfo, list_certificates
+from quorate.security.certificate_identity import EXPIRY_WARNING_S, IDENTITY_KINDS, IdentityKind
 
-FOLDER = Path("quorate-certs")
-AUTHORITY_DAYS = 3650
-NODE_DAYS = 365
-PERSON_DAYS = 90
+DEFAULT_CERTS_DIR = Path("quorate-certs")
+CA_VALIDITY_DAYS = 3650
+NODE_VALIDITY_DAYS = 365
+USER_VALIDITY_DAYS = 90
 
 EPILOG = """\b
-From nothing to certificates for three nodes and a client:
+Create a CA and certificates for three nodes and a client:
   quorate certs authority production
   quorate certs node 0 db1.example 10.0.0.1
   quorate certs node 1 db2.example 10.0.0.2
   quorate certs node 2 db3.example 10.0.0.3
   quorate certs client ann
-\b
-Each node gets ca.pem and its own two files; a client gets ca.pem and its own two. ca.key stays here,
-or better on a machine without a network: whoever has it can be anybody.
+
+Give each node and client ca.pem and its own certificate and key. Do not distribute ca.key, and preferably keep it
+offline: anyone who has it can impersonate any node or user.
 """
 
-folder_option = click.option(
+directory_option = click.option(
     "--folder",
     type=click.Path(path_type=Path, file_okay=False),
-    default=FOLDER,
+    default=DEFAULT_CERTS_DIR,
     show_default=True,
     metavar="DIR",
-    help="Where the certificates are.",
+    help="Directory that contains the certificates.",
 )
 
 
@@ -49,99 +49,114 @@ def days_option(default: int) -> Callable[[FC], FC]:
         metavar="N",
         default=default,
         show_default=True,
-        help="How long it is valid.",
+        help="Validity period in days.",
     )
 
 
 @click.group(epilog=EPILOG)
 def certs() -> None:
-    """Make certificates for nodes, clients and operators."""
+    """Create certificates for nodes, clients and operators."""
 
 
 @certs.command()
 @click.argument("cluster")
-@folder_option
-@days_option(AUTHORITY_DAYS)
+@directory_option
+@days_option(CA_VALIDITY_DAYS)
 def authority(cluster: str, folder: Path, days: int) -> None:
-    """Make the certificate authority of CLUSTER, the name in its nodes' settings."""
-    with _explained(folder):
-        Authority.create(folder, cluster, days)
-    click.echo(f"{folder / AUTHORITY}.pem  for every node and client")
-    click.echo(f"{folder / AUTHORITY}.key  keep it secret: it signs certificates")
+    """Create the certificate authority for a cluster.
+
+    CLUSTER is the cluster name in the nodes' configuration.
+    """
+    with _translate_errors(folder):
+        CertificateAuthority.create(folder, cluster, days)
+    click.echo(f"{folder / CA_FILE_STEM}.pem  copy this to every node and client")
+    click.echo(f"{folder / CA_FILE_STEM}.key  keep this secret: it signs certificates")
 
 
 @certs.command()
 @click.argument("node_id", metavar="NODE", type=click.IntRange(0))
 @click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
-@folder_option
-@days_option(NODE_DAYS)
+@directory_option
+@days_option(NODE_VALIDITY_DAYS)
 def node(node_id: int, hosts: tuple[str, ...], folder: Path, days: int) -> None:
-    """Make the certificate of a node. NODE is its id, each HOST a name or address where others reach it.
+    """Issue a node certificate.
 
-    Run it again to renew the certificate, or to change its hosts.
+    NODE is the node ID, and each HOST is a host name or IP address of the node. Run the command again to renew the
+    certificate or change its hosts.
     """
     _issue(folder, "node", str(node_id), hosts, days)
 
 
 @certs.command()
 @click.argument("name")
-@folder_option
-@days_option(PERSON_DAYS)
+@directory_option
+@days_option(USER_VALIDITY_DAYS)
 def client(name: str, folder: Path, days: int) -> None:
-    """Make the certificate of a client. To etcd's API, NAME is the user."""
+    """Issue a client certificate.
+
+    NAME is the user name in the etcd API.
+    """
     _issue(folder, "client", name, (), days)
 
 
 @certs.command()
 @click.argument("name")
-@click.option("--observer", is_flag=True, help="May look, and change nothing.")
-@folder_option
-@days_option(PERSON_DAYS)
+@click.option("--observer", is_flag=True, help="Grant read-only access.")
+@directory_option
+@days_option(USER_VALIDITY_DAYS)
 def operator(name: str, observer: bool, folder: Path, days: int) -> None:
-    """Make the certificate of somebody who runs the cluster."""
+    """Issue a certificate for a cluster operator."""
     _issue(folder, "observer" if observer else "operator", name, (), days)
 
 
 @certs.command("list")
-@folder_option
+@directory_option
 def list_(folder: Path) -> None:
-    """Show the certificates of a folder, and when they end."""
-    with _explained(folder):
-        issued = listed(folder)
-    if not issued:
-        raise CommandError(f"{folder} holds no certificates. `quorate certs authority NAME` makes the first.")
+    """List certificates and their expiry dates."""
+    with _translate_errors(folder):
+        certificates = list_certificates(folder)
+    if not certificates:
+        raise CommandError(f"{folder} contains no certificates. Start with `quorate certs authority NAME`.")
     now = datetime.datetime.now(datetime.UTC)
-    rows = [[each.path.name, _holder(each), ", ".join(each.hosts) or "-", _end(each, now)] for each in issued]
+    rows = [
+        [
+            certificate.path.name,
+            _format_subject(certificate),
+            ", ".join(certificate.hosts) or "-",
+            _format_expiry(certificate, now),
+        ]
+        for certificate in certificates
+    ]
     click.echo(render_table(["file", "for", "hosts", "valid until"], rows))
 
 
-def _issue(folder: Path, kind: Kind, name: str, hosts: tuple[str, ...], days: int) -> None:
-    assert kind in KINDS
-    with _explained(folder):
-        path = Authority.open(folder).issue(kind, name, hosts, days)
+def _issue(directory: Path, kind: IdentityKind, name: str, hosts: tuple[str, ...], days: int) -> None:
+    assert kind in IDENTITY_KINDS
+    with _translate_errors(directory):
+        path = CertificateAuthority.open(directory).issue(kind, name, hosts, days)
     click.echo(f"{path}\n{path.with_suffix('.key')}")
 
 
-def _holder(issued: Issued) -> str:
-    if issued.holder is None:
-        return "the authority" if issued.path.stem == AUTHORITY else "-"
-    return f"{issued.holder.kind} {issued.holder.name}"
+def _format_subject(certificate: CertificateInfo) -> str:
+    if certificate.identity is None:
+        return "the authority" if certificate.path.stem == CA_FILE_STEM else "-"
+    return f"{certificate.identity.kind} {certificate.identity.name}"
 
 
-def _end(issued: Issued, now: datetime.datetime) -> str:
-    day = f"{issued.not_after:%Y-%m-%d}"
-    if issued.not_after <= now:
+def _format_expiry(certificate: CertificateInfo, now: datetime.datetime) -> str:
+    day = f"{certificate.not_after:%Y-%m-%d}"
+    if certificate.not_after <= now:
         return f"{day}, EXPIRED"
-    return f"{day}, soon" if issued.not_after - now < datetime.timedelta(seconds=RENEWAL_S) else day
+    return f"{day}, expires soon" if certificate.not_after - now < datetime.timedelta(seconds=EXPIRY_WARNING_S) else day
 
 
 @contextmanager
-def _explained(folder: Path) -> Iterator[None]:
+def _translate_errors(directory: Path) -> Iterator[None]:
     try:
         yield
     except CertificateError as error:
         raise CommandError(str(error)) from error
     except FileNotFoundError as error:
         raise CommandError(
-            f"{error.filename} is not there. `quorate certs authority NAME --folder {folder}` makes an authority."
+            f"{error.filename} does not exist. Create a CA with `quorate certs authority NAME --folder {directory}`."
         ) from error

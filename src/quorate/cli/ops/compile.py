@@ -1,4 +1,4 @@
-"""`quorate compile`: translate the busiest modules to machine code."""
+"""`quorate compile`: compiles the performance-critical modules to machine code with mypyc."""
 
 from __future__ import annotations
 
@@ -6,47 +6,49 @@ import time
 
 import click
 
-from quorate.cli.common.errors import CommandError, Unavailable
-from quorate.compilation.build import CannotCompile, MissingTools, build
-from quorate.compilation.finder import State, state
+from quorate.cli.common.errors import CommandError, UnavailableError
+from quorate.compilation.build import CompilationError, MissingToolsError, build
+from quorate.compilation.finder import BuildState, build_state
 
 EPILOG = """\b
 Examples:
-  quorate compile            takes about half a minute; does nothing where it is done already
-  quorate compile --check    what will nodes run?
+  quorate compile            takes about 30 seconds; does nothing if the build is up to date
+  quorate compile --check    show whether nodes will use compiled modules
 
-Needs a C compiler, Python's header files, and mypy:  pip install 'mypy[mypyc]>=2.0'
+\b
+Requires a C compiler, the Python headers and mypy:
+  pip install 'mypy[mypyc]>=2.0'
 
-Nodes use it from their next start on. After a change of the source they run that as it is, until it
-is compiled again.
+Nodes use the compiled modules from their next start. If the source changes, they run the Python source until you
+compile again.
 
 \b
 Exit codes:
-  0   nodes run compiled modules
-  1   they run the source
-  69  they run the source, because something has to be installed first
+  0   nodes will run compiled modules
+  1   nodes will run the Python source
+  69  nodes will run the Python source, because a build tool is missing
 """
 
 
-SLOWER = "Nodes run the source as it is: slower, and as good."
+FALLBACK_NOTICE = "Nodes will run the Python source, which is slower but behaves the same."
 
 
 @click.command("compile", epilog=EPILOG)
-@click.option("--check", is_flag=True, help="Change nothing, only say what nodes run.")
+@click.option("--check", is_flag=True, help="Only report whether nodes will use compiled modules.")
 def compile_(check: bool) -> None:
-    """Translate the busiest modules to machine code: nodes then do about half as much again."""
-    found = state()
+    """Compile hot modules for about 50% more throughput."""
+    state = build_state()
     if check:
-        click.echo(f"nodes run {found.value}")
-        raise SystemExit(found is not State.CURRENT)
-    if found is State.CURRENT:
+        click.echo(f"nodes run {state.value}")
+        raise SystemExit(state is not BuildState.CURRENT)
+    if state is BuildState.CURRENT:
         return
-    click.echo("Compiling the busiest modules, about half a minute ...")
-    began_s = time.monotonic()
+    click.echo("Compiling the performance-critical modules, which takes about 30 seconds ...")
+    started_s = time.monotonic()
     try:
         build()
-    except MissingTools as error:
-        raise Unavailable(f"{error}\n{SLOWER}") from error
-    except (CannotCompile, OSError) as error:
-        raise CommandError(f"{error}\n{SLOWER}") from error
-    click.echo(f"Compiled in {time.monotonic() - began_s:.0f} s.")
+    except MissingToolsError as error:
+        raise UnavailableError(f"{error}\n{FALLBACK_NOTICE}") from error
+    except (CompilationError, OSError) as error:
+        raise CommandError(f"{error}\n{FALLBACK_NOTICE}") from error
+    click.echo(f"Compiled in {time.monotonic() - started_s:.0f} s.")

@@ -1,7 +1,7 @@
 """Builds the configuration files that `member add`, `member replace`, `snapshot restore` and `recover` print.
 
-Operators paste these files, so an omitted setting silently falls back to a default, and most defaults are open.  A new
-node's configuration is therefore a copy of an existing node's, with only the node-specific settings changed.
+Operators paste these files, so an omitted setting silently falls back to a default, and most defaults are permissive. A
+new node's configuration is therefore a copy of an existing node's, with only the node-specific settings changed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any, TypeAlias
 
-from quorate.cli.common.errors import WrongConfiguration
+from quorate.cli.common.errors import InvalidConfigError
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, load_config
 from quorate.node.config.reader import toml_value
@@ -25,15 +25,15 @@ from quorate.node.config.security import is_loopback
 Settings: TypeAlias = Mapping[str, Any]
 """A configuration in the shape of the parsed TOML file."""
 
-CLASSES = "CLASSES.py"
-"""Stands for the file that the operator passes to `quorate serve`."""
-_PORTS = range(1024, 65536)
+CLASSES_PLACEHOLDER = "CLASSES.py"
+"""A placeholder for the file that the operator passes to `quorate serve`."""
+_UNPRIVILEGED_PORTS = range(1024, 65536)
 _COMMENT_COLUMN = 30
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """The settings of a new node that do not come from the template."""
+    """The node-specific settings of a new node, which are not copied from the template configuration."""
 
     cluster: str
     node: int
@@ -53,11 +53,11 @@ def read_template(file: Path, node: int | None, *, override_node: bool = False) 
 
     Args:
         file: The configuration file.
-        node: The node's id, for a file that leaves it to the command line.
-        override_node: Use `node` even if the file has an id.
+        node: The node's ID, for a file that leaves it to the command line.
+        override_node: Use `node` even if the file has an ID.
 
     Raises:
-        WrongConfiguration: The file cannot be read or is invalid.
+        InvalidConfigError: The file cannot be read or is invalid.
     """
     overrides: dict[str, SettingValue] = {}
     with suppress(OSError, ValueError, TypeError):  # `load_config` reports these.
@@ -67,17 +67,17 @@ def read_template(file: Path, node: int | None, *, override_node: bool = False) 
         # `quorate serve` takes the services and the code from its command line.
         if "objects" in settings.get("services", ()) or "objects" in settings.get("listen", ()):
             overrides |= {} if "services" in settings else {"services": "objects"}
-            overrides |= {} if "code" in settings.get("objects", ()) else {"objects.code": CLASSES}
+            overrides |= {} if "code" in settings.get("objects", ()) else {"objects.code": CLASSES_PLACEHOLDER}
     try:
         return load_config(file, overrides)
     except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
+        raise InvalidConfigError(str(error)) from error
 
 
 def default_template(spec: NodeSpec) -> Settings:
-    """Return a template for the case that no existing configuration is known.
+    """Return a template to use when no existing configuration is known.
 
-    A node on a loopback address serves only its own machine.  Any other node serves the network, and requires TLS and
+    A node on a loopback address serves only its own machine. Any other node serves the network, and requires TLS and
     client certificates.
     """
     template: dict[str, Any] = {"node": spec.node, "members": {str(spec.node): str(spec.peer)}, "listen": {}}
@@ -85,8 +85,8 @@ def default_template(spec: NodeSpec) -> Settings:
         wildcard, defaults = "::" if ":" in spec.peer.host else "0.0.0.0", ListenConfig(spec.peer)
         for name in ("admin", *spec.services):
             template["listen"][name] = str(Address(wildcard, getattr(defaults, name).port))
-        own = f"node-{spec.node}"
-        template["tls"] = {"cert": f"{own}.pem", "key": f"{own}.key", "ca": "ca.pem", "client_ca": "ca.pem"}
+        file_stem = f"node-{spec.node}"
+        template["tls"] = {"cert": f"{file_stem}.pem", "key": f"{file_stem}.key", "ca": "ca.pem", "client_ca": "ca.pem"}
     return template
 
 
@@ -96,7 +96,7 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
     Args:
         spec: The settings that identify the new node.
         template: The configuration of an existing node, from which all other settings are copied.
-        in_use: Addresses on which running nodes listen.  The new node gets other ports if it shares their machine.
+        in_use: Addresses on which running nodes listen. The new node gets other ports if it shares their machine.
     """
     old_node: int = template["node"]
     old_peer = parse_address(template["members"][str(old_node)])
@@ -108,19 +108,19 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
         "services": list(spec.services),
         "join": True,
         "members": {str(node): str(address) for node, address in sorted(spec.members.items())},
-        "listen": _listeners(spec, template["listen"], old_peer, in_use),
+        "listen": _listen_section(spec, template["listen"], old_peer, in_use),
     }
     settings |= {name: copy.deepcopy(value) for name, value in template.items() if name not in settings}
     if spec.node != old_node:
         settings.pop("name", None)
-        _rename_files(settings, old_node, spec.node, shares_files=_same_machine(old_peer, spec.peer))
+        _rename_files(settings, old_node, spec.node, shares_files=_is_same_machine(old_peer, spec.peer))
     if "objects" not in spec.services:
         settings.pop("objects", None)
-    elif PurePath(settings.get("objects", {}).get("code", "")).name == CLASSES:
+    elif PurePath(settings.get("objects", {}).get("code", "")).name == CLASSES_PLACEHOLDER:
         del settings["objects"]["code"]
     comments = {
         "secret_file": "the same file as on the other nodes",
-        "cert": f"this node's own: quorate certs node {spec.node} {spec.peer.host}",
+        "cert": f"create with: quorate certs node {spec.node} {spec.peer.host}",
     }
     return "\n".join(f"  {line}" for line in _toml_lines(settings, comments))
 
@@ -129,31 +129,36 @@ def start_command(services: Collection[str], template: Settings) -> str:
     """Return the command that starts a node whose configuration is in FILE."""
     if "objects" not in services:
         return "quorate node --config FILE"
-    code = template.get("objects", {}).get("code", CLASSES)
-    return f"quorate serve {CLASSES if PurePath(code).name == CLASSES else shlex.quote(code)} --config FILE"
+    code = template.get("objects", {}).get("code", CLASSES_PLACEHOLDER)
+    return (
+        f"quorate serve {CLASSES_PLACEHOLDER if PurePath(code).name == CLASSES_PLACEHOLDER else shlex.quote(code)} "
+        "--config FILE"
+    )
 
 
 def listening_addresses(settings: Settings) -> list[Address]:
     """Return the addresses on which a node listens, with its peer host in place of a wildcard."""
-    own = parse_address(settings["members"][str(settings["node"])])
+    peer = parse_address(settings["members"][str(settings["node"])])
     addresses = map(parse_address, settings["listen"].values())
-    return [Address(own.host, address.port) if address.host in WILDCARD_HOSTS else address for address in addresses]
+    return [Address(peer.host, address.port) if address.host in WILDCARD_HOSTS else address for address in addresses]
 
 
-def _same_machine(one: Address, other: Address) -> bool:
-    return one.host == other.host or (is_loopback(one.host) and is_loopback(other.host))
+def _is_same_machine(first: Address, second: Address) -> bool:
+    return first.host == second.host or (is_loopback(first.host) and is_loopback(second.host))
 
 
-def _listeners(spec: NodeSpec, old: Mapping[str, str], old_peer: Address, in_use: Collection[Address]) -> Settings:
-    """Return `[listen]`: each listener is reachable from the same places as the template's."""
+def _listen_section(
+    spec: NodeSpec, template_listen: Mapping[str, str], old_peer: Address, in_use: Collection[Address]
+) -> Settings:
+    """Return the `[listen]` section, in which each listener is reachable from the same hosts as in the template."""
     peer, defaults = spec.peer, ListenConfig(old_peer)
-    taken = {address.port for address in in_use if _same_machine(address, peer)}
-    # Nodes that share a machine keep the same distance between all their ports, as those of `quorate up` do.
-    shift = peer.port - old_peer.port if taken else 0
-    taken.add(peer.port)
+    used_ports = {address.port for address in in_use if _is_same_machine(address, peer)}
+    # Nodes that share a machine shift all their ports by the same offset, as those of `quorate up` do.
+    port_offset = peer.port - old_peer.port if used_ports else 0
+    used_ports.add(peer.port)
     listen = {}
     for name in ("peer", "admin", *spec.services):
-        address: Address = parse_address(old[name]) if name in old else getattr(defaults, name)
+        address: Address = parse_address(template_listen[name]) if name in template_listen else getattr(defaults, name)
         is_portable = address.host in WILDCARD_HOSTS or (is_loopback(address.host) and address.host != old_peer.host)
         stays_local = is_loopback(address.host) and not is_loopback(peer.host)
         host = address.host if is_portable or stays_local or peer.host == old_peer.host else peer.host
@@ -161,31 +166,31 @@ def _listeners(spec: NodeSpec, old: Mapping[str, str], old_peer: Address, in_use
             if address.host in WILDCARD_HOSTS:
                 listen[name] = str(Address(host, peer.port))
             continue
-        port = address.port + shift if address.port + shift in _PORTS else address.port
-        while port in taken:
-            port = port + 1 if port + 1 in _PORTS else _PORTS.start
-        taken.add(port)
+        port = address.port + port_offset if address.port + port_offset in _UNPRIVILEGED_PORTS else address.port
+        while port in used_ports:
+            port = port + 1 if port + 1 in _UNPRIVILEGED_PORTS else _UNPRIVILEGED_PORTS.start
+        used_ports.add(port)
         listen[name] = str(Address(host, port))
     return listen
 
 
 def _rename_files(settings: dict[str, Any], old_node: int, node: int, *, shares_files: bool) -> None:
-    """Give the new node its own certificate, key and audit log.  Files that all nodes share keep their paths."""
+    """Give the new node its own certificate, key and audit log. Files that all nodes share keep their paths."""
 
-    def renamed(path: str) -> str:
+    def rename(path: str) -> str:
         return re.sub(rf"(?<![A-Za-z])(node[-_]?){old_node}(?![0-9])", rf"\g<1>{node}", path)
 
     tls = settings.get("tls", {})
     # Peers identify a node by this certificate, so two nodes on one machine can never use the same file.
-    identity = {tls.get("peer", {}).get(name, tls.get(name)) for name in ("cert", "key")}
+    identity_files = {tls.get("peer", {}).get(name, tls.get(name)) for name in ("cert", "key")}
     for section in (tls, *(value for value in tls.values() if isinstance(value, dict))):
         for name in section.keys() & {"cert", "key"}:
             path = PurePath(section[name])
-            if renamed(path.name) != path.name:
-                section[name] = str(path.with_name(renamed(path.name)))
-            elif renamed(str(path)) != str(path):
-                section[name] = renamed(str(path))
-            elif shares_files and section[name] in identity:
+            if rename(path.name) != path.name:
+                section[name] = str(path.with_name(rename(path.name)))
+            elif rename(str(path)) != str(path):
+                section[name] = rename(str(path))
+            elif shares_files and section[name] in identity_files:
                 section[name] = str(path.with_name(f"node-{node}{'.pem' if name == 'cert' else '.key'}"))
     if shares_files and "file" in (audit := settings.get("audit", {})):
         path = PurePath(audit["file"])

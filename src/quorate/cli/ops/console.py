@@ -1,4 +1,4 @@
-"""`quorate console`: where the cluster's live page is, with a link that logs in."""
+"""`quorate console`: prints a login link for the cluster's web console."""
 
 from __future__ import annotations
 
@@ -12,35 +12,38 @@ import click
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.node.config.address import Address
-from quorate.node.security.browser_sessions import LINK_S, make_link
+from quorate.node.security.browser_sessions import LINK_TTL_S, create_login_link
 
 EPILOG = f"""\b
 Examples:
-  quorate console                                  the cluster of `quorate up`
+  quorate console                                  for the cluster started by `quorate up`
   quorate console --endpoint 10.0.0.1:4181 --ca ca.pem --token-file operators
-  xdg-open "$(quorate console)"                    open it
+  xdg-open "$(quorate console)"                    open the console in a browser
 
-The link logs in once, within {LINK_S // 60} minutes, with the rights of your token. If you have a certificate in place
-of a token, your browser needs that certificate, too.
+The link can be used once, expires after {LINK_TTL_S // 60} minutes, and grants the permissions of your token. If
+you authenticate with a certificate instead of a token, install that certificate in your browser too.
 """
 
 
 @click.command(epilog=EPILOG)
 @endpoint_option
 def console(endpoints: Endpoints) -> None:
-    """Print the address of the cluster's live page."""
+    """Print a link to the cluster's web console."""
     address, _ = asyncio.run(find_node(endpoints))
-    access = endpoints.access
-    click.echo(console_link(address, access.changes, "http" if access.tls is None else "https"))
+    credentials = endpoints.credentials
+    click.echo(console_link(address, credentials.write_token, "http" if credentials.tls is None else "https"))
 
 
-def printed_link(address: Address, token: str, output: int = 1) -> str:
-    """Without the login where `output`, a descriptor, is a file that others can read: they could log in first."""
-    mode = os.fstat(output).st_mode
-    is_secret = not (stat.S_ISREG(mode) and mode & 0o044)
-    return console_link(address, token if is_secret else "")
+def link_for_output(address: Address, token: str, output_fd: int = 1) -> str:
+    """Return a console link to print to `output_fd`.
+
+    The login code is omitted if the output is a file that other users can read, because they could use it first.
+    """
+    mode = os.fstat(output_fd).st_mode
+    is_private = not (stat.S_ISREG(mode) and mode & 0o044)
+    return console_link(address, token if is_private else "")
 
 
 def console_link(address: Address, token: str, scheme: str = "http") -> str:
-    """What is behind the # never leaves the browser, but to log in."""
-    return f"{scheme}://{address}/" + (f"#{make_link(token, time.time())}" if token else "")
+    """Return the console's URL. The login code is in the fragment, which the browser only sends when it logs in."""
+    return f"{scheme}://{address}/" + (f"#{create_login_link(token, time.time())}" if token else "")

@@ -1,4 +1,7 @@
-"""Snapshots of a real etcd, as `quorate snapshot` takes them: `etcdctl snapshot save`, or the `db` of a data folder."""
+"""Reads etcd's own snapshot files for `quorate snapshot`.
+
+A file can be the output of `etcdctl snapshot save` or the `db` file from an etcd data directory.
+"""
 
 from __future__ import annotations
 
@@ -10,50 +13,50 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from quorate.cli.common.errors import CommandError
-from quorate.cli.common.tables import show_bytes
+from quorate.cli.common.tables import format_bytes
 
 if TYPE_CHECKING:
     from quorate.services.etcd.store.store import Store
 
 CHECKSUM_BYTES: Final = 32
 SECTOR_BYTES: Final = 512
-"""A database has a multiple of this; `etcdctl snapshot save` puts a SHA-256 behind it."""
-_READ_BYTES: Final = 1 << 20
+"""A database's size is a multiple of this. `etcdctl snapshot save` appends a SHA-256 checksum."""
+_HASH_CHUNK_BYTES: Final = 1 << 20
 
 
 def is_etcd_file(file: Path) -> bool:
-    """Raises CommandError where it cannot be read."""
+    """Return whether `file` is an etcd database. Raise `CommandError` if it cannot be read."""
     from quorate.services.etcd.backup.bbolt.reader import is_database
 
     try:
-        with file.open("rb") as opened:
-            return is_database(opened.read(64))
+        with file.open("rb") as stream:
+            return is_database(stream.read(64))
     except OSError as error:
         raise CommandError(f"cannot read {file}: {error.strerror}") from error
 
 
 def load_etcd_file(file: Path, *, skip_hash_check: bool) -> Store:
-    """All that it holds, checked.  Raises CommandError."""
-    from quorate.services.etcd.backup.bbolt.reader import DamagedDatabase, NotADatabase, open_database
-    from quorate.services.etcd.backup.bbolt_import import load
+    """Verify an etcd snapshot and load it into a new store. Raise `CommandError` if it is unreadable or corrupt."""
+    from quorate.services.etcd.backup.bbolt.reader import CorruptDatabaseError, NotADatabaseError, open_database
+    from quorate.services.etcd.backup.bbolt_import import load_state
     from quorate.services.etcd.store.store import Store
 
     store = Store()
     try:
-        with _mapped(file) as data:
+        with _map_file(file) as data:
             if not skip_hash_check:
                 _check_hash(file, data)
-            store.install(load(open_database(data)))
-    except (DamagedDatabase, NotADatabase, ValueError) as error:
-        raise CommandError(f"{file} is damaged: {error}. Nothing was changed; use another snapshot.") from error
+            store.install(load_state(open_database(data)))
+    except (CorruptDatabaseError, NotADatabaseError, ValueError) as error:
+        raise CommandError(f"{file} is corrupt: {error}. Nothing was changed; use another snapshot.") from error
     except OSError as error:
         raise CommandError(f"cannot read {file}: {error.strerror}") from error
     return store
 
 
 @contextmanager
-def _mapped(file: Path) -> Iterator[mmap.mmap]:
-    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as data:
+def _map_file(file: Path) -> Iterator[mmap.mmap]:
+    with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as data:
         yield data
 
 
@@ -61,24 +64,24 @@ def _check_hash(file: Path, data: mmap.mmap) -> None:
     size_bytes = len(data) - CHECKSUM_BYTES
     if size_bytes % SECTOR_BYTES:
         raise CommandError(
-            f"{file} has no checksum, or is cut off. A snapshot of `etcdctl snapshot save` has one; "
-            "for a copy of a data folder's file `db`, whose etcd had stopped, add --skip-hash-check."
+            f"{file} is truncated or has no checksum. Snapshots from `etcdctl snapshot save` have one. For a `db` "
+            "file copied from the data directory of a stopped etcd, add --skip-hash-check."
         )
     digest = sha256()
-    for start in range(0, size_bytes, _READ_BYTES):
-        digest.update(data[start : min(start + _READ_BYTES, size_bytes)])
+    for start in range(0, size_bytes, _HASH_CHUNK_BYTES):
+        digest.update(data[start : min(start + _HASH_CHUNK_BYTES, size_bytes)])
     if digest.digest() != data[size_bytes:]:
-        raise CommandError(f"{file} is damaged: its checksum is wrong. Nothing was changed; use another snapshot.")
+        raise CommandError(f"{file} is corrupt: checksum mismatch. Nothing was changed; use another snapshot.")
 
 
-def as_data(file: Path, store: Store) -> dict[str, object]:
-    """The JSON of `quorate snapshot inspect --json`."""
-    return {"format": "etcd", "size_bytes": file.stat().st_size, **store.summary()}
+def snapshot_to_dict(file: Path, store: Store) -> dict[str, object]:
+    """Return the output of `quorate snapshot inspect --json` for an etcd snapshot."""
+    return {"format": "etcd", "size_bytes": file.stat().st_size, **store.stats()}
 
 
-def as_text(file: Path, store: Store) -> str:
-    found = store.summary()
+def describe_snapshot(file: Path, store: Store) -> str:
+    stats = store.stats()
     return (
-        f"a snapshot of etcd, {show_bytes(file.stat().st_size)}: {found['keys']:,} keys at revision "
-        f"{found['revision']:,}, {found['versions']:,} changes, {found['leases']:,} leases"
+        f"etcd snapshot, {format_bytes(file.stat().st_size)}: {stats['keys']:,} keys at revision "
+        f"{stats['revision']:,}, {stats['versions']:,} changes, {stats['leases']:,} leases"
     )

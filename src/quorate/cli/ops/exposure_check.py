@@ -1,6 +1,6 @@
-"""Finds nodes that are more open than their peers.
+"""Finds nodes whose listeners have weaker authentication or encryption than those of their peers.
 
-Every node serves all data, so a cluster is only as secure as its most open node.
+Every node serves all data, so a cluster is only as secure as its least protected node.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from quorate.cli.common.admin_client import NodeStatus
 from quorate.cli.common.cluster_status import ClusterView
 
 _CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "login"})
-_WITHOUT: Final = MappingProxyType(
+_CONSEQUENCES: Final = MappingProxyType(
     {
         "certificate": "accepts connections without a certificate (see tls.client_ca, tls.ca and insecure)",
         "secret": "accepts peers without the cluster secret (see secret_file)",
@@ -23,33 +23,34 @@ _WITHOUT: Final = MappingProxyType(
         "loopback": "accepts unauthenticated connections from other machines (see [listen])",
     }
 )
-"""Protection -> what a listener does without it, most serious first."""
+"""Maps each protection to what a listener allows without it, most serious first."""
 
 
-def more_open(view: ClusterView) -> list[str]:
+def weaker_listener_warnings(view: ClusterView) -> list[str]:
     """Return one message for each listener that lacks a protection which the same listener has on another node."""
     statuses = view.statuses()
     # A node without TLS cannot report its protections to a command that uses TLS.
     with_tls = [status.node for status in statuses if "tls" in status.protections.get("admin", ())]
     messages = [
-        f"node {node.node} is more open than {_nodes(with_tls)}: its admin port {_WITHOUT['tls']}. "
+        f"node {node.node} is more open than {_format_nodes(with_tls)}: its admin port {_CONSEQUENCES['tls']}. "
         "Its other ports could not be checked"
         for node in view.nodes
         if node.lacks_tls and with_tls
     ]
     for status in statuses:
-        for listener, own in status.protections.items():
-            for protection, consequence in _WITHOUT.items():
+        for listener, protections in status.protections.items():
+            for protection, consequence in _CONSEQUENCES.items():
                 stricter = [other.node for other in statuses if protection in other.protections.get(listener, ())]
-                if stricter and _is_missing(protection, listener, own):
+                if stricter and _is_missing(protection, listener, protections):
                     messages.append(
-                        f"node {status.node} is more open than {_nodes(stricter)}: its {listener} port {consequence}"
+                        f"node {status.node} is more open than {_format_nodes(stricter)}: its {listener} port "
+                        f"{consequence}"
                     )
                     break
     return messages
 
 
-def extra_cas(statuses: Sequence[NodeStatus]) -> list[str]:
+def extra_ca_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return one message for each node that trusts a CA which another node does not trust on the same listener."""
     messages = []
     for status in statuses:
@@ -57,26 +58,27 @@ def extra_cas(statuses: Sequence[NodeStatus]) -> list[str]:
             other.node
             for other in statuses
             if any(
-                (theirs := other.trusted_cas.get(listener)) and not set(own) <= set(theirs)
-                for listener, own in status.trusted_cas.items()
+                (other_cas := other.trusted_cas.get(listener)) and not set(cas) <= set(other_cas)
+                for listener, cas in status.trusted_cas.items()
             )
         ]
         if stricter:
             messages.append(
-                f"node {status.node} is more open than {_nodes(stricter)}: it trusts another certificate authority. "
+                f"node {status.node} is more open than {_format_nodes(stricter)}: it trusts another certificate "
+                "authority. "
                 "Unless a rotation is in progress, give all nodes the same tls.ca and tls.client_ca"
             )
     return messages
 
 
-def _is_missing(protection: str, listener: str, own: Collection[str]) -> bool:
-    if protection in own:
+def _is_missing(protection: str, listener: str, protections: Collection[str]) -> bool:
+    if protection in protections:
         return False
     if protection == "loopback":
-        return _CREDENTIALS.isdisjoint(own)
+        return _CREDENTIALS.isdisjoint(protections)
     # An admin listener on a loopback address accepts plaintext even if it has TLS.
-    return not (protection == "tls" and listener == "admin" and "loopback" in own)
+    return not (protection == "tls" and listener == "admin" and "loopback" in protections)
 
 
-def _nodes(nodes: Sequence[int]) -> str:
+def _format_nodes(nodes: Sequence[int]) -> str:
     return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"

@@ -1,4 +1,4 @@
-"""`quorate leader`: who leads each group, and handing that over."""
+"""`quorate leader`: lists the leader of each group and transfers leadership."""
 
 from __future__ import annotations
 
@@ -8,83 +8,95 @@ import time
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, NoAnswer, Verdict, reachable
+from quorate.cli.common.admin_client import AdminRequestError, ChangeResponse, Endpoints, resolve_wildcard
 from quorate.cli.common.cluster_status import (
-    Agreement,
     ClusterView,
-    admins_of,
-    heading_of,
-    quorum,
-    view_cluster,
-    view_members,
+    Leadership,
+    admin_addresses,
+    group_quorum,
+    query_cluster,
+    query_members,
+    term_heading,
 )
-from quorate.cli.common.credentials import Access
-from quorate.cli.common.endpoints import command_line, endpoint_option, no_node_answers
+from quorate.cli.common.credentials import Credentials
+from quorate.cli.common.endpoints import endpoint_option, format_command, to_command_error
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError
 from quorate.cli.common.tables import render_table
-from quorate.cli.ops.member_change import ask, check_verdict
+from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.node.config.address import Address, parse_address
 
 DEFAULT_TIMEOUT_S = 10.0
-POLL_S = 0.02
-MAX_HOPS = 4
-"""From a node that does not lead to the one that it names: more means that they do not agree."""
+POLL_INTERVAL_S = 0.02
+MAX_REDIRECTS = 4
+"""The limit on redirects from a follower to its leader. More than this means that the nodes disagree about the
+leader.
+"""
 
 EPILOG = """\b
 Examples:
   quorate leader list
-  quorate leader transfer                             every group, each to the follower that is furthest
-  quorate leader transfer --to 2                      every group to node 2
+  quorate leader transfer                   transfer each group to its most up-to-date follower
+  quorate leader transfer --to 2            transfer every group to node 2
   quorate leader transfer --to 2 --service etcd
 """
 
 
 @click.group(epilog=EPILOG)
 def leader() -> None:
-    """Show who leads, and hand the leadership over without an election timeout."""
+    """List leaders, or transfer leadership to another node.
+
+    A transfer does not have to wait for an election timeout.
+    """
 
 
 @leader.command("list", epilog="\b\nExamples:\n  quorate leader list\n  quorate leader list --endpoint 10.0.0.2:4181")
 @endpoint_option
 def list_leaders(endpoints: Endpoints) -> None:
-    """Show who leads each group.  Exit code 1 where one has no leader."""
-    view = _view(endpoints)
-    names = view.services()
+    """Show the leader of each group.
+
+    Exits with code 1 if any group has no leader.
+    """
+    view = _query_formed_cluster(endpoints)
+    services = view.services()
     rows = []
-    for group, service in names.items():
-        agreement = view.agreement(group)
-        if agreement is None:
+    for group, service in services.items():
+        leadership = view.leadership(group)
+        if leadership is None:
             rows.append([service, "none", "-", "-", "-", "-"])
             continue
-        admin = next(node.admin for node in view.nodes if node.node == agreement.leader)
-        ready = "yes" if agreement.ready else "no"
-        followed = _followed(view, group, agreement)
-        rows.append([service, f"node {agreement.leader}", agreement.term[1], ready, followed, str(admin)])
-    agreements = [view.agreement(group) for group in names]
-    term = heading_of(agreement.term[0] for agreement in agreements if agreement is not None)
+        admin = next(node.admin for node in view.nodes if node.node == leadership.leader)
+        ready = "yes" if leadership.ready else "no"
+        followers = _format_followers(view, group, leadership)
+        rows.append([service, f"node {leadership.leader}", leadership.term_label[1], ready, followers, str(admin)])
+    leaderships = [view.leadership(group) for group in services]
+    term_header = term_heading(leadership.term_label[0] for leadership in leaderships if leadership is not None)
     click.echo(
-        render_table(["service", "leader", term, "ready", "followed by", "admin"], rows, right=frozenset({term}))
+        render_table(
+            ["service", "leader", term_header, "ready", "followed by", "admin"],
+            rows,
+            right_aligned=frozenset({term_header}),
+        )
     )
-    if any(view.agreement(group) is None for group in names):
+    if any(view.leadership(group) is None for group in services):
         sys.exit(EXIT_FAILURE)
 
 
-def _followed(view: ClusterView, group: int, agreement: Agreement) -> str:
+def _format_followers(view: ClusterView, group: int, leadership: Leadership) -> str:
     replicas = {status.node: g for status in view.statuses() for g in status.groups if g.group == group}
-    voters = quorum(replicas[agreement.leader]).members
-    following = [node for node in voters if node in replicas and replicas[node].leader == agreement.leader]
+    voters = group_quorum(replicas[leadership.leader]).members
+    following = [node for node in voters if node in replicas and replicas[node].leader == leadership.leader]
     return f"{len(following)} of {len(voters)} voters"
 
 
-def _view(endpoints: Endpoints) -> ClusterView:
+def _query_formed_cluster(endpoints: Endpoints) -> ClusterView:
     try:
-        view = asyncio.run(view_cluster(endpoints))
-    except NoAnswer as error:
-        raise no_node_answers(error) from error
+        view = asyncio.run(query_cluster(endpoints))
+    except AdminRequestError as error:
+        raise to_command_error(error) from error
     if not view.statuses():
-        raise CommandError("no node answers any more; try again")
+        raise CommandError("the nodes stopped responding; try again")
     if not view.group_ids():
-        raise CommandError("the cluster is not formed yet: `quorate status` says what its nodes wait for")
+        raise CommandError("the cluster has not formed yet: run `quorate status` to see what its nodes are waiting for")
     return view
 
 
@@ -97,16 +109,21 @@ Examples:
 
 \b
 Exit codes:
-  0   handed over (with --dry-run: would be)
-  1   refused, or nobody leads, or the leader still leads: it gives up where the other does not keep up
-  3   unknown: look with `quorate leader list` before you try again
+  0   leadership was transferred (with --dry-run: it would be)
+  1   rejected, no leader, or the leader gave up because the target did not catch up
+  3   outcome unknown: check `quorate leader list` before you retry
 
-A node that is stopped with SIGTERM hands over by itself.
+A node that is stopped with SIGTERM transfers its leadership automatically.
 """
 )
-@click.option("--to", type=click.IntRange(0), metavar="ID", help="Who is to lead.  [default: whoever is furthest]")
-@click.option("--service", metavar="NAME", help="Only this service's group.  [default: every group]")
-@click.option("--dry-run", is_flag=True, help="Only say what would be done.")
+@click.option(
+    "--to",
+    type=click.IntRange(0),
+    metavar="ID",
+    help="Node to transfer leadership to.  [default: the most up-to-date follower]",
+)
+@click.option("--service", metavar="NAME", help="Transfer only this service's group.  [default: every group]")
+@click.option("--dry-run", is_flag=True, help="Show what would be done, without doing it.")
 @click.option(
     "--timeout",
     "timeout_s",
@@ -114,86 +131,100 @@ A node that is stopped with SIGTERM hands over by itself.
     default=DEFAULT_TIMEOUT_S,
     show_default=True,
     metavar="SECONDS",
-    help="For each group: how long to wait for a leader where there is none, and then for the new one.",
+    help="Time to wait in each group for a current leader, and then again for the new leader.",
 )
 @endpoint_option
 def transfer(to: int | None, service: str | None, dry_run: bool, timeout_s: float, endpoints: Endpoints) -> None:
-    """Hand the leadership to another voter."""
-    view = _view(endpoints)
-    names = view.services()
-    if service is not None and service not in names.values():
-        raise click.BadParameter(f"there are {', '.join(names.values())}", param_hint="--service")
-    look = command_line("leader list", endpoints)
-    for group, name in names.items():
+    """Transfer leadership to another voter."""
+    view = _query_formed_cluster(endpoints)
+    services = view.services()
+    if service is not None and service not in services.values():
+        raise click.BadParameter(f"expected one of: {', '.join(services.values())}", param_hint="--service")
+    status_command = format_command("leader list", endpoints)
+    for group, name in services.items():
         if service in (None, name):
-            asyncio.run(_hand_over(view, endpoints.access, group, name, to, dry_run, timeout_s, look))
+            asyncio.run(
+                _transfer_leadership(view, endpoints.credentials, group, name, to, dry_run, timeout_s, status_command)
+            )
 
 
-async def _hand_over(
-    known: ClusterView,
-    access: Access,
+async def _transfer_leadership(
+    initial_view: ClusterView,
+    credentials: Credentials,
     group: int,
     service: str,
     to: int | None,
     dry_run: bool,
     timeout_s: float,
-    look: str,
+    status_command: str,
 ) -> None:
-    status = known.newest()
-    admins = {**admins_of(status), **{node.node: node.admin for node in known.nodes}}
+    """Ask a group's leader to transfer leadership, and wait until the new leader is ready."""
+    status = initial_view.newest_status()
+    admins = {**admin_addresses(status), **{node.node: node.admin for node in initial_view.nodes}}
     deadline_s = time.monotonic() + timeout_s
     while True:
-        # Looked at anew: the leader may have been lost just now, maybe by what was done to another service before this.
-        view = await view_members(admins, access, status.cluster, status.cluster_id)
-        before = view.agreement(group)
+        # Query the nodes again, because the leader may have just changed, perhaps due to the previous group's transfer.
+        view = await query_members(admins, credentials, status.cluster, status.cluster_id)
+        before = view.leadership(group)
         if before is not None:
             if before.leader == to:
-                click.echo(f"{service}: node {to} leads already")
+                click.echo(f"{service}: node {to} is already the leader")
                 return
             admin = next(node.admin for node in view.nodes if node.node == before.leader)
             assert admin is not None
-            asked_s = time.monotonic()
-            verdict = await _ask_leader(admin, access, {"service": service, "node": to, "dry_run": dry_run}, look)
-            if verdict is not None:
+            requested_s = time.monotonic()
+            response = await _request_transfer(
+                admin, credentials, {"service": service, "node": to, "dry_run": dry_run}, status_command
+            )
+            if response is not None:
                 break
         if time.monotonic() >= deadline_s:
             raise CommandError(
-                f"{service} has no leader, also after {timeout_s:g} s: there is nothing to hand over. "
-                "`quorate status` says more."
+                f"cannot transfer leadership: {service} still has no leader after {timeout_s:g} s. See `quorate "
+                "status` for details."
             )
-        await asyncio.sleep(POLL_S)
-    check_verdict(verdict, dry_run=dry_run, force=False, look=look)
+        await asyncio.sleep(POLL_INTERVAL_S)
+    check_change_response(response, dry_run=dry_run, force=False, status_command=status_command)
     if dry_run:
-        click.echo(f"{service}: node {before.leader} leads")
+        click.echo(f"{service}: node {before.leader} is the leader")
         return
     while True:
-        now = await view_members(admins, access, status.cluster, status.cluster_id)
-        after = now.agreement(group)
+        current_view = await query_members(admins, credentials, status.cluster, status.cluster_id)
+        after = current_view.leadership(group)
         if after is not None and after.ready and after.leader != before.leader and to in (None, after.leader):
             break
-        if time.monotonic() - asked_s >= timeout_s:
-            leads = f"node {after.leader} leads" if after is not None else "nobody leads"
-            raise CommandError(f"{service}: {leads} after {timeout_s:g} s. Nothing is lost; `{look}` shows who leads.")
-        await asyncio.sleep(POLL_S)
+        if time.monotonic() - requested_s >= timeout_s:
+            current_state = f"node {after.leader} is the leader" if after is not None else "there is no leader"
+            raise CommandError(
+                f"{service}: {current_state} after {timeout_s:g} s. No data was lost. Check the current leader with "
+                f"`{status_command}`."
+            )
+        await asyncio.sleep(POLL_INTERVAL_S)
     click.echo(
-        f"{service}: node {before.leader} led, node {after.leader} leads now ({' '.join(after.term)}), "
-        f"after {time.monotonic() - asked_s:.2f} s"
+        f"{service}: transferred leadership from node {before.leader} to node {after.leader} "
+        f"({' '.join(after.term_label)}) in {time.monotonic() - requested_s:.2f} s"
     )
 
 
-async def _ask_leader(admin: Address, access: Access, body: dict[str, object], look: str) -> Verdict | None:
-    """Ask the node at `admin`, or whoever it says leads.  None where one of them knows of no leader.
+async def _request_transfer(
+    admin: Address, credentials: Credentials, body: dict[str, object], status_command: str
+) -> ChangeResponse | None:
+    """Send a transfer request to `admin`, following redirects. Return `None` if a node knows of no leader.
 
-    Raises CommandError, OutcomeUnknown.
+    Raises:
+        CommandError: The request failed, or the nodes disagree about the leader.
+        OutcomeUnknownError: The transfer may have started.
     """
-    for _ in range(MAX_HOPS):
-        verdict = await ask(admin, access, "/transfer", body, look)
-        if verdict.done or verdict.leader_admin is None:
-            return verdict
-        if not verdict.leader_admin:
+    for _ in range(MAX_REDIRECTS):
+        response = await submit_change(admin, credentials, "/transfer", body, status_command)
+        if response.done or response.leader_admin is None:
+            return response
+        if not response.leader_admin:
             return None
         try:
-            admin = reachable(parse_address(verdict.leader_admin), admin)
+            admin = resolve_wildcard(parse_address(response.leader_admin), admin)
         except ValueError as error:
-            raise CommandError(f"{admin} names a leader's address that is none: {error}") from error
-    raise CommandError(f"the nodes do not agree on who leads {body['service']}; try again. `{look}` shows who leads.")
+            raise CommandError(f"{admin} reported an invalid leader address: {error}") from error
+    raise CommandError(
+        f"the nodes disagree about the leader of {body['service']}. Check `{status_command}` and try again."
+    )

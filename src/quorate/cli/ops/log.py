@@ -1,4 +1,4 @@
-"""`quorate log inspect`: what a stopped node has on disk."""
+"""`quorate log inspect`: prints and verifies the write-ahead log (WAL) of a stopped node."""
 
 from __future__ import annotations
 
@@ -10,141 +10,148 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError
-from quorate.cli.common.tables import show_bytes
+from quorate.cli.common.tables import format_bytes
 from quorate.node.config.config import SERVICE_GROUPS
-from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, protocols_in, without_sizes
+from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, parse_stored_protocols, strip_quorum_sizes
 
 if TYPE_CHECKING:
-    from quorate.storage.disk.posix import RealDisk
+    from quorate.storage.disk.posix import PosixDisk
     from quorate.storage.wal.inspection import InspectedRecord
 
 EPILOG = """\b
 Examples:
   quorate log inspect quorate-data/node-0
-  quorate log inspect /var/lib/quorate --verify-only && echo sound
+  quorate log inspect /var/lib/quorate --verify-only && echo ok
 
 \b
-Kinds of records:
-  state      the protocol's own state: for Raft term and vote, for ZAB its epochs, for Paxos the promise
-  entry      a batch of commands at a position of the group's log
-  truncate   entries from a position on do not count any more: another leader's do
-  compacted  a snapshot covers everything up to a position
-  oldest     segments before a number are no longer needed
-  closed     the node was stopped in an orderly way
+Record kinds:
+  state      the protocol's hard state: term and vote (Raft), epochs (ZAB) or promise (Paxos)
+  entry      a batch of commands at one index of the group's log
+  truncate   discards the entries from an index on, which another leader has replaced
+  compacted  a snapshot covers all entries up to an index
+  oldest     segments before a given number are no longer needed
+  closed     the node shut down cleanly
 
-The generation is Raft's term, ZAB's epoch or the ballot of Paxos, as round.node, in which an entry was
-proposed. Positions may come out of order in a log of Paxos; of several entries of one position the last one
-counts. A generation of - says that the last entry before a snapshot was void.
+The term column shows the Raft term, ZAB epoch or Paxos ballot (as round.node) in which an entry was proposed. A
+term of - means that the last entry before a snapshot was void. Paxos may write indexes out of order, and the last
+entry for an index is the one that counts.
 
-Groups: 0 is the cluster's own, 1 ZooKeeper's, 2 etcd's.
+Group 0 is the cluster group, 1 is ZooKeeper and 2 is etcd.
 
-A torn tail is the end of a write that a crash cut off before it was acknowledged: a node
-cuts it by itself when it starts. Damage is anything else; the exit code is 1 then.
+A torn tail is an unacknowledged write that a crash cut short. The node removes it automatically at startup. Any
+other error is corruption, and makes this command exit with code 1.
 """
 
 
 @click.group(epilog="\b\nExamples:\n  quorate log inspect quorate-data/node-0")
 def log() -> None:
-    """Look into a node's log on disk."""
+    """Inspect a node's write-ahead log."""
 
 
 @log.command(epilog=EPILOG)
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
-@click.option("--verify-only", is_flag=True, help="Print no records, only what is wrong and a summary.")
+@click.option("--verify-only", is_flag=True, help="Print only errors and a summary, not the records.")
 def inspect(folder: Path, verify_only: bool) -> None:
-    """Print the records of a stopped node's log and verify their checksums.
+    """Print and verify the write-ahead log of a stopped node.
 
-    DIR is the node's data folder, its folder under `quorate up`, or the log's own folder.
+    DIR is the node's data directory, its node-N directory under `quorate up`, or the log directory itself.
     """
-    from quorate.storage.disk.posix import DataFolderInUse, RealDisk
+    from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 
-    data, log_name = find_log(folder)
+    data_dir, wal_dir_name = find_wal(folder)
     try:
-        disk = RealDisk(data)
+        disk = PosixDisk(data_dir)
         try:
-            sound = _print_log(disk, data, log_name, verify_only)
+            is_intact = _print_wal(disk, data_dir, wal_dir_name, verify_only)
         finally:
             disk.close()
-    except DataFolderInUse as error:
-        raise CommandError(f"a running node holds {data}. Stop it first: its log changes while it is read.") from error
+    except DataDirInUseError as error:
+        raise CommandError(
+            f"{data_dir} is in use by a running node. Stop the node first, so that its log does not change while it "
+            "is read."
+        ) from error
     except BrokenPipeError:
-        # Whoever read the output has seen enough; click ends quietly.
+        # The reader closed the pipe. Click handles this by exiting quietly.
         raise
     except OSError as error:
-        raise CommandError(f"cannot read {error.filename or data}: {error.strerror}") from error
-    if not sound:
+        raise CommandError(f"cannot read {error.filename or data_dir}: {error.strerror}") from error
+    if not is_intact:
         sys.exit(EXIT_FAILURE)
 
 
-def find_log(folder: Path) -> tuple[Path, str]:
-    """(data folder, name of the log's folder in it).  Raises CommandError."""
-    for data in (folder, folder / "data"):
-        if (data / "log").is_dir():
-            return data, "log"
-    if any(folder.glob("*.segment")):
-        absolute = folder.absolute()
+def find_wal(directory: Path) -> tuple[Path, str]:
+    """Return the data directory and the name of the WAL directory inside it, or raise `CommandError`."""
+    for data_dir in (directory, directory / "data"):
+        if (data_dir / "log").is_dir():
+            return data_dir, "log"
+    if any(directory.glob("*.segment")):
+        absolute = directory.absolute()
         return absolute.parent, absolute.name
-    if any(folder.glob("node-*")):
-        raise CommandError(f"{folder} is a whole cluster's folder. Name one node's, as in {folder}/node-0.")
-    raise CommandError(f"{folder} holds no log. Name a node's data folder, or a folder with *.segment files.")
+    if any(directory.glob("node-*")):
+        raise CommandError(
+            f"{directory} is the directory of a whole cluster. Specify one node, such as {directory}/node-0."
+        )
+    raise CommandError(
+        f"{directory} contains no log. Specify a node's data directory, or a directory with *.segment files."
+    )
 
 
-def _print_log(disk: RealDisk, data: Path, log_name: str, verify_only: bool) -> bool:
-    """Print everything; True where nothing is damaged."""
-    from quorate.storage.wal.inspection import Damage, InspectedRecord, InspectedSegment, inspect
+def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: bool) -> bool:
+    """Print the WAL's records and errors, and return whether it is free of corruption."""
+    from quorate.storage.wal.inspection import Corruption, InspectedRecord, InspectedSegment, inspect
 
-    numbers = _numbers(disk)
-    records = segments = damages = 0
-    for item in inspect(disk, log_name):
+    term_formatters = _load_term_formatters(disk)
+    records = segments = corruptions = 0
+    for item in inspect(disk, wal_dir_name):
         if isinstance(item, InspectedRecord):
             records += 1
             if not verify_only:
-                click.echo(_record_line(item, numbers))
+                click.echo(_format_record(item, term_formatters))
         elif isinstance(item, InspectedSegment):
             segments += 1
             if not verify_only:
-                spare = "" if item.begun else ", not begun"
-                click.echo(f"{data / item.file}: {show_bytes(item.size_bytes)}{spare}")
-                if item.begun:
-                    click.echo(
-                        f"{'offset':>12} {'group':>6} {'kind':<10}{'position':>12} {'generation':>11} {'bytes':>9}"
-                    )
-        elif isinstance(item, Damage):
-            damages += 1
-            click.echo(f"DAMAGED: {data / item.file} at offset {item.offset}: {item.reason}", err=True)
+                suffix = "" if item.is_started else ", not started"
+                click.echo(f"{data_dir / item.file}: {format_bytes(item.size_bytes)}{suffix}")
+                if item.is_started:
+                    click.echo(f"{'offset':>12} {'group':>6} {'kind':<10}{'index':>12} {'term':>11} {'bytes':>9}")
+        elif isinstance(item, Corruption):
+            corruptions += 1
+            click.echo(f"CORRUPT: {data_dir / item.file} at offset {item.offset}: {item.reason}", err=True)
         else:
-            click.echo(f"torn tail: {data / item.file} from offset {item.offset} on, {item.bytes_cut} bytes")
-    verdict = f"{damages} damaged places" if damages else "all checksums are right"
-    click.echo(f"{records} records in {segments} segments: {verdict}")
-    return not damages
+            click.echo(f"torn tail: {data_dir / item.file} at offset {item.offset}, {item.discarded_bytes} bytes")
+    summary = f"{corruptions} corrupt regions" if corruptions else "all checksums are valid"
+    click.echo(f"{records} records in {segments} segments: {summary}")
+    return not corruptions
 
 
-def _numbers(disk: RealDisk) -> dict[int, Callable[[int], str]]:
-    """Group -> how its protocol writes a generation; none where the folder does not tell the protocol."""
+def _load_term_formatters(disk: PosixDisk) -> dict[int, Callable[[int], str]]:
+    """Return a function for each group that formats its terms. The result is empty if the protocol is unknown."""
     from quorate.consensus.registry import PROTOCOLS
-    from quorate.storage.datadir.metadata import DamagedIdentity, Identity, IdentityMismatch
+    from quorate.storage.datadir.metadata import CorruptIdentityError, Identity, IdentityMismatchError
 
     try:
         identity = Identity.load(disk)
-    except (DamagedIdentity, IdentityMismatch):
+    except (CorruptIdentityError, IdentityMismatchError):
         identity = None
     if identity is None:
         return {}
-    names = {CLUSTER_GROUP: CLUSTER_SERVICE, **{group: service for service, group in SERVICE_GROUPS.items()}}
-    runs_on = protocols_in(without_sizes(identity.protocol), names.values())
+    services = {CLUSTER_GROUP: CLUSTER_SERVICE, **{group: service for service, group in SERVICE_GROUPS.items()}}
+    protocols = parse_stored_protocols(strip_quorum_sizes(identity.protocol), services.values())
     return {
-        group: PROTOCOLS[runs_on[service]].describe_generation for group, service in names.items() if service in runs_on
+        group: PROTOCOLS[protocols[service]].describe_term
+        for group, service in services.items()
+        if service in protocols
     }
 
 
-def _record_line(record: InspectedRecord, numbers: Mapping[int, Callable[[int], str]]) -> str:
-    generation = ""
-    if record.generation:
-        describe = numbers.get(record.group, "generation {}".format)
-        generation = describe(record.generation).rpartition(" ")[2]
+def _format_record(record: InspectedRecord, term_formatters: Mapping[int, Callable[[int], str]]) -> str:
+    term = ""
+    if record.term:
+        describe = term_formatters.get(record.group, "term {}".format)
+        term = describe(record.term).rpartition(" ")[2]
     elif record.kind == "compacted":
-        generation = "-"
+        term = "-"
     return (
-        f"{record.offset:>12} {record.group:>6} {record.kind:<10}{record.position or '':>12} "
-        f"{generation:>11} {record.length or '':>9}"
+        f"{record.offset:>12} {record.group:>6} {record.kind:<10}{record.index or '':>12} "
+        f"{term:>11} {record.length or '':>9}"
     )

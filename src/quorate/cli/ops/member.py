@@ -1,4 +1,4 @@
-"""`quorate member`: who belongs to the cluster, and changing that while it serves."""
+"""`quorate member`: lists, adds, promotes, removes and replaces the members of a running cluster."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Callable, Mapping
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, Members, MemberStatus, NoAnswer, NodeStatus
-from quorate.cli.common.cluster_status import ClusterView, admin_of, view_cluster
-from quorate.cli.common.endpoints import command_line, endpoint_option, no_node_answers
-from quorate.cli.common.errors import CommandError, Interrupted
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, MemberList, MemberStatus, NodeStatus
+from quorate.cli.common.cluster_status import ClusterView, admin_address, query_cluster
+from quorate.cli.common.endpoints import endpoint_option, format_command, to_command_error
+from quorate.cli.common.errors import CommandError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
-from quorate.cli.ops.member_change import Settling, change_members
-from quorate.node.config.address import Address, parse_address, why_unreachable
+from quorate.cli.ops.member_change import MembershipWaiter, change_members
+from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import CLUSTER_GROUP
 
 DEFAULT_TIMEOUT_S = 60.0
@@ -23,30 +23,34 @@ DEFAULT_TIMEOUT_S = 60.0
 EPILOG = """\b
 Examples:
   quorate member list
-  quorate member add 3 10.0.0.4:3181        then start node 3, with join = true in its settings
-  quorate member promote 3                  let it vote once it has everything
-  quorate member replace 1 4 10.0.0.5:3181  node 4 takes node 1's place
-  quorate member remove 2 --dry-run         what would that do to the quorum?
+  quorate member add 3 10.0.0.4:3181        then start node 3 with join = true
+  quorate member promote 3                  make node 3 a voter once it has caught up
+  quorate member replace 1 4 10.0.0.5:3181  replace node 1 with node 4
+  quorate member remove 2 --dry-run         show the effect on the quorum
 
 \b
 Exit codes:
-  0   done, and every group has followed (with --no-wait: decided)
-  1   refused, and nothing was changed; or decided, and not every group has followed in time
-  3   unknown: look with `quorate member list` before you try again
-  130 Ctrl-C; what had been decided by then goes on by itself, and the last line says so
+  0   every group has applied the change (with --no-wait: the change is committed)
+  1   the change was rejected, or it was committed but not applied by every group in time
+  3   outcome unknown: check `quorate member list` before you retry
+  130 interrupted by Ctrl-C; a change that was already committed continues
 
-docs/deployment.md shows how a cluster grows, docs/membership.md what happens inside.
+See docs/deployment.md for how to grow a cluster, and docs/membership.md for how changes work.
 """
 
 Command = Callable[..., None]
 
 
 def change_options(command: Command) -> Command:
-    """What all changes of members have in common."""
+    """Add the options that all membership changes share to a command."""
     options = (
-        click.option("--dry-run", is_flag=True, help="Only say what it would do to the quorum."),
-        click.option("--force", is_flag=True, help="Do it even where that endangers the quorum."),
-        click.option("--no-wait", is_flag=True, help="Return when it is decided, not when every group has followed."),
+        click.option("--dry-run", is_flag=True, help="Show the effect on the quorum without changing anything."),
+        click.option("--force", is_flag=True, help="Make the change even if it puts the quorum at risk."),
+        click.option(
+            "--no-wait",
+            is_flag=True,
+            help="Return once the change is committed, without waiting for every group to apply it.",
+        ),
         click.option(
             "--timeout",
             "timeout_s",
@@ -54,7 +58,7 @@ def change_options(command: Command) -> Command:
             default=DEFAULT_TIMEOUT_S,
             show_default=True,
             metavar="SECONDS",
-            help="How long to wait for the groups.",
+            help="Time to wait for every group to apply the change.",
         ),
         endpoint_option,
     )
@@ -63,23 +67,23 @@ def change_options(command: Command) -> Command:
     return command
 
 
-def peer_address(context: click.Context, parameter: click.Parameter, value: str) -> Address:
-    """HOST:PORT where the other nodes reach a node."""
+def parse_peer_address(context: click.Context, parameter: click.Parameter, value: str) -> Address:
+    """Parse a HOST:PORT argument, rejecting addresses that other nodes could not connect to."""
     try:
         address = parse_address(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
-    if problem := why_unreachable(address):
+    if problem := unreachable_reason(address):
         raise click.BadParameter(f"{address}: {problem}")
     return address
 
 
-NODE = click.IntRange(0, 999_999_999)
+NODE_ID_TYPE = click.IntRange(0, 999_999_999)
 
 
 @click.group(epilog=EPILOG)
 def member() -> None:
-    """List, add, promote, remove and replace the members of a running cluster."""
+    """List and change the members of a running cluster."""
 
 
 # --- list ------------------------------------------------------------------------------------
@@ -94,39 +98,42 @@ Examples:
 
 \b
 Roles:
-  voter      decides
-  learner    gets everything and decides nothing: promote it when its lag is near 0;
-             with "replaces 1" it votes in node 1's place by itself when it has caught up
-  refilling  came without data, and votes by itself when it has caught up
-  leaving    removed, but not every group has followed yet
+  voter      votes and counts toward the quorum
+  learner    replicates the log but does not vote; promote it when its lag is near 0.
+             With "replaces 1", it automatically replaces node 1 once it has caught up
+  resyncing  rejoined without its data, and votes again once it has caught up
+  leaving    removed, but not every group has applied the removal yet
 """,
 )
 @endpoint_option
-@click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the members as JSON.")
 def list_members(endpoints: Endpoints, as_json: bool) -> None:
-    """Show the members, what they are and how far each is behind."""
+    """List the members with their roles and replication lag."""
     try:
-        view = asyncio.run(view_cluster(endpoints))
-    except NoAnswer as error:
-        raise no_node_answers(error) from error
+        view = asyncio.run(query_cluster(endpoints))
+    except AdminRequestError as error:
+        raise to_command_error(error) from error
     if not view.statuses():
-        raise CommandError("no node answers any more; try again")
-    click.echo(json.dumps(as_data(view), indent=2) if as_json else as_text(view))
+        raise CommandError("the nodes stopped responding; try again")
+    click.echo(json.dumps(members_to_dict(view), indent=2) if as_json else format_members(view))
 
 
-def informant(view: ClusterView) -> NodeStatus:
-    """Whose word about the members counts: the leader of the cluster's group sees who is connected."""
-    newest = view.newest()
-    agreement = view.agreement(CLUSTER_GROUP)
+def best_membership_source(view: ClusterView) -> NodeStatus:
+    """Return the status whose member list should be shown.
+
+    The leader of the cluster group is preferred if it is up to date, because it knows which members are connected.
+    """
+    newest = view.newest_status()
+    leadership = view.leadership(CLUSTER_GROUP)
     for status in view.statuses():
-        if agreement is not None and status.node == agreement.leader:
+        if leadership is not None and status.node == leadership.leader:
             return status if status.membership.version == newest.membership.version else newest
     return newest
 
 
-def lags(view: ClusterView) -> dict[int, int]:
-    """Entries by which each node that answers is behind, in the group where that is most."""
-    highest = view.highest_commits()
+def replication_lags(view: ClusterView) -> dict[int, int]:
+    """Return each responding node's largest lag in any group, in log entries."""
+    highest = view.highest_commit_indexes()
     return {
         status.node: max(highest[group.group] - group.applied_index for group in status.groups)
         for status in view.statuses()
@@ -134,10 +141,10 @@ def lags(view: ClusterView) -> dict[int, int]:
     }
 
 
-def as_data(view: ClusterView) -> dict[str, object]:
-    """The JSON of `--json`."""
-    status = informant(view)
-    behind = lags(view)
+def members_to_dict(view: ClusterView) -> dict[str, object]:
+    """Return the output of `quorate member list --json`."""
+    status = best_membership_source(view)
+    lags = replication_lags(view)
     return {
         "cluster": status.cluster,
         "cluster_id": status.cluster_id,
@@ -146,20 +153,20 @@ def as_data(view: ClusterView) -> dict[str, object]:
         "members": [
             {
                 "node": m.node,
-                "role": role_of(m),
+                "role": member_role(m),
                 "peer": m.peer,
                 "admin": m.admin or None,
                 "connected": m.connected,
                 "incarnation": m.incarnation or None,
                 "replaces": m.replaces,
-                "lag": behind.get(m.node),
+                "lag": lags.get(m.node),
             }
             for m in status.members
         ],
     }
 
 
-def role_of(member: MemberStatus) -> str:
+def member_role(member: MemberStatus) -> str:
     if member.leaving:
         return "leaving"
     if member.resyncing:
@@ -167,40 +174,40 @@ def role_of(member: MemberStatus) -> str:
     return "voter" if member.voter else "learner"
 
 
-def as_text(view: ClusterView) -> str:
-    status = informant(view)
-    behind = lags(view)
+def format_members(view: ClusterView) -> str:
+    status = best_membership_source(view)
+    lags = replication_lags(view)
     rows = [
         [
             str(m.node),
-            role_of(m) if m.replaces is None or m.voter else f"{role_of(m)}, replaces {m.replaces}",
+            member_role(m) if m.replaces is None or m.voter else f"{member_role(m)}, replaces {m.replaces}",
             m.peer,
             m.admin or "?",
             "yes" if m.connected else "no",
-            (m.incarnation or "")[:8] or "not come yet",
-            f"{behind[m.node]:,}" if m.node in behind else "-",
+            (m.incarnation or "")[:8] or "not joined yet",
+            f"{lags[m.node]:,}" if m.node in lags else "-",
         ]
         for m in status.members
     ]
-    heads = ["node", "role", "address", "admin", "connected", "incarnation", "lag"]
+    headers = ["node", "role", "address", "admin", "connected", "incarnation", "lag"]
     membership = status.membership
     if status.cluster_id:
         voters = sum(m.voter and not m.leaving for m in status.members)
-        about = f"id {status.cluster_id}, version {membership.version}, {voters} voter{'s' if voters != 1 else ''}"
+        summary = f"id {status.cluster_id}, version {membership.version}, {voters} voter{'s' if voters != 1 else ''}"
     else:
-        about = "not formed yet"
-    lines = [f"cluster {status.cluster} ({about})", "", render_table(heads, rows, right=frozenset({"lag"}))]
+        summary = "not formed yet"
+    lines = [f"cluster {status.cluster} ({summary})", "", render_table(headers, rows, right_aligned=frozenset({"lag"}))]
     notes = [
-        f"under way: group {group_name(status, group)} is at version {version} of {membership.version}"
+        f"in progress: group {group_name(status, group)} is at version {version} of {membership.version}"
         for group, version in membership.pending_groups.items()
     ]
     notes += [
-        f"node {answer.node} is {answer.state}: {answer.waiting_for or 'it waits for the others'}"
-        for answer in view.statuses()
-        if answer.state != "member"
+        f"node {node_status.node} is {node_status.state}: {node_status.waiting_for or 'waiting for the other nodes'}"
+        for node_status in view.statuses()
+        if node_status.state != "member"
     ]
-    if view.agreement(CLUSTER_GROUP) is None:
-        notes.append("no leader of the cluster's own group is followed by a quorum: nothing can be changed now")
+    if view.leadership(CLUSTER_GROUP) is None:
+        notes.append("the cluster group has no leader with a quorum, so the membership cannot be changed now")
     return "\n".join([*lines, *([""] if notes else []), *notes])
 
 
@@ -217,12 +224,12 @@ Examples:
   quorate member add 3 10.0.0.4:3181 --dry-run
   quorate member add 3 10.0.0.4:3181
 
-The node may run already, waiting to be let in, or be started afterwards: its settings say
-join = true. It learns everything without a say; `quorate member promote` has it vote.
+Start the new node with join = true in its configuration, either before or after this command. It replicates the log
+without voting until you run `quorate member promote`.
 """
 )
-@click.argument("node", metavar="ID", type=NODE)
-@click.argument("address", metavar="HOST:PORT", callback=peer_address)
+@click.argument("node", metavar="ID", type=NODE_ID_TYPE)
+@click.argument("address", metavar="HOST:PORT", callback=parse_peer_address)
 @change_options
 def add(
     node: int,
@@ -233,22 +240,35 @@ def add(
     no_wait: bool,
     timeout_s: float,
 ) -> None:
-    """Let a new node in, as a learner.
+    """Add a new node as a learner.
 
-    HOST:PORT is where the other nodes reach it (its listen.peer).
+    HOST:PORT is the address at which the other nodes reach it (its listen.peer).
     """
     change = {"change": "add", "node": node, "address": str(address)}
 
-    def learner(members: Members, status: NodeStatus) -> str:
-        came = members.member(node)
-        promote = command_line(f"member promote {node}", endpoints)
-        if came is not None and came.incarnation:
-            words = f"node {node} is a learner. When it has caught up, let it vote:  {promote}"
+    def success_message(members: MemberList, status: NodeStatus) -> str:
+        new_member = members.member(node)
+        promote_command = format_command(f"member promote {node}", endpoints)
+        if new_member is not None and new_member.incarnation:
+            message = f"node {node} is a learner. When it has caught up, promote it:  {promote_command}"
         else:
-            words = f"node {node} is a learner. {how_to_start(node, address, members, status)}\nthen  {promote}"
-        return f"{words}{reminder(members)}"
+            message = (
+                f"node {node} is a learner. {format_start_instructions(node, address, members, status)}\nthen  "
+                f"{promote_command}"
+            )
+        return f"{message}{single_voter_warning(members)}"
 
-    _change(change, endpoints, dry_run, force, no_wait, timeout_s, present(node), learner, undo=f"member remove {node}")
+    _run_change(
+        change,
+        endpoints,
+        dry_run,
+        force,
+        no_wait,
+        timeout_s,
+        until_present(node),
+        success_message,
+        undo_command=f"member remove {node}",
+    )
 
 
 @member.command(
@@ -257,19 +277,29 @@ Examples:
   quorate member promote 3 --dry-run
   quorate member promote 3
 
-Each group has the node vote when it has caught up; until then nothing changes for the others.
+Each group makes the node a voter once it has caught up. Until then, the quorum does not change.
 """
 )
-@click.argument("node", metavar="ID", type=NODE)
+@click.argument("node", metavar="ID", type=NODE_ID_TYPE)
 @change_options
 def promote(node: int, endpoints: Endpoints, dry_run: bool, force: bool, no_wait: bool, timeout_s: float) -> None:
-    """Let a learner vote, as soon as it has caught up."""
+    """Promote a learner to a voter once it has caught up."""
 
-    def votes(members: Members, status: NodeStatus) -> str:
-        return f"node {node} votes"
+    def success_message(members: MemberList, status: NodeStatus) -> str:
+        return f"node {node} is now a voter"
 
     change = {"change": "promote", "node": node}
-    _change(change, endpoints, dry_run, force, no_wait, timeout_s, present(node), votes, undo=f"member remove {node}")
+    _run_change(
+        change,
+        endpoints,
+        dry_run,
+        force,
+        no_wait,
+        timeout_s,
+        until_present(node),
+        success_message,
+        undo_command=f"member remove {node}",
+    )
 
 
 @member.command(
@@ -278,21 +308,22 @@ Examples:
   quorate member remove 2 --dry-run
   quorate member remove 2
 
-The node ends by itself, with exit code 0, and its data folder is of no use any more: to
-come back, a node needs an empty folder and `quorate member add`.
-Also takes an `add` or a `promote` back that is still under way.
+The removed node exits with code 0, and its data directory cannot be reused. To rejoin, it needs an empty directory
+and `quorate member add`.
+
+This command also undoes an `add` or `promote` that is still in progress.
 """
 )
-@click.argument("node", metavar="ID", type=NODE)
+@click.argument("node", metavar="ID", type=NODE_ID_TYPE)
 @change_options
 def remove(node: int, endpoints: Endpoints, dry_run: bool, force: bool, no_wait: bool, timeout_s: float) -> None:
-    """Take a node out of the cluster, voter or learner."""
+    """Remove a voter or learner from the cluster."""
 
-    def gone(members: Members, status: NodeStatus) -> str:
-        return f"node {node} is no member any more; its process ends by itself"
+    def success_message(members: MemberList, status: NodeStatus) -> str:
+        return f"node {node} was removed; its process exits automatically"
 
     change = {"change": "remove", "node": node}
-    _change(change, endpoints, dry_run, force, no_wait, timeout_s, absent(node), gone)
+    _run_change(change, endpoints, dry_run, force, no_wait, timeout_s, until_absent(node), success_message)
 
 
 @member.command(
@@ -301,13 +332,13 @@ Examples:
   quorate member replace 1 4 10.0.0.5:3181 --dry-run
   quorate member replace 1 4 10.0.0.5:3181
 
-Adds node NEW, refills it, and then has it vote in the place of node OLD, in one step: at no
-time are there fewer voters than now. Start the new node before or meanwhile, with join = true.
+Adds node NEW, waits for it to catch up, and then swaps it for node OLD in one step, so the number of voters never
+drops. Start the new node with join = true, before or while this command runs.
 """
 )
-@click.argument("old", metavar="OLD", type=NODE)
-@click.argument("new", metavar="NEW", type=NODE)
-@click.argument("address", metavar="HOST:PORT", callback=peer_address)
+@click.argument("old", metavar="OLD", type=NODE_ID_TYPE)
+@click.argument("new", metavar="NEW", type=NODE_ID_TYPE)
+@click.argument("address", metavar="HOST:PORT", callback=parse_peer_address)
 @change_options
 def replace(
     old: int,
@@ -319,97 +350,122 @@ def replace(
     no_wait: bool,
     timeout_s: float,
 ) -> None:
-    """Put node NEW, reached at HOST:PORT, in the place of node OLD."""
+    """Replace node OLD with node NEW at HOST:PORT."""
     change = {"change": "replace", "node": old, "new_node": new, "address": str(address)}
 
-    def replaced(members: Members) -> bool:
-        came = members.member(new)
-        return came is not None and came.voter and absent(old)(members)
+    def is_replaced(members: MemberList) -> bool:
+        new_member = members.member(new)
+        return new_member is not None and new_member.voter and until_absent(old)(members)
 
-    def done(members: Members, status: NodeStatus) -> str:
-        return f"node {new} votes in the place of node {old}, whose process ends by itself"
+    def success_message(members: MemberList, status: NodeStatus) -> str:
+        return f"node {new} is now a voter in place of node {old}, whose process exits automatically"
 
-    def start(members: Members, status: NodeStatus) -> str | None:
-        came = members.member(new)
-        return None if came is not None and came.incarnation else how_to_start(new, address, members, status)
+    def start_instructions(members: MemberList, status: NodeStatus) -> str | None:
+        new_member = members.member(new)
+        return (
+            None
+            if new_member is not None and new_member.incarnation
+            else format_start_instructions(new, address, members, status)
+        )
 
-    _change(change, endpoints, dry_run, force, no_wait, timeout_s, replaced, done, start, undo=f"member remove {new}")
+    _run_change(
+        change,
+        endpoints,
+        dry_run,
+        force,
+        no_wait,
+        timeout_s,
+        is_replaced,
+        success_message,
+        start_instructions,
+        undo_command=f"member remove {new}",
+    )
 
 
-def present(node: int) -> Callable[[Members], bool]:
+def until_present(node: int) -> Callable[[MemberList], bool]:
     return lambda members: members.member(node) is not None
 
 
-def absent(node: int) -> Callable[[Members], bool]:
+def until_absent(node: int) -> Callable[[MemberList], bool]:
     return lambda members: members.member(node) is None
 
 
-Words = Callable[[Members, NodeStatus], str | None]
-"""What to say, of the members after a change and the node's status before it."""
+MessageBuilder = Callable[[MemberList, NodeStatus], str | None]
+"""Builds a message from the member list after a change and the responding node's status before it."""
 
 
-def _change(
+def _run_change(
     change: Mapping[str, object],
     endpoints: Endpoints,
     dry_run: bool,
     force: bool,
     no_wait: bool,
     timeout_s: float,
-    complete: Callable[[Members], bool],
-    done: Words,
-    meanwhile: Words = lambda members, status: None,
-    undo: str | None = None,
+    is_complete: Callable[[MemberList], bool],
+    success_message: MessageBuilder,
+    pending_message: MessageBuilder = lambda members, status: None,
+    undo_command: str | None = None,
 ) -> None:
-    """Ask for a change, and wait until every group has followed and it is `complete`.
+    """Request a membership change, and wait until every group has applied it and `is_complete` is true.
 
-    `undo` is the command that takes it back.  Raises CommandError, OutcomeUnknown, Interrupted.
+    `pending_message` is printed before waiting and `success_message` afterwards. `undo_command` is suggested if the
+    change does not finish.
+
+    Raises:
+        CommandError: The change was rejected or did not finish in time.
+        OutcomeUnknownError: It is unknown whether the change was committed.
+        CommandInterruptedError: The user pressed Ctrl-C.
     """
-    look = command_line("member list", endpoints)
-    back = f", or take it back with `{command_line(undo, endpoints)}`" if undo is not None else ""
-    goes_on = f"It goes on by itself: watch it with `{look}`{back}."
+    status_command = format_command("member list", endpoints)
+    undo_hint = f", or undo it with `{format_command(undo_command, endpoints)}`" if undo_command is not None else ""
+    continuation_hint = f"The change continues in the background: follow it with `{status_command}`{undo_hint}."
 
     async def run() -> None:
-        address, status, verdict = await change_members(endpoints, change, dry_run=dry_run, force=force)
+        address, status, response = await change_members(endpoints, change, dry_run=dry_run, force=force)
         if dry_run:
             return
         if no_wait:
-            click.echo(f"decided: version {verdict.version}. The groups follow by themselves; watch with `{look}`")
+            click.echo(
+                f"committed as version {response.version}. The groups apply it in the background; follow it with "
+                f"`{status_command}`"
+            )
             return
-        settling = Settling(address, endpoints.access, status, verdict.version)
+        waiter = MembershipWaiter(address, endpoints.credentials, status, response.version)
         try:
-            await settling.wait(complete, 0)
-            if settling.latest is not None and (words := meanwhile(settling.latest, status)) is not None:
-                click.echo(words)
-            members = await settling.wait(complete, timeout_s)
+            await waiter.wait(is_complete, 0)
+            if waiter.latest is not None and (message := pending_message(waiter.latest, status)) is not None:
+                click.echo(message)
+            members = await waiter.wait(is_complete, timeout_s)
         except asyncio.CancelledError:
-            # Ctrl-C: asyncio.run cancels what it runs.
-            raise Interrupted(
-                f"interrupted, but decided (version {verdict.version}); not done yet: {settling.waiting_for()}. "
-                f"{goes_on}"
+            # `asyncio.run` cancels this task on Ctrl-C.
+            raise CommandInterruptedError(
+                f"interrupted after the change was committed (version {response.version}) but before it finished: "
+                f"{waiter.describe_pending()}. {continuation_hint}"
             ) from None
         if members is None:
             raise CommandError(
-                f"decided (version {verdict.version}), but not done after {timeout_s:g} s: {settling.waiting_for()}. "
-                f"{goes_on}"
+                f"the change was committed (version {response.version}) but has not finished after {timeout_s:g} s: "
+                f"{waiter.describe_pending()}. {continuation_hint}"
             )
-        if (words := done(members, status)) is not None:
-            click.echo(words)
+        if (message := success_message(members, status)) is not None:
+            click.echo(message)
 
     asyncio.run(run())
 
 
-def reminder(members: Members) -> str:
-    """For the node that was alone until now; "" where several vote."""
+def single_voter_warning(members: MemberList) -> str:
+    """Return configuration advice for a cluster that has a single voter, or "" if it has several."""
     voters = [m.node for m in members.members if m.voter]
     if len(voters) != 1:
         return ""
     return (
-        f"\nNode {voters[0]} is the only voter. Put `join = true` into its settings too, and list the others there: "
-        "should it ever lose its folder, it then waits to be let in instead of forming a new, empty cluster."
+        f"\nNode {voters[0]} is the only voter. Set `join = true` in its configuration too, and list the other "
+        "members there. If it ever loses its data directory, it will then wait to rejoin instead of forming a new, "
+        "empty cluster."
     )
 
 
-def how_to_start(node: int, address: Address, members: Members, status: NodeStatus) -> str:
+def format_start_instructions(node: int, address: Address, members: MemberList, status: NodeStatus) -> str:
     """Return instructions for starting a new member, with the configuration of the responding node as the template."""
     template = status.settings
     if template is None:
@@ -423,7 +479,7 @@ def how_to_start(node: int, address: Address, members: Members, status: NodeStat
             f"`secret_file`, but with node={node}, join=True, an empty `data_dir`, and itself in `members`."
         )
     peers = {m.node: parse_address(m.peer) for m in members.members if m.node != node and not m.leaving}
-    admins = [admin for m in members.members if m.node != node and (admin := admin_of(m)) is not None]
+    admins = [admin for m in members.members if m.node != node and (admin := admin_address(m)) is not None]
     spec = NodeSpec(status.cluster, node, "DIR", status.protocol, template["services"], {**peers, node: address})
     return f"""\
 Start it with

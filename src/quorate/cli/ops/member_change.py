@@ -1,4 +1,4 @@
-"""A change of the members: asking for it, what a node says about it, and waiting until every group has followed."""
+"""Submits a change to a node's admin API, prints the response, and waits for membership changes to be applied."""
 
 from __future__ import annotations
 
@@ -9,173 +9,189 @@ from collections.abc import Callable, Mapping, Sequence
 import click
 
 from quorate.cli.common.admin_client import (
+    AccessDeniedError,
+    AdminRequestError,
+    ChangeOutcomeUnknownError,
+    ChangeResponse,
     Endpoints,
-    Members,
+    MemberList,
     MemberStatus,
-    NoAnswer,
     NodeStatus,
-    NotAllowed,
-    Undecided,
-    Verdict,
-    ask_for_change,
     fetch_members,
+    request_change,
 )
-from quorate.cli.common.cluster_status import admin_of
-from quorate.cli.common.credentials import Access
-from quorate.cli.common.endpoints import command_line, find_node
-from quorate.cli.common.errors import CommandError, Interrupted, OutcomeUnknown
+from quorate.cli.common.cluster_status import admin_address
+from quorate.cli.common.credentials import Credentials
+from quorate.cli.common.endpoints import find_node, format_command
+from quorate.cli.common.errors import CommandError, CommandInterruptedError, OutcomeUnknownError
 from quorate.cli.common.progress import ProgressLine
 from quorate.node.config.address import Address
 
-DECISION_TIMEOUT_S = 30.0
-"""For one answer: the node itself gives up sooner and says so."""
+CHANGE_TIMEOUT_S = 30.0
+"""The timeout for the response to a change request. The node normally times out first and reports that."""
 POLL_TIMEOUT_S = 2.0
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
-async def ask(address: Address, access: Access, path: str, body: Mapping[str, object], look: str) -> Verdict:
-    """Ask a node to change something, and print what it says.
+async def submit_change(
+    address: Address, credentials: Credentials, path: str, body: Mapping[str, object], status_command: str
+) -> ChangeResponse:
+    """Send a change request to a node, print its explanation, and return its response.
 
-    `look` is the command that shows how things are.  Raises CommandError where it was not
-    done, though no dry run was asked for, OutcomeUnknown where nobody knows.
+    `status_command` is suggested to the user if the outcome is unknown. Pass the response to `check_change_response` to
+    find out whether the change was accepted.
+
+    Raises:
+        CommandError: The request failed, and nothing was changed.
+        OutcomeUnknownError: The change may have been made.
     """
     try:
-        verdict = await ask_for_change(address, access, path, body, DECISION_TIMEOUT_S)
-    except NotAllowed as error:
+        response = await request_change(address, credentials, path, body, CHANGE_TIMEOUT_S)
+    except AccessDeniedError as error:
         raise CommandError(f"{address}: {error}. Nothing was changed.") from error
-    except NoAnswer as error:
-        raise CommandError(f"{address} did not answer: {error}. Nothing was changed.") from error
-    except Undecided as error:
-        raise OutcomeUnknown(
-            f"the outcome is unknown: {error}. It may have been decided, or may yet be: "
-            f"look with `{look}` before you try again."
+    except AdminRequestError as error:
+        raise CommandError(f"request to {address} failed: {error}. Nothing was changed.") from error
+    except ChangeOutcomeUnknownError as error:
+        raise OutcomeUnknownError(
+            f"the outcome is unknown: {error}. The change may have been committed, or may still be. Check "
+            f"`{status_command}` before you retry."
         ) from error
-    for line in verdict.lines:
-        # What is wrong is said last, with what to do about it, and once.
-        if not any(reason is not None and reason in line for reason in (verdict.problem, verdict.danger)):
+    for line in response.lines:
+        # Skip the problem and the danger here. `check_change_response` prints them last, with advice.
+        if not any(reason is not None and reason in line for reason in (response.problem, response.danger)):
             click.echo(line)
-    return verdict
+    return response
 
 
-def check_verdict(verdict: Verdict, *, dry_run: bool, force: bool, look: str) -> None:
-    """Raises CommandError where a change was refused, or would be."""
+def check_change_response(response: ChangeResponse, *, dry_run: bool, force: bool, status_command: str) -> None:
+    """Raise `CommandError` if the change was rejected, or would be rejected without --dry-run."""
     unchanged = "" if dry_run else " Nothing was changed."
-    if verdict.problem is not None:
-        raise CommandError(f"{_sentence(verdict.problem)}{unchanged} `{look}` shows how things are.")
-    if verdict.danger is not None:
+    if response.problem is not None:
+        raise CommandError(f"{_as_sentence(response.problem)}{unchanged} See `{status_command}` for the current state.")
+    if response.danger is not None:
         if not force:
-            raise CommandError(f"{_sentence(verdict.danger)}{unchanged} If you want that, run it again with --force.")
-        click.echo(f"by force: {verdict.danger}")
+            raise CommandError(f"{_as_sentence(response.danger)}{unchanged} To proceed anyway, use --force.")
+        click.echo(f"forced: {response.danger}")
     if dry_run:
         click.echo("dry run: nothing was changed")
-    elif not verdict.done:
-        raise CommandError(f"the node did not do it, and did not say why. `{look}` shows how things are.")
+    elif not response.done:
+        raise CommandError(
+            f"the node did not make the change and gave no reason. See `{status_command}` for the current state."
+        )
 
 
-def _sentence(text: str) -> str:
+def _as_sentence(text: str) -> str:
     return text if text.endswith((".", "!", "?")) else f"{text}."
 
 
 async def change_members(
     endpoints: Endpoints, body: Mapping[str, object], *, dry_run: bool, force: bool
-) -> tuple[Address, NodeStatus, Verdict]:
-    """Have the first node that answers get a change decided; returns that node, its status before, and its verdict.
+) -> tuple[Address, NodeStatus, ChangeResponse]:
+    """Submit a membership change to the first node that responds.
 
-    Raises CommandError, OutcomeUnknown, Interrupted.
+    Returns:
+        The node's admin address, its status before the change, and its response.
+
+    Raises:
+        CommandError: No node responded, or the change was rejected.
+        OutcomeUnknownError: The change may have been committed.
+        CommandInterruptedError: The user pressed Ctrl-C before the response arrived.
     """
     address, status = await find_node(endpoints)
-    look = command_line("member list", endpoints)
+    status_command = format_command("member list", endpoints)
     try:
-        asked = {**body, "dry_run": dry_run, "force": force, "expected": 0}
-        verdict = await ask(address, endpoints.access, "/members", asked, look)
+        request = {**body, "dry_run": dry_run, "force": force, "expected": 0}
+        response = await submit_change(address, endpoints.credentials, "/members", request, status_command)
     except asyncio.CancelledError:
         if dry_run:
             raise
-        raise Interrupted(
-            f"interrupted before {address} had answered: the change may have been decided, or may yet be. "
-            f"Look with `{look}` before you try again."
+        raise CommandInterruptedError(
+            f"interrupted before {address} responded: the change may have been committed, or may still be. Check "
+            f"`{status_command}` before you retry."
         ) from None
-    check_verdict(verdict, dry_run=dry_run, force=force, look=look)
-    return address, status, verdict
+    check_change_response(response, dry_run=dry_run, force=force, status_command=status_command)
+    return address, status, response
 
 
-class Settling:
-    """Follows a decided change until every group has it, on whichever member answers."""
+class MembershipWaiter:
+    """Polls the cluster until every group has applied a committed membership change, and prints the progress."""
 
-    def __init__(self, address: Address, access: Access, status: NodeStatus, version: int) -> None:
-        """`status` is of the node at `address`, from before the change."""
-        self._access = access
+    def __init__(self, address: Address, credentials: Credentials, status: NodeStatus, version: int) -> None:
+        """Start from the node at `address`, whose status before the change was `status`."""
+        self._credentials = credentials
         self.version = version
-        """That was decided."""
-        self.latest: Members | None = None
-        """What a node said last."""
+        """The membership version that contains the change."""
+        self.latest: MemberList | None = None
+        """The most recently received member list."""
         self._addresses = [address]
-        self._learn(status.members)
-        self._names = {str(group.group): group.service for group in status.groups}
-        self._told: dict[str, int] = {}
-        """Groups that are said to have settled, and at which version."""
+        self._add_admin_addresses(status.members)
+        self._group_names = {str(group.group): group.service for group in status.groups}
+        self._reported_versions: dict[str, int] = {}
+        """The version at which each group was last reported as up to date."""
 
-    async def wait(self, complete: Callable[[Members], bool], timeout_s: float) -> Members | None:
-        """The members once all groups have settled and they are `complete`; None after the time."""
+    async def wait(self, is_complete: Callable[[MemberList], bool], timeout_s: float) -> MemberList | None:
+        """Return the member list once all groups have applied the change and `is_complete` is true, or `None` on
+        timeout.
+        """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         progress = ProgressLine(sys.stderr)
         try:
             while True:
-                members = await self._ask()
+                members = await self._poll_members()
                 if members is not None and members.version >= self.version:
                     progress.clear()
-                    self._tell(members)
-                    if not members.pending_groups and complete(members):
+                    self._report_applied_groups(members)
+                    if not members.pending_groups and is_complete(members):
                         return members
                 if loop.time() >= deadline_s:
                     return None
-                progress.show(self.waiting_for)
-                await asyncio.sleep(POLL_S)
+                progress.update(self.describe_pending)
+                await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             progress.clear()
 
-    def waiting_for(self) -> str:
-        """What is not done yet, for people."""
+    def describe_pending(self) -> str:
+        """Describe what the change is still waiting for."""
         latest = self.latest
         if latest is None or latest.version < self.version:
-            return "no node answers that knows of the change"
+            return "no responding node knows about the change"
         parts = [
-            f"group {self._name(group)} is at version {version} of {latest.version}"
+            f"group {self._group_name(group)} is at version {version} of {latest.version}"
             for group, version in latest.pending_groups.items()
         ]
-        parts += [f"node {m.node} has not come yet" for m in latest.members if not m.incarnation]
+        parts += [f"node {m.node} has not joined yet" for m in latest.members if not m.incarnation]
         parts += [f"node {m.node} is not connected" for m in latest.members if m.incarnation and not m.connected]
-        return "; ".join(parts) or f"the members are at version {latest.version}"
+        return "; ".join(parts) or f"the membership is at version {latest.version}"
 
-    def _name(self, group: str) -> str:
-        return self._names.get(group, group)
+    def _group_name(self, group: str) -> str:
+        return self._group_names.get(group, group)
 
-    def _tell(self, members: Members) -> None:
-        """Say which groups have settled since the last time."""
-        for group in self._names:
-            if group not in members.pending_groups and self._told.get(group) != members.version:
-                self._told[group] = members.version
-                click.echo(f"group {self._name(group)}: settled at version {members.version}")
+    def _report_applied_groups(self, members: MemberList) -> None:
+        """Print the groups that have reached the current version since the last call."""
+        for group in self._group_names:
+            if group not in members.pending_groups and self._reported_versions.get(group) != members.version:
+                self._reported_versions[group] = members.version
+                click.echo(f"group {self._group_name(group)}: applied version {members.version}")
 
-    async def _ask(self) -> Members | None:
-        """From the first node that answers; one that does not is asked last from then on."""
+    async def _poll_members(self) -> MemberList | None:
+        """Fetch the member list from the first node that responds. Nodes that fail move to the end of the list."""
         for address in list(self._addresses):
             try:
-                members = await fetch_members(address, self._access, POLL_TIMEOUT_S)
-            except NoAnswer:
+                members = await fetch_members(address, self._credentials, POLL_TIMEOUT_S)
+            except AdminRequestError:
                 self._addresses.remove(address)
                 self._addresses.append(address)
                 continue
             self.latest = members
-            self._learn(members.members)
+            self._add_admin_addresses(members.members)
             return members
         return None
 
-    def _learn(self, members: Sequence[MemberStatus]) -> None:
+    def _add_admin_addresses(self, members: Sequence[MemberStatus]) -> None:
         for member in members:
             try:
-                address = admin_of(member)
+                address = admin_address(member)
             except ValueError:
                 continue
             if address is not None and address not in self._addresses:

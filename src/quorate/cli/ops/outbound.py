@@ -1,4 +1,4 @@
-"""`quorate outbound`: let a restored cluster send the outbound HTTP requests of its objects."""
+"""`quorate outbound`: resumes the outbound HTTP requests of replicated objects after a restore."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import asyncio
 import click
 
 from quorate.cli.common.admin_client import Endpoints
-from quorate.cli.common.endpoints import command_line, endpoint_option, find_node
-from quorate.cli.ops.member_change import ask, check_verdict
+from quorate.cli.common.endpoints import endpoint_option, find_node, format_command
+from quorate.cli.ops.member_change import check_change_response, submit_change
 
 EPILOG = """\b
 Examples:
@@ -22,7 +22,7 @@ but not sent. `quorate status` shows how many are pending. Do not enable them in
 
 @click.group(epilog=EPILOG)
 def outbound() -> None:
-    """Enable the outbound requests of objects, which a restore pauses."""
+    """Resume objects' outbound requests after a restore."""
 
 
 @outbound.command(epilog=EPILOG)
@@ -37,6 +37,6 @@ def enable(endpoints: Endpoints) -> None:
 
 async def _enable(endpoints: Endpoints) -> None:
     address, _ = await find_node(endpoints)
-    look = command_line("status", endpoints)
-    verdict = await ask(address, endpoints.access, "/outbound/enable", {}, look)
-    check_verdict(verdict, dry_run=False, force=False, look=look)
+    status_command = format_command("status", endpoints)
+    response = await submit_change(address, endpoints.credentials, "/outbound/enable", {}, status_command)
+    check_change_response(response, dry_run=False, force=False, status_command=status_command)

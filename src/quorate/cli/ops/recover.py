@@ -1,4 +1,4 @@
-"""`quorate recover`: a new cluster out of a survivor, when the quorum of the old one is gone for good."""
+"""`quorate recover`: creates a new cluster from one surviving node after the quorum is permanently lost."""
 
 from __future__ import annotations
 
@@ -13,59 +13,76 @@ import click
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import read_template
-from quorate.cli.ops.member import NODE, peer_address
+from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
-from quorate.cli.ops.snapshot import as_text, finished, load_backup, new_node, restored, what_next
+from quorate.cli.ops.snapshot import (
+    create_recovery_options,
+    describe_backup,
+    describe_resumed_recovery,
+    format_next_steps,
+    load_backup,
+    run_restore,
+)
 from quorate.node.config.address import Address
 from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.storage.disk.fsync import left_to_owner
+from quorate.storage.disk.fsync import restore_ownership
 
 if TYPE_CHECKING:
-    from quorate.node.disaster_recovery import Found, NewNode
-    from quorate.storage.disk.posix import RealDisk
+    from quorate.node.disaster_recovery import RecoveryOptions, RecoverySource
+    from quorate.storage.disk.posix import PosixDisk
 
 EPILOG = """\b
 Examples:
   quorate recover --data /var/lib/quorate
   quorate recover --config /etc/quorate/node.toml
-  quorate recover --data /var/lib/quorate/damaged-1       what a node had set aside, where it can be read
+  quorate recover --data /var/lib/quorate/damaged-1       use quarantined data, if it is readable
   quorate recover --from-backup backup.quorate --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181
 
+Use this only if so many voters are permanently lost that the rest cannot form a quorum. While a majority is alive,
+use `quorate member replace`, which loses no data.
+
 \b
-Only where so many voters are lost for good that the rest cannot decide any more:
-  1. Stop every node that is left. While a majority lives, `quorate member replace` loses nothing.
-  2. Of the folders that are left, take the one that is furthest: run this on each without --yes, answer no,
-     and compare the terms (ballots, epochs) of "written in" first, then positions. Where entries before the
-     last are missing (Paxos), a folder reaches no further than to the first of them: rather take one without.
-  3. Recover that one, start its node, empty the others' folders and add them: `quorate member add`.
+  1. Stop all remaining nodes.
+  2. Find the most up-to-date data directory. Run this command on each one without --yes, and answer no.
+     Compare the terms (ballots, epochs) under "written in" first, and then the last indexes. A Paxos log
+     with gaps is only usable up to its first gap, so prefer one without gaps.
+  3. Recover that directory and start its node.
+  4. Empty the other nodes' data directories, and add the nodes with `quorate member add`.
 """
 
 
 @click.command(epilog=EPILOG)
-@click.option("--data", type=click.Path(path_type=Path), metavar="DIR", help="The survivor's data folder.")
+@click.option("--data", type=click.Path(path_type=Path), metavar="DIR", help="Data directory of the surviving node.")
 @click.option(
     "--config",
     "file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="The node's configuration. It gives the directory, id and address, and the printed one copies the rest.",
+    help="The node's configuration file. Supplies the directory, ID and address, and is the template for the new "
+    "configuration.",
 )
-@click.option("--node", "node_id", type=NODE, metavar="ID", help="The node's id.  [default: as in the folder]")
+@click.option(
+    "--node",
+    "node_id",
+    type=NODE_ID_TYPE,
+    metavar="ID",
+    help="ID of the recovered node.  [default: the ID in the data directory]",
+)
 @click.option(
     "--peer",
-    callback=lambda context, option, value: value and peer_address(context, option, value),
+    callback=lambda context, option, value: value and parse_peer_address(context, option, value),
     metavar="HOST:PORT",
-    help="Where other nodes will reach it.  [default: as before]",
+    help="Address at which other nodes will reach the node.  [default: its previous address]",
 )
 @click.option(
     "--from-backup",
     "backup",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Take the data from a backup; DIR must be empty then.",
+    help="Restore the data from a backup. DIR must be empty.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @revision_bump_options
 def recover(
     data: Path | None,
@@ -76,140 +93,150 @@ def recover(
     yes: bool,
     revision_bump: int,
 ) -> None:
-    """Make a new cluster of one node out of what is left of one that lost its quorum.
+    """Create a one-node cluster from a survivor after quorum loss.
 
-    Writes that only the lost members had are gone, and no former member can ever join again.
+    Writes that only the lost members had are lost, and former members cannot rejoin with their old data.
     """
     template = None
     if file is not None:
         template = read_template(file, node_id, override_node=True)
         data, node_id, peer = data or template.data, template.node, peer or template.members[template.node]
     if data is None:
-        raise click.UsageError("name the survivor's folder with --data DIR, or its settings with --config FILE")
-    new = new_node(node_id, peer, revision_bump)
+        raise click.UsageError(
+            "pass the surviving node's data directory with --data DIR, or its configuration with --config FILE"
+        )
+    options = create_recovery_options(node_id, peer, revision_bump)
     if backup is not None:
-        _from_backup(backup, data, new, yes, template)
+        _recover_from_backup(backup, data, options, yes, template)
     else:
-        _from_folder(data, new, yes, template)
+        _recover_from_directory(data, options, yes, template)
 
 
-def _from_backup(backup: Path, data: Path, new: NewNode, yes: bool, template: NodeConfig | None) -> None:
-    if new.node is None or new.peer is None:
-        raise click.UsageError("a backup is nobody's: say who its node is to be with --node ID --peer HOST:PORT")
-    info, found = load_backup(backup)
-    click.echo(f"{as_text(info)}\n\n{consequence('that were made after this backup')}\n")
+def _recover_from_backup(
+    backup: Path, data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None
+) -> None:
+    if options.node is None or options.peer is None:
+        raise click.UsageError(
+            "--from-backup needs --node ID and --peer HOST:PORT, because a backup does not belong to any node"
+        )
+    info, source = load_backup(backup)
+    click.echo(f"{describe_backup(info)}\n\n{format_warning('made after this backup')}\n")
     if not yes:
-        click.confirm(f"Make a new cluster out of {backup}?", abort=True)
-    click.echo(restored(backup, data, new, found, template))
+        click.confirm(f"Create a new cluster from {backup}?", abort=True)
+    click.echo(run_restore(backup, data, options, source, template))
 
 
-def _from_folder(data: Path, new: NewNode, yes: bool, template: NodeConfig | None) -> None:
-    from quorate.node.disaster_recovery import examine, finish
-    from quorate.node.disaster_recovery import recover as recover_folder
+def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None) -> None:
+    from quorate.node.disaster_recovery import inspect_data_dir, resume_recovery
+    from quorate.node.disaster_recovery import recover as recover_directory
     from quorate.node.main import create_store
 
-    folder = data_folder(data)
-    if template is None and folder != data and (data / "node.toml").exists():
-        template = read_template(data / "node.toml", new.node)  # A node directory of `quorate up`.
-    with _disk(folder) as disk:
-        if (interrupted := finish(disk)) is not None:
-            click.echo(finished(interrupted, folder, template))
+    directory = find_data_dir(data)
+    if template is None and directory != data and (data / "node.toml").exists():
+        template = read_template(data / "node.toml", options.node)  # A node directory of `quorate up`.
+    with _open_disk(directory) as disk:
+        if (interrupted := resume_recovery(disk)) is not None:
+            click.echo(describe_resumed_recovery(interrupted, directory, template))
             return
-        found = examine(disk, create_store)
-        click.echo(describe(found, folder))
-        click.echo(f"\n{consequence('that only the lost members had')}\n")
+        source = inspect_data_dir(disk, create_store)
+        click.echo(describe_source(source, directory))
+        click.echo(f"\n{format_warning('that only the lost members had')}\n")
         if not yes:
-            click.confirm(f"Make a new cluster out of {folder}?", abort=True)
-        recovery = asyncio.run(recover_folder(disk, found, new, "a new cluster was made by quorate recover"))
-    click.echo(f"recovered {folder}; what was there before is in {folder / recovery.kept}\n")
-    click.echo(describe_bump(recovery.services, new.revision_bump) + what_next(recovery, folder, template))
+            click.confirm(f"Create a new cluster from {directory}?", abort=True)
+        recovery = asyncio.run(recover_directory(disk, source, options, "a new cluster was made by quorate recover"))
+    click.echo(f"recovered {directory}; its previous contents are in {directory / recovery.archive_dir}\n")
+    click.echo(
+        describe_bump(recovery.services, options.revision_bump) + format_next_steps(recovery, directory, template)
+    )
 
 
-def data_folder(folder: Path) -> Path:
-    """The data folder that is meant: the folder itself, or the one in a node's folder of `quorate up`.
+def find_data_dir(directory: Path) -> Path:
+    """Return `directory` if it is a data directory, or its `data` subdirectory for a node of `quorate up`.
 
-    Raises CommandError.
+    Raises:
+        CommandError: Neither is a data directory.
     """
-    for candidate in (folder, folder / "data"):
+    for candidate in (directory, directory / "data"):
         if any((candidate / name).exists() for name in ("identity.json", "unfinished.json")):
             return candidate
-    aside = sorted(folder.glob("damaged-*"))
-    if aside:
+    quarantined = sorted(directory.glob("damaged-*"))
+    if quarantined:
         raise CommandError(
-            f"{folder} holds no state: its node set it aside as damaged. "
-            f"See whether that can be read: quorate recover --data {aside[-1]}"
+            f"{directory} contains no state: its node quarantined the data as corrupt. Check whether that data is "
+            f"readable: quorate recover --data {quarantined[-1]}"
         )
-    raise CommandError(f"{folder} is not the data folder of a node. Name one with identity.json and log/ in it.")
+    raise CommandError(f"{directory} is not a node's data directory. Specify one that contains identity.json and log/.")
 
 
 @contextmanager
-def _disk(folder: Path) -> Iterator[RealDisk]:
-    """The folder, held against its node; and told apart, what is wrong with it.  Raises CommandError."""
-    from quorate.node.disaster_recovery import CannotRecover
-    from quorate.storage.datadir.metadata import DamagedIdentity, IdentityMismatch
-    from quorate.storage.disk.posix import DataFolderInUse, RealDisk
-    from quorate.storage.rebuild import MissingSnapshot
-    from quorate.storage.snapshots import CorruptSnapshot
-    from quorate.storage.wal.errors import CorruptLog, LogSyncFailed
+def _open_disk(directory: Path) -> Iterator[PosixDisk]:
+    """Open and lock a data directory, and convert storage errors inside the block to `CommandError`."""
+    from quorate.node.disaster_recovery import RecoveryError
+    from quorate.storage.datadir.metadata import CorruptIdentityError, IdentityMismatchError
+    from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
+    from quorate.storage.rebuild import MissingSnapshotError
+    from quorate.storage.snapshots import CorruptSnapshotError
+    from quorate.storage.wal.errors import CorruptWalError, WalSyncError
 
     try:
-        with ExitStack() as held:
-            held.enter_context(left_to_owner(folder))
-            if folder.name.startswith("damaged-"):
-                # The node that set this aside must not run either: it is about to be somebody else.
-                held.enter_context(closing(RealDisk(folder.absolute().parent)))
-            yield held.enter_context(closing(RealDisk(folder)))
-    except DataFolderInUse as error:
+        with ExitStack() as stack:
+            stack.enter_context(restore_ownership(directory))
+            if directory.name.startswith("damaged-"):
+                # Also lock the directory of the node that quarantined this data. That node must not run while its
+                # identity changes.
+                stack.enter_context(closing(PosixDisk(directory.absolute().parent)))
+            yield stack.enter_context(closing(PosixDisk(directory)))
+    except DataDirInUseError as error:
         raise CommandError(
-            f"a running node holds {folder}; nothing was changed. Stop it first: "
-            "and if it still finds a majority, nothing needs to be recovered."
+            f"{directory} is in use by a running node; nothing was changed. Stop the node first. If it can still "
+            "reach a majority, recovery is not needed."
         ) from error
-    except (CannotRecover, CorruptLog, CorruptSnapshot, DamagedIdentity, MissingSnapshot) as error:
+    except (RecoveryError, CorruptWalError, CorruptSnapshotError, CorruptIdentityError, MissingSnapshotError) as error:
         raise CommandError(
-            f"{folder} cannot be recovered: {error}. Nothing was changed. Take the folder of another survivor, "
+            f"{directory} cannot be recovered: {error}. Nothing was changed. Use another survivor's data directory, "
             "or a backup: quorate recover --from-backup FILE --data EMPTY-DIR --node ID --peer HOST:PORT"
         ) from error
-    except IdentityMismatch as error:
-        raise CommandError(f"{folder}: {error}. Nothing was changed.") from error
-    except (LogSyncFailed, OSError) as error:
-        raise CommandError(f"{folder} cannot be used: {error}") from error
+    except IdentityMismatchError as error:
+        raise CommandError(f"{directory}: {error}. Nothing was changed.") from error
+    except (WalSyncError, OSError) as error:
+        raise CommandError(f"{directory} cannot be used: {error}") from error
 
 
-def describe(found: Found, folder: Path) -> str:
-    """What was found, for a person who must decide."""
+def describe_source(source: RecoverySource, directory: Path) -> str:
+    """Summarize a survivor's data, so that the operator can choose which node to recover."""
     names = {CLUSTER_GROUP: "cluster", **{group: service for service, group in SERVICE_GROUPS.items()}}
     rows = [
         [
             names.get(group, f"group {group}"),
-            f"{about.last_position:,}",
-            about.protocol.describe_generation(about.generation),
-            about.protocol.describe_generation(about.state_generation),
-            f"{about.snapshot_position:,}",
-            ", ".join(str(voter) for voter in about.configuration.voters) or "unknown",
+            f"{state.last_index:,}",
+            state.protocol.describe_term(state.term),
+            state.protocol.describe_term(state.hard_state_term),
+            f"{state.snapshot_index:,}",
+            ", ".join(str(voter) for voter in state.configuration.voters) or "unknown",
         ]
-        for group, about in sorted(found.groups.items(), key=lambda item: (item[0] == 0, item[0]))
+        for group, state in sorted(source.groups.items(), key=lambda item: (item[0] == 0, item[0]))
     ]
-    heads = ["service", "last position", "written in", "last heard of", "snapshot", "voters"]
-    right = frozenset({"last position", "snapshot"})
+    headers = ["service", "last index", "written in", "last seen", "snapshot", "voters"]
+    numeric_columns = frozenset({"last index", "snapshot"})
     lines = [
-        f"{folder}: node {found.node} of cluster {found.cluster} (id {found.cluster_id}), "
-        f"members at version {found.version()}",
+        f"{directory}: node {source.node} of cluster {source.cluster} (id {source.cluster_id}), "
+        f"members at version {source.membership_version()}",
         "",
-        render_table(heads, rows, right=right),
+        render_table(headers, rows, right_aligned=numeric_columns),
         "",
     ]
-    others = ", ".join(str(node) for node in found.others())
-    lines.append(f"Voters beside it: {others or 'none'}.")
-    if found.torn:
-        lines.append("The log ends in a write that a crash cut off; it was never acknowledged, and is left out.")
-    lines += [f"Mind: {doubt}." for doubt in found.doubts()]
+    other_voters = ", ".join(str(node) for node in source.other_voters())
+    lines.append(f"Other voters: {other_voters or 'none'}.")
+    if source.has_torn_tail:
+        lines.append("The log ends in a write that a crash cut short. It was never acknowledged and will be discarded.")
+    lines += [f"Warning: {warning}." for warning in source.data_loss_warnings()]
     return "\n".join(lines)
 
 
-def consequence(which: str) -> str:
+def format_warning(lost_writes: str) -> str:
     return f"""\
-This makes a new cluster, with a new id, of one node:
-- writes {which} are gone, acknowledged or not;
-- writes whose outcome was unknown may turn out to have been made;
-- no former member can ever join it again with its data, nor can this node go back to the old cluster.
-Where a majority of the voters still lives, do not do this: `quorate member replace` loses nothing."""
+This creates a new one-node cluster with a new ID:
+- writes {lost_writes} are lost, even if they were acknowledged;
+- writes whose outcome was unknown may take effect;
+- former members cannot join it with their data, and this node cannot return to the old cluster.
+If a majority of the voters is still alive, use `quorate member replace` instead, which loses no data."""

@@ -1,4 +1,4 @@
-"""The options that `quorate snapshot restore` and `quorate recover` share, and what they report about them."""
+"""The `--bump-revision` option of `snapshot restore` and `recover`, and the message that explains its effect."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAX_REVISION_BUMP = 10**15
 
 
 def revision_bump_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the argument `revision_bump`."""
+    """Add the revision bump options to a command, which receives them as `revision_bump`."""
 
     @click.option(
         "--bump-revision",
@@ -33,10 +33,10 @@ def revision_bump_options(command: Callable[..., None]) -> Callable[..., None]:
         help="Mark the new etcd revision as compacted, as in etcdutl. Always on unless --bump-revision is 0.",
     )
     @functools.wraps(command)
-    def with_options(revision_bump: int, mark_compacted: bool, **rest: Any) -> None:
+    def with_options(revision_bump: int, mark_compacted: bool, **kwargs: Any) -> None:
         if mark_compacted and not revision_bump:
             raise click.UsageError("--mark-compacted needs a --bump-revision greater than 0")
-        command(revision_bump=revision_bump, **rest)
+        command(revision_bump=revision_bump, **kwargs)
 
     return with_options
 

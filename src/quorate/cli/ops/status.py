@@ -1,4 +1,4 @@
-"""`quorate status`: what each node of a running cluster says about itself."""
+"""`quorate status`: shows the state of every node in a running cluster and reports problems."""
 
 from __future__ import annotations
 
@@ -12,185 +12,208 @@ from datetime import UTC, datetime
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, NoAnswer
-from quorate.cli.common.cluster_status import ClusterView, NodeView, heading_of, view_cluster
-from quorate.cli.common.endpoints import endpoint_option, no_node_answers
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints
+from quorate.cli.common.cluster_status import ClusterView, NodeView, query_cluster, term_heading
+from quorate.cli.common.endpoints import endpoint_option, to_command_error
 from quorate.cli.common.errors import EXIT_FAILURE
-from quorate.cli.common.tables import render_table, show_bytes
-from quorate.cli.ops.exposure_check import extra_cas, more_open
+from quorate.cli.common.tables import format_bytes, render_table
+from quorate.cli.ops.exposure_check import extra_ca_warnings, weaker_listener_warnings
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.security.certificate_identity import RENEWAL_S
+from quorate.security.certificate_identity import EXPIRY_WARNING_S
 
 EPILOG = """\b
 Examples:
   quorate status
   quorate status --endpoint 10.0.0.2:4181
-  quorate status --endpoint 127.0.0.1:2182       (a port for clients will do)
+  quorate status --endpoint 127.0.0.1:2182       a client port also works
   quorate status --json | python3 -m json.tool
 
 \b
 Columns:
-  role        leader, follower, candidate; a learner gets everything and decides nothing;
-              a node that is forming or joining is not let in yet (what it waits for is said below)
-  term        the leadership in which the node is, by the protocol's own word (Raft: term, ZAB: epoch,
-              Paxos: ballot, as round.node); all nodes of a healthy cluster agree
-  committed   position in the log up to which a quorum holds the entries, as far as the node knows
-  applied     position up to which the node's own data contains them
+  role        leader, follower, candidate or learner (replicates but does not vote);
+              forming or joining if the node is not a member yet
+  term        the node's Raft term, ZAB epoch or Paxos ballot (as round.node);
+              the same on all nodes of a healthy cluster
+  committed   the highest log index that the node knows to be committed
+  applied     the highest log index that the node has applied to its state
   lag         how far `applied` is behind the highest `committed` of all nodes
 """
 
 
 @click.command(epilog=EPILOG)
 @endpoint_option
-@click.option("--json", "as_json", is_flag=True, help="Print everything the nodes say, as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the full status of every node as JSON.")
 def status(endpoints: Endpoints, as_json: bool) -> None:
-    """Show nodes, roles, positions and sizes of a running cluster.
+    """Show the nodes and health of a running cluster.
 
-    Exits with 1 if a service has no leader that a quorum follows, or if a node is partitioned from the leader,
-    refuses writes, holds different data, or is more open than its peers. Exits with 0 otherwise, also while a minority
-    of the nodes is stopped.
+    Exits with code 1 if a service has no leader with a quorum, or if a node is partitioned from the leader, rejects
+    writes, has diverged, or is less protected than its peers. Otherwise exits with code 0, even if a minority of the
+    nodes is stopped.
     """
     try:
-        view = asyncio.run(view_cluster(endpoints))
-    except NoAnswer as error:
-        raise no_node_answers(error) from error
-    click.echo(json.dumps(as_data(view), indent=2) if as_json else as_text(view))
-    if not view.is_led() or view.refusals() or view.differences() or view.partitions() or more_open(view):
+        view = asyncio.run(query_cluster(endpoints))
+    except AdminRequestError as error:
+        raise to_command_error(error) from error
+    click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view))
+    if (
+        not view.all_services_have_leader()
+        or view.rejection_warnings()
+        or view.divergence_warnings()
+        or view.partition_warnings()
+        or weaker_listener_warnings(view)
+    ):
         sys.exit(EXIT_FAILURE)
 
 
-def as_data(view: ClusterView) -> dict[str, object]:
-    """The JSON of `--json`."""
+def status_to_dict(view: ClusterView) -> dict[str, object]:
+    """Return the output of `quorate status --json`."""
     return {
-        "quorum": view.is_led(),
-        "write_rejections": view.refusals(),
-        "divergences": view.differences(),
+        "quorum": view.all_services_have_leader(),
+        "write_rejections": view.rejection_warnings(),
+        "divergences": view.divergence_warnings(),
         "outbound_paused": view.paused_outbound_requests() is not None,
-        "partitions": view.partitions(),
-        "less_protected": more_open(view),
+        "partitions": view.partition_warnings(),
+        "less_protected": weaker_listener_warnings(view),
         "services": {
             service: {
-                "leader": led.leader,
-                "term": led.generation,
-                "term_label": " ".join(led.term),
-                "ready": led.ready,
+                "leader": leadership.leader,
+                "term": leadership.term,
+                "term_label": " ".join(leadership.term_label),
+                "ready": leadership.ready,
             }
-            if led
+            if leadership
             else None
-            for service, led in view.leaders().items()
+            for service, leadership in view.leaders().items()
         },
         "nodes": [
             {
                 "node": node.node,
                 "admin": str(node.admin) if node.admin else None,
-                "problem": node.problem or None,
-                "status": node.answer.raw if node.answer else None,
+                "problem": node.error or None,
+                "status": node.response.raw if node.response else None,
             }
             for node in view.nodes
         ],
     }
 
 
-def as_text(view: ClusterView) -> str:
-    """A sentence and a table, one row a node and service."""
+def format_status(view: ClusterView) -> str:
+    """Format a headline, a table with one row per node and service, and any warnings."""
     statuses = view.statuses()
     if not statuses:
-        return "no node answers any more"
+        return "the nodes stopped responding"
     first = statuses[0]
     services = [*view.leaders()]
     groups = [group for status in statuses for group in status.groups if group.group != CLUSTER_GROUP]
-    term = heading_of(group.in_own_words()[0] for group in groups)
-    heads = ["node", "service", "role", term, "committed", "applied", "lag", "log", "snapshot", "clients", "admin"]
-    rows = [row for node in view.nodes for row in _rows(node, view.highest_commits())]
+    term_header = term_heading(group.term_name_and_value()[0] for group in groups)
+    headers = [
+        "node",
+        "service",
+        "role",
+        term_header,
+        "committed",
+        "applied",
+        "lag",
+        "log",
+        "snapshot",
+        "clients",
+        "admin",
+    ]
+    rows = [row for node in view.nodes for row in _node_rows(node, view.highest_commit_indexes())]
     if len(services) < 2:
-        heads.remove("service")
-        heads[heads.index("clients")] = services[0] if services else "clients"
+        headers.remove("service")
+        headers[headers.index("clients")] = services[0] if services else "clients"
         rows = [row[:1] + row[2:] for row in rows]
-    right = frozenset({term, "committed", "applied", "lag", "log", "snapshot"})
-    lines = [_headline(view, first.cluster, first.protocol), "", render_table(heads, rows, right=right)]
-    if problems := list(_problems(view)):
-        lines += ["", *problems]
+    numeric_columns = frozenset({term_header, "committed", "applied", "lag", "log", "snapshot"})
+    lines = [
+        _format_headline(view, first.cluster, first.protocol),
+        "",
+        render_table(headers, rows, right_aligned=numeric_columns),
+    ]
+    if warnings := list(_collect_warnings(view)):
+        lines += ["", *warnings]
     return "\n".join(lines)
 
 
-def _headline(view: ClusterView, cluster: str, protocol: str) -> str:
+def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     count = len(view.nodes)
     voters = len(view.voters())
     nodes = f"{count} node{'s' if count > 1 else ''}"
     if voters and voters != count:
         nodes += f", {voters} of them voting"
     leaders = view.leaders()
-    leaderless = [service for service, led in leaders.items() if led is None]
+    leaderless = [service for service, leadership in leaders.items() if leadership is None]
     if not voters:
-        verdict = "NO QUORUM: the cluster is not formed yet"
+        summary = "NO QUORUM: the cluster is not formed yet"
     elif leaderless:
-        where = f" for {' and '.join(leaderless)}" if len(leaders) > 1 else ""
-        majority = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {voters} voter{'s' if voters > 1 else ''}"
-        verdict = f"NO QUORUM{where}: no leader is followed by {majority}"
+        affected = f" for {' and '.join(leaderless)}" if len(leaders) > 1 else ""
+        required = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {voters} voter{'s' if voters > 1 else ''}"
+        summary = f"NO QUORUM{affected}: no leader is followed by {required}"
     else:
-        verdict = ", ".join(
-            f"node {led.leader} leads{f' {service}' if len(leaders) > 1 else ''} in {' '.join(led.term)}"
-            f"{'' if led.ready else ', not ready for requests yet'}"
-            for service, led in leaders.items()
-            if led is not None
+        summary = ", ".join(
+            f"node {leadership.leader} leads{f' {service}' if len(leaders) > 1 else ''} in "
+            f"{' '.join(leadership.term_label)}"
+            f"{'' if leadership.ready else ', not ready for requests yet'}"
+            for service, leadership in leaders.items()
+            if leadership is not None
         )
-    return f"cluster {cluster} ({nodes}, {protocol}): {verdict}"
+    return f"cluster {cluster} ({nodes}, {protocol}): {summary}"
 
 
-def _problems(view: ClusterView) -> Iterator[str]:
-    """What people have to know beside the table."""
+def _collect_warnings(view: ClusterView) -> Iterator[str]:
+    """Yield the warnings to print below the table."""
     for node in view.nodes:
-        if node.answer is None:
-            yield f"node {node.node} does not answer: {node.problem}"
+        if node.response is None:
+            yield f"node {node.node} is not responding: {node.error}"
     for status in view.statuses():
         if status.state != "member":
-            yield f"node {status.node} is {status.state}: {status.waiting_for or 'it waits for the others'}"
+            yield f"node {status.node} is {status.state}: {status.waiting_for or 'waiting for the other nodes'}"
     for status in view.statuses():
-        end_s = min(status.certificate_expiry_s.values(), default=math.inf)
-        if end_s < time.time() + RENEWAL_S:
-            end = datetime.fromtimestamp(end_s, UTC)
-            yield f"the certificate of node {status.node} ends on {end:%Y-%m-%d at %H:%M} UTC: give it a new one"
-    yield from more_open(view)
-    yield from extra_cas(view.statuses())
-    yield from view.partitions()
-    yield from view.refusals()
-    yield from view.differences()
-    yield from view.other_code()
+        expiry_s = min(status.certificate_expiry_s.values(), default=math.inf)
+        if expiry_s < time.time() + EXPIRY_WARNING_S:
+            expiry = datetime.fromtimestamp(expiry_s, UTC)
+            yield f"the certificate of node {status.node} expires on {expiry:%Y-%m-%d at %H:%M} UTC: renew it"
+    yield from weaker_listener_warnings(view)
+    yield from extra_ca_warnings(view.statuses())
+    yield from view.partition_warnings()
+    yield from view.rejection_warnings()
+    yield from view.divergence_warnings()
+    yield from view.code_mismatch_warnings()
     if (pending := view.paused_outbound_requests()) is not None:
         yield (
             f"outbound requests are PAUSED after a restore ({pending:,} pending): "
             "unless this is a rehearsal, run `quorate outbound enable`"
         )
-    if view.is_led() and view.agreement(CLUSTER_GROUP) is None:
-        yield "no leader of the cluster's own group is followed by a quorum: the members cannot be changed now"
-    newest = view.newest()
+    if view.all_services_have_leader() and view.leadership(CLUSTER_GROUP) is None:
+        yield "the cluster group has no leader with a quorum, so the membership cannot be changed now"
+    newest = view.newest_status()
     for member in newest.members:
         if member.resyncing:
-            yield f"node {member.node} is being refilled: it votes again when it has caught up"
+            yield f"node {member.node} is resyncing: it votes again once it has caught up"
     if newest.membership.pending_groups:
-        yield f"a change of the members is under way (version {newest.membership.version}): see `quorate member list`"
+        yield f"a membership change is in progress (version {newest.membership.version}): see `quorate member list`"
 
 
-def _rows(view: NodeView, highest: dict[int, int]) -> list[list[str]]:
+def _node_rows(view: NodeView, highest_commits: dict[int, int]) -> list[list[str]]:
     admin = str(view.admin or "?")
-    if view.answer is None:
+    if view.response is None:
         return [[str(view.node), "", "unreachable", *["-"] * 7, admin]]
-    status = view.answer.status
-    log = show_bytes(status.wal_bytes)
+    status = view.response.status
+    wal_size = format_bytes(status.wal_bytes)
     groups = [group for group in status.groups if group.group != CLUSTER_GROUP]
     if status.state != "member" or not groups:
-        return [[str(status.node), "", status.state, *["-"] * 4, log, "-", "-", admin]]
+        return [[str(status.node), "", status.state, *["-"] * 4, wal_size, "-", "-", admin]]
     return [
         [
             str(status.node),
             group.service,
             group.role,
-            group.in_own_words()[1],
+            group.term_name_and_value()[1],
             f"{group.commit_index:,}",
             f"{group.applied_index:,}",
-            f"{highest[group.group] - group.applied_index:,}",
-            log,
-            show_bytes(group.snapshot_bytes) if group.snapshot_bytes else "-",
+            f"{highest_commits[group.group] - group.applied_index:,}",
+            wal_size,
+            format_bytes(group.snapshot_bytes) if group.snapshot_bytes else "-",
             status.endpoints.get(group.service, "?"),
             admin,
         ]

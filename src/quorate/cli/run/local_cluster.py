@@ -1,4 +1,4 @@
-"""A cluster on this machine, from its start until Ctrl-C: what `quorate up` and `quorate serve` do alike."""
+"""Starts, supervises and monitors a cluster on this machine until Ctrl-C, for `quorate up` and `quorate serve`."""
 
 from __future__ import annotations
 
@@ -15,267 +15,310 @@ from types import MappingProxyType
 
 import click
 
-from quorate.cli.common.admin_client import NoAnswer, NodeStatus
+from quorate.cli.common.admin_client import AdminRequestError, NodeStatus
 from quorate.cli.common.cluster_dir import (
-    SECRET,
-    ClusterMark,
-    node_folder,
-    note_formed,
+    SECRET_FILE,
+    ClusterMetadata,
+    mark_formed,
+    node_directory,
     write_node_config,
     write_secrets,
 )
-from quorate.cli.common.cluster_status import Agreement, ClusterView, admins_of, view_members
-from quorate.cli.common.credentials import Access
-from quorate.cli.common.discovery import DATA, OBSERVERS, OPERATORS, tokens_in
+from quorate.cli.common.cluster_status import ClusterView, Leadership, admin_addresses, query_members
+from quorate.cli.common.credentials import Credentials
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE, OPERATORS_FILE, read_tokens
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.ports import BasePorts
 from quorate.cli.common.tables import render_table
-from quorate.cli.ops.console import printed_link
+from quorate.cli.ops.console import link_for_output
 from quorate.cli.run.supervisor import NodeCommand, Supervisor
 from quorate.node.config.address import Address
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
 
-LEADER_PATIENCE_S = 30.0
-"""After this long without a leader, say where to look, and go on waiting."""
+LEADER_WARNING_DELAY_S = 30.0
+"""After this long without a leader, point the user to the node logs and keep waiting."""
 
-STRAGGLER_PATIENCE_S = 5.0
-"""After this long a leader is enough; sooner, the table waits for every node to know it."""
+STRAGGLER_TIMEOUT_S = 5.0
+"""How long the startup summary waits for every node to learn the leader."""
 
-POLL_FAST_S = 0.1
-POLL_S = 1.0
-"""Each look costs every node as much as a tenth of all that it does while nobody uses it."""
+STARTUP_POLL_INTERVAL_S = 0.1
+POLL_INTERVAL_S = 1.0
+"""Polling at this interval adds about 10% to the work of an idle node."""
 
-DEFAULTS: Mapping[str, SettingValue] = MappingProxyType({})
+NO_OVERRIDES: Mapping[str, SettingValue] = MappingProxyType({})
 
-Advice = Callable[[Sequence[NodeConfig], int | None, Path], str]
-"""What to try next: of the nodes' settings, the process of the leader, and the folder of the data."""
+NextStepsFormatter = Callable[[Sequence[NodeConfig], int | None, Path], str]
+"""Builds the suggestions printed after startup, from the node configurations, the leader's PID and the cluster
+directory.
+"""
 
 
-def node_config(
-    data: Path, mark: ClusterMark, ports: BasePorts, node: int, settings: Mapping[str, SettingValue] = DEFAULTS
+def build_node_config(
+    cluster_dir: Path,
+    metadata: ClusterMetadata,
+    ports: BasePorts,
+    node: int,
+    settings: Mapping[str, SettingValue] = NO_OVERRIDES,
 ) -> NodeConfig:
-    """The settings of one node of the cluster.  `settings`: what users set, by dotted names.  Raises CommandError."""
-    own = {
-        "cluster": mark.cluster,
+    """Build the configuration of one node. `settings` holds the user's overrides, keyed by dotted name.
+
+    Raises:
+        CommandError: An override is invalid.
+    """
+    base_settings = {
+        "cluster": metadata.cluster,
         "node": node,
-        "data": str((node_folder(data, node) / "data").absolute()),
-        "protocol": mark.protocol,
-        "services": [*mark.services],
-        "join": mark.formed,
-        "members": {str(member): str(ports.addresses(member)["peer"]) for member in range(mark.nodes)},
+        "data": str((node_directory(cluster_dir, node) / "data").absolute()),
+        "protocol": metadata.protocol,
+        "services": [*metadata.services],
+        "join": metadata.formed,
+        "members": {str(member): str(ports.addresses(member)["peer"]) for member in range(metadata.nodes)},
         "listen": {name: str(address) for name, address in ports.addresses(node).items()},
-        "secret_file": str((data / SECRET).absolute()),
+        "secret_file": str((cluster_dir / SECRET_FILE).absolute()),
         "admin": {
-            "operator_token_file": str((data / OPERATORS).absolute()),
-            "observer_token_file": str((data / OBSERVERS).absolute()),
+            "operator_token_file": str((cluster_dir / OPERATORS_FILE).absolute()),
+            "observer_token_file": str((cluster_dir / OBSERVERS_FILE).absolute()),
         },
     }
     try:
-        return make_config(own, settings, source="--set")
+        return make_config(base_settings, settings, source="--set")
     except ConfigError as error:
         raise CommandError(str(error)) from error
 
 
-def _command(data: Path, config: NodeConfig, formation: Formation) -> NodeCommand:
-    file = write_node_config(data, config)
-    # -P: a module that lies in the current folder must not stand in for one of ours.
+def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: FormationTracker) -> NodeCommand:
+    file = write_node_config(cluster_dir, config)
+    # -P prevents modules in the current directory from shadowing Quorate's imports.
     arguments = (sys.executable, "-P", "-m", "quorate", "node", "--config", str(file.absolute()))
-    return NodeCommand(config.node, arguments, file.with_name("node.log"), partial(formation.restore, config.node))
+    return NodeCommand(
+        config.node, arguments, file.with_name("node.log"), partial(formation.restore_config, config.node)
+    )
 
 
-def say(line: str) -> None:
-    """Print a line; where nobody reads any more (`| head`, a closed terminal), go on in silence."""
+def print_line(line: str) -> None:
+    """Print a line, ignoring errors from a closed pipe or terminal."""
     try:
         click.echo(line)
     except OSError:
-        # The cluster is worth more than its report.  Later lines, and the flush at exit, go nowhere.
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, sys.stdout.fileno())
-        os.close(nowhere)
+        # Losing the output must not stop the cluster. Send later lines, and the flush at exit, to /dev/null.
+        devnull_fd = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull_fd, sys.stdout.fileno())
+        os.close(devnull_fd)
 
 
 async def run_cluster(
-    data: Path,
-    mark: ClusterMark,
+    cluster_dir: Path,
+    metadata: ClusterMetadata,
     ports: BasePorts,
-    advise: Advice,
+    format_next_steps: NextStepsFormatter,
     *,
-    settings: Mapping[str, SettingValue] = DEFAULTS,
+    settings: Mapping[str, SettingValue] = NO_OVERRIDES,
     restart: bool = True,
 ) -> bool:
-    """Start, introduce and supervise the nodes; True where they were asked to stop and all did."""
-    write_secrets(data)
-    configs = [node_config(data, mark, ports, node, settings) for node in range(mark.nodes)]
-    formation = Formation(data, mark, ports, settings)
-    supervisor = Supervisor([_command(data, config, formation) for config in configs], restart, say)
+    """Start and supervise the nodes until they stop. Return whether all of them stopped cleanly on request."""
+    write_secrets(cluster_dir)
+    configs = [build_node_config(cluster_dir, metadata, ports, node, settings) for node in range(metadata.nodes)]
+    formation = FormationTracker(cluster_dir, metadata, ports, settings)
+    supervisor = Supervisor(
+        [_create_node_command(cluster_dir, config, formation) for config in configs], restart, print_line
+    )
     loop = asyncio.get_running_loop()
 
-    def stop(number: signal.Signals) -> None:
+    def stop(signum: signal.Signals) -> None:
         supervisor.stop()
-        say(f"\n{number.name}: stopping all nodes (once more to kill them) ...")
+        print_line(f"\n{signum.name}: stopping all nodes (repeat to kill them) ...")
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop, number)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signum, stop, signum)
     # nohup sets SIGHUP to "ignore", and installing a handler would undo that.
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
         loop.add_signal_handler(signal.SIGHUP, stop, signal.SIGHUP)
-    nodes = "1 node" if mark.nodes == 1 else f"{mark.nodes} nodes"
-    say(f"Starting {nodes} of cluster {mark.cluster} ({mark.protocol}), data in {data} ...")
-    introduction = asyncio.create_task(_introduce(data, formation, configs, supervisor, advise))
-    running = asyncio.create_task(supervisor.run())
-    await asyncio.wait({introduction, running}, return_when=asyncio.FIRST_COMPLETED)
-    if introduction.done():
-        introduction.result()  # It never ends by itself: this raises what broke it.
-    introduction.cancel()
-    clean = await running
-    if clean:
-        say("All nodes are stopped.")
+    nodes = "1 node" if metadata.nodes == 1 else f"{metadata.nodes} nodes"
+    print_line(f"Starting {nodes} of cluster {metadata.cluster} ({metadata.protocol}), data in {cluster_dir} ...")
+    monitor_task = asyncio.create_task(_monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps))
+    supervisor_task = asyncio.create_task(supervisor.run())
+    await asyncio.wait({monitor_task, supervisor_task}, return_when=asyncio.FIRST_COMPLETED)
+    if monitor_task.done():
+        monitor_task.result()  # The monitor only ends by failing, so this re-raises its exception.
+    monitor_task.cancel()
+    stopped_cleanly = await supervisor_task
+    if stopped_cleanly:
+        print_line("All nodes are stopped.")
     else:
-        say(f"The cluster is down. The nodes' own words are in {data}/node-*/node.log")
-    return clean
+        print_line(f"The cluster is down. See the node logs in {cluster_dir}/node-*/node.log")
+    return stopped_cleanly
 
 
-class Formation:
-    """Whether the nodes have formed their cluster; once they have, none of them may ever form another."""
+class FormationTracker:
+    """Records when all nodes have formed a cluster, so that a node that loses its data never forms a new one."""
 
     def __init__(
-        self, data: Path, mark: ClusterMark, ports: BasePorts, settings: Mapping[str, SettingValue] = DEFAULTS
+        self,
+        cluster_dir: Path,
+        metadata: ClusterMetadata,
+        ports: BasePorts,
+        settings: Mapping[str, SettingValue] = NO_OVERRIDES,
     ) -> None:
-        self.mark = mark
+        self.metadata = metadata
         self._settings = settings
-        self._data = data
+        self._cluster_dir = cluster_dir
         self._ports = ports
-        self._formed: set[int] = set()
+        self._formed_nodes: set[int] = set()
 
-    def heed(self, view: ClusterView) -> None:
-        """Nodes that say the cluster's id have it on disk.  When all have said it, settings and mark say so."""
-        if self.mark.formed:
+    def update(self, view: ClusterView) -> None:
+        """Record which nodes report a cluster ID, which means that they have it on disk.
+
+        Once all nodes have done so, mark the cluster as formed and rewrite their configurations with `join = true`.
+        """
+        if self.metadata.formed:
             return
-        self._formed |= {status.node for status in view.statuses() if status.cluster_id}
-        if self._formed >= set(range(self.mark.nodes)):
+        self._formed_nodes |= {status.node for status in view.statuses() if status.cluster_id}
+        if self._formed_nodes >= set(range(self.metadata.nodes)):
             try:
-                mark = note_formed(self._data, self.mark)
-                for node in range(mark.nodes):
-                    self._write(mark, node)
+                metadata = mark_formed(self._cluster_dir, self.metadata)
+                for node in range(metadata.nodes):
+                    self._write_config(metadata, node)
             except OSError:
-                # A full disk, say: the cluster is worth more than the note, and the next look tries again.
+                # The disk may be full. Keep the cluster running and retry at the next poll.
                 return
-            self.mark = mark
+            self.metadata = metadata
 
-    def restore(self, node: int) -> None:
-        """People delete a node's folder to see it heal: its settings are in there, too.  Raises OSError."""
-        if not (node_folder(self._data, node) / "node.toml").exists():
-            self._write(self.mark, node)
+    def restore_config(self, node: int) -> None:
+        """Rewrite a node's configuration if it is missing, or raise `OSError`.
 
-    def _write(self, mark: ClusterMark, node: int) -> None:
-        write_node_config(self._data, node_config(self._data, mark, self._ports, node, self._settings))
+        Users delete a node's directory to watch it recover, which also deletes its configuration.
+        """
+        if not (node_directory(self._cluster_dir, node) / "node.toml").exists():
+            self._write_config(self.metadata, node)
+
+    def _write_config(self, metadata: ClusterMetadata, node: int) -> None:
+        write_node_config(
+            self._cluster_dir, build_node_config(self._cluster_dir, metadata, self._ports, node, self._settings)
+        )
 
 
-async def _introduce(
-    data: Path, formation: Formation, configs: Sequence[NodeConfig], supervisor: Supervisor, advise: Advice
+async def _monitor_cluster(
+    cluster_dir: Path,
+    formation: FormationTracker,
+    configs: Sequence[NodeConfig],
+    supervisor: Supervisor,
+    format_next_steps: NextStepsFormatter,
 ) -> None:
-    """Wait for the first leader, print what there is, then report each later change of leader."""
+    """Wait for the first leaders, print the startup summary, and then report every leader change."""
     loop = asyncio.get_running_loop()
-    mark = formation.mark
+    metadata = formation.metadata
     admins: dict[int, Address | None] = {config.node: config.listen.admin for config in configs}
-    access = Access.of_folder(data)
+    credentials = Credentials.from_directory(cluster_dir)
     started_s = loop.time()
-    told_where_to_look = False
-    view = await view_members(admins, access, mark.cluster)
-    formation.heed(view)
-    while not _is_worth_telling(view, configs[0].node, loop.time() - started_s):
-        if not told_where_to_look and loop.time() - started_s > LEADER_PATIENCE_S:
-            say(f"No leader after {LEADER_PATIENCE_S:g} s, still waiting. Look into {data}/node-*/node.log")
-            if mark.formed and any(status.state == "joining" for status in view.statuses()):
-                say("Nodes without their data wait to be let in by the others; --fresh begins anew.")
-            told_where_to_look = True
-        await asyncio.sleep(POLL_FAST_S)
-        view = await view_members(admins, access, mark.cluster)
-        formation.heed(view)
-    known = view.leaders()
-    say(f"{_who_leads(known)} after {loop.time() - started_s:.1f} s.\n")
-    say(_introduction(data, configs, view, supervisor, advise))
+    warned = False
+    view = await query_members(admins, credentials, metadata.cluster)
+    formation.update(view)
+    while not _is_startup_complete(view, configs[0].node, loop.time() - started_s):
+        if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
+            print_line(
+                f"No leader after {LEADER_WARNING_DELAY_S:g} s, still waiting. See {cluster_dir}/node-*/node.log"
+            )
+            if metadata.formed and any(status.state == "joining" for status in view.statuses()):
+                print_line(
+                    "Nodes that lost their data are waiting for the others to admit them. Use --fresh to start over."
+                )
+            warned = True
+        await asyncio.sleep(STARTUP_POLL_INTERVAL_S)
+        view = await query_members(admins, credentials, metadata.cluster)
+        formation.update(view)
+    previous_leaders = view.leaders()
+    print_line(f"{_describe_leaders(previous_leaders)} after {loop.time() - started_s:.1f} s.\n")
+    print_line(_format_startup_summary(cluster_dir, configs, view, supervisor, format_next_steps))
     while True:
-        await asyncio.sleep(POLL_S)
-        view = await view_members(admins, access, mark.cluster)
-        formation.heed(view)
-        heed_members(view, admins, supervisor)
-        leaders = {service: view.leaders().get(service) for service in known}
-        for line in news(known, leaders):
-            say(line)
-        known = leaders
+        await asyncio.sleep(POLL_INTERVAL_S)
+        view = await query_members(admins, credentials, metadata.cluster)
+        formation.update(view)
+        track_membership(view, admins, supervisor)
+        leaders = {service: view.leaders().get(service) for service in previous_leaders}
+        for line in describe_leader_changes(previous_leaders, leaders):
+            print_line(line)
+        previous_leaders = leaders
 
 
-def heed_members(view: ClusterView, admins: dict[int, Address | None], supervisor: Supervisor) -> None:
-    """Nodes may have been added, by hand, which count in the majority, and removed, which end for good."""
+def track_membership(view: ClusterView, admins: dict[int, Address | None], supervisor: Supervisor) -> None:
+    """Add new members to `admins`, because they count toward the quorum, and stop restarting removed members."""
     statuses = [status for status in view.statuses() if status.membership.version]
     if not statuses:
         return
     newest = max(statuses, key=lambda status: status.membership.version)
     try:
-        known = admins_of(newest)
-    except NoAnswer:
+        current_admins = admin_addresses(newest)
+    except AdminRequestError:
         return
-    admins.update({node: admin for node, admin in known.items() if node not in admins or admins[node] is None})
+    admins.update({node: admin for node, admin in current_admins.items() if node not in admins or admins[node] is None})
     for process in supervisor.nodes:
-        if process.command.node not in known:
+        if process.command.node not in current_admins:
             supervisor.retire(process.command.node)
 
 
-def _ready(view: ClusterView) -> bool:
-    """Every service can be used."""
-    return view.is_led() and all(led is not None and led.ready for led in view.leaders().values())
+def _all_services_ready(view: ClusterView) -> bool:
+    """Return whether every service has a leader that is ready for requests."""
+    return view.all_services_have_leader() and all(
+        leadership is not None and leadership.ready for leadership in view.leaders().values()
+    )
 
 
-def _is_worth_telling(view: ClusterView, first: int, waited_s: float) -> bool:
-    """Every node serves clients and knows by whom each service is led, or has had its time.
+def _is_startup_complete(view: ClusterView, first_node: int, waited_s: float) -> bool:
+    """Return whether the cluster is ready and every node serves clients and knows the leader of each service.
 
-    The `first` node's address is the one that people are told to try, so it has more time.
+    Slow nodes are ignored after a timeout. `first_node` gets a longer one, because the printed examples use its
+    address.
     """
-    if not _ready(view):
+    if not _all_services_ready(view):
         return False
-    known_by = {
+    known_leaders = {
         (status.node, group.service): group.leader
         for status in view.statuses()
         for group in status.groups
-        if group.serving and group.frontend.get("code_hash") != 0  # of objects, which is not loaded yet
+        if group.serving and group.frontend.get("code_hash") != 0  # 0 means that the object classes are not loaded yet
     }
     nodes = {node.node for node in view.nodes}
-    if waited_s > STRAGGLER_PATIENCE_S:
-        nodes = {first} if waited_s <= LEADER_PATIENCE_S else set()
+    if waited_s > STRAGGLER_TIMEOUT_S:
+        nodes = {first_node} if waited_s <= LEADER_WARNING_DELAY_S else set()
     return all(
-        led is not None and known_by.get((node, service)) == led.leader
-        for service, led in view.leaders().items()
+        leadership is not None and known_leaders.get((node, service)) == leadership.leader
+        for service, leadership in view.leaders().items()
         for node in nodes
     )
 
 
-def _who_leads(leaders: Mapping[str, Agreement | None]) -> str:
-    """As the beginning of a sentence."""
-    by_service = {service: led.leader for service, led in leaders.items() if led is not None}
+def _describe_leaders(leaders: Mapping[str, Leadership | None]) -> str:
+    """Describe the leaders as the beginning of a sentence."""
+    by_service = {service: leadership.leader for service, leadership in leaders.items() if leadership is not None}
     if len(set(by_service.values())) == 1:
         return f"Node {next(iter(by_service.values()))} leads"
     clauses = ", ".join(f"node {node} leads {service}" for service, node in by_service.items())
     return f"{clauses[0].upper()}{clauses[1:]},"
 
 
-def news(before: Mapping[str, Agreement | None], now: Mapping[str, Agreement | None]) -> Iterator[str]:
-    """What has changed of who leads, a line each."""
-    for service, led in now.items():
-        was, what = before[service], f" {service}" if len(now) > 1 else ""
-        if led is None:
-            if was is not None:
-                yield f"no leader{what and f' of{what}'} is followed by a quorum of the voters"
-        elif was is None or (was.leader, was.generation) != (led.leader, led.generation):
-            yield f"node {led.leader} leads{what} now ({' '.join(led.term)})"
+def describe_leader_changes(
+    before: Mapping[str, Leadership | None], after: Mapping[str, Leadership | None]
+) -> Iterator[str]:
+    """Yield one line for each service whose leader or term has changed."""
+    for service, leadership in after.items():
+        previous, suffix = before[service], f" {service}" if len(after) > 1 else ""
+        if leadership is None:
+            if previous is not None:
+                yield f"no leader{suffix and f' of{suffix}'} is followed by a quorum of the voters"
+        elif previous is None or (previous.leader, previous.term) != (leadership.leader, leadership.term):
+            yield f"node {leadership.leader} leads{suffix} now ({' '.join(leadership.term_label)})"
 
 
-def _introduction(
-    data: Path, configs: Sequence[NodeConfig], view: ClusterView, supervisor: Supervisor, advise: Advice
+def _format_startup_summary(
+    cluster_dir: Path,
+    configs: Sequence[NodeConfig],
+    view: ClusterView,
+    supervisor: Supervisor,
+    format_next_steps: NextStepsFormatter,
 ) -> str:
-    """The table of nodes and what to try next."""
-    leaders = {service: led.leader for service, led in view.leaders().items() if led is not None}
-    roles = {status.node: _role(status, leaders) for status in view.statuses()}
+    """Return the table of nodes, the console link and the suggested next steps."""
+    leaders = {service: leadership.leader for service, leadership in view.leaders().items() if leadership is not None}
+    roles = {status.node: _describe_role(status, leaders) for status in view.statuses()}
     rows = []
     for config in configs:
         process_id = supervisor.process_id(config.node)
@@ -284,36 +327,39 @@ def _introduction(
                 str(config.node),
                 roles.get(config.node, "starting"),
                 str(process_id) if process_id is not None else "-",
-                *(str(address) for address in config.clients().values()),
+                *(str(address) for address in config.client_listeners().values()),
                 str(config.listen.admin),
-                str(node_folder(data, config.node)),
+                str(node_directory(cluster_dir, config.node)),
             ]
         )
     table = render_table(["node", "role", "process", *configs[0].services, "admin", "data"], rows)
-    # Locks of `quorate.Client` stand on etcd's service.
-    leader_process = supervisor.process_id(leaders["etcd" if "etcd" in leaders else configs[0].services[0]])
-    _, token = tokens_in(data)
-    console = printed_link(configs[0].listen.admin, token)
-    return f"{table}\n\nThe cluster, live in a browser:\n\n  {console}\n\n{advise(configs, leader_process, data)}"
+    # Prefer the etcd leader, because the locks in the printed examples use the etcd service.
+    leader_pid = supervisor.process_id(leaders["etcd" if "etcd" in leaders else configs[0].services[0]])
+    _, token = read_tokens(cluster_dir)
+    console = link_for_output(configs[0].listen.admin, token)
+    return (
+        f"{table}\n\nOpen the live console in a browser:\n\n  "
+        f"{console}\n\n{format_next_steps(configs, leader_pid, cluster_dir)}"
+    )
 
 
-def _role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
-    """A node may lead some services, and follow in others."""
-    led = [service for service, leader in leaders.items() if leader == status.node]
-    return f"leads {' and '.join(led)}" if 0 < len(led) < len(leaders) else status.role
+def _describe_role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
+    """Return a node's role, naming the services that it leads if it does not lead all of them."""
+    led_services = [service for service, leader in leaders.items() if leader == status.node]
+    return f"leads {' and '.join(led_services)}" if 0 < len(led_services) < len(leaders) else status.role
 
 
-def token_option(data: Path) -> str:
-    """With which `quorate status` and its like get in, from the current folder."""
-    return "" if data == DATA else f" --token-file {shlex.quote(str(data / OBSERVERS))}"
+def token_flag(cluster_dir: Path) -> str:
+    """Return the --token-file option that commands such as `quorate status` need, or "" for the default directory."""
+    return "" if cluster_dir == DEFAULT_DATA_DIR else f" --token-file {shlex.quote(str(cluster_dir / OBSERVERS_FILE))}"
 
 
-def this_command() -> str:
-    """How to call this program from the same shell again."""
-    here = Path(sys.argv[0])
-    if here.name != "quorate":
+def program_name() -> str:
+    """Return the command that runs this program from the user's shell."""
+    program = Path(sys.argv[0])
+    if program.name != "quorate":
         return f"{sys.executable} -m quorate"
     on_path = shutil.which("quorate")
-    if on_path is not None and os.path.samefile(on_path, here):
+    if on_path is not None and os.path.samefile(on_path, program):
         return "quorate"
-    return str(here)
+    return str(program)

@@ -1,4 +1,4 @@
-"""`quorate node`: run one node of a cluster in the foreground."""
+"""`quorate node`: runs one node of a cluster in the foreground."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from typing import NoReturn
 
 import click
 
-from quorate.cli.common.errors import WrongConfiguration
-from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, load_config, refuse_exposed
-from quorate.node.config.protocols import EXAMPLE, PROTOCOL_NAMES
+from quorate.cli.common.errors import InvalidConfigError
+from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, check_exposed_listeners, load_config
+from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES
 
 STOP_GRACE_S = 10.0
-"""How long a node whose supervisor is gone may take to stop before it is killed."""
+"""How long a node may take to stop after its supervisor has exited, before it kills itself."""
 
 EPILOG = """\b
-A minimal FILE, here for node 0 of three machines:
+A minimal FILE for node 0 of a three-machine cluster:
   cluster = "production"
   node = 0
   data = "/var/lib/quorate"
@@ -46,19 +46,18 @@ Examples:
   quorate node --config node.toml --protocol paxos
   quorate node --config node.toml --set timing.election_timeout_ms=1000
 
-A new cluster is formed once all nodes of [members] have met. A node that is added to one that
-exists says so in FILE with  join = true  and lists in [members] itself and those that are there;
-`quorate member add` lets it in.
+A new cluster forms once all nodes in [members] have connected to each other. To add a node to an existing cluster,
+set join = true in FILE, list the node and the current members in [members], and run `quorate member add`.
 
 \b
 Exit codes:
   0   stopped by SIGTERM or SIGINT, or removed from the cluster
-  1   failed; starting it again may help
-  74  the data on disk is damaged, and this is the only voter: `quorate recover --help`
-      (any other node puts damaged data aside and is refilled by the others)
-  78  the configuration is wrong; starting it again will not help
+  1   failed; a restart may help
+  74  the data is corrupt and this is the only voter; see `quorate recover --help`
+      (any other node quarantines corrupt data and resyncs from its peers)
+  78  invalid configuration; a restart will not help
 
-docs/deployment.md has the whole set-up of three machines.
+See docs/deployment.md for a complete three-machine setup.
 """
 
 
@@ -69,22 +68,30 @@ docs/deployment.md has the whole set-up of three machines.
     required=True,
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="The node's settings, in TOML.",
+    help="Configuration file, in TOML.",
 )
-@click.option("--node", "node_id", type=int, metavar="ID", help="Which of the members this node is.")
-@click.option("--data", type=click.Path(path_type=Path), metavar="DIR", help="Folder for the log and snapshots.")
+@click.option("--node", "node_id", type=int, metavar="ID", help="ID of this node in [members].")
+@click.option(
+    "--data", type=click.Path(path_type=Path), metavar="DIR", help="Directory for the write-ahead log and snapshots."
+)
 @click.option(
     "--protocol",
     metavar="NAME",
-    help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, or one for each group, as in {EXAMPLE}; the same on every "
-    "node, and for good. [default: as the data was made]",
+    help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, or one per group, as in {EXAMPLE_SPEC}. Must be the same "
+    "on every node, and cannot be changed later.  [default: the protocol of the existing data]",
 )
-@click.option("--listen-zookeeper", metavar="HOST:PORT", help="Where ZooKeeper clients connect.")
-@click.option("--listen-etcd", metavar="HOST:PORT", help="Where etcd clients connect.")
-@click.option("--listen-peer", metavar="HOST:PORT", help="Where the other nodes connect.")
-@click.option("--listen-admin", metavar="HOST:PORT", help="Where status, health and metrics are served.")
+@click.option("--listen-zookeeper", metavar="HOST:PORT", help="Address to listen on for ZooKeeper clients.")
+@click.option("--listen-etcd", metavar="HOST:PORT", help="Address to listen on for etcd clients.")
+@click.option("--listen-peer", metavar="HOST:PORT", help="Address to listen on for other nodes.")
 @click.option(
-    "--set", "settings", metavar="NAME=VALUE", multiple=True, help="Any other setting, by its dotted name; repeatable."
+    "--listen-admin", metavar="HOST:PORT", help="Address to listen on for status, health and metrics requests."
+)
+@click.option(
+    "--set",
+    "settings",
+    metavar="NAME=VALUE",
+    multiple=True,
+    help="Override any other setting by its dotted name. Can be repeated.",
 )
 @click.option("--stop-with-fd", type=int, hidden=True, help="Stop when the other end of this pipe is closed.")
 def node(
@@ -99,7 +106,10 @@ def node(
     settings: tuple[str, ...],
     stop_with_fd: int | None,
 ) -> None:
-    """Run one node until SIGTERM or SIGINT.  Flags win over the file."""
+    """Run one node in the foreground.
+
+    The node runs until it receives SIGTERM or SIGINT. Options override the configuration file.
+    """
     flags: dict[str, SettingValue | None] = {
         "node": node_id,
         "data": str(data.absolute()) if data is not None else None,
@@ -112,33 +122,33 @@ def node(
     if stop_with_fd is not None:
         watch_supervisor(stop_with_fd)
     overrides = parse_settings(settings) | {name: value for name, value in flags.items() if value is not None}
-    run(read_settings(file, overrides))
+    run_and_exit(load_node_config(file, overrides))
 
 
-def read_settings(file: Path, overrides: dict[str, SettingValue]) -> NodeConfig:
-    """Raises WrongConfiguration."""
+def load_node_config(file: Path, overrides: dict[str, SettingValue]) -> NodeConfig:
+    """Load a node's configuration and check its listeners, or raise `InvalidConfigError`."""
     try:
         config = load_config(file, overrides)
-        refuse_exposed(config, str(file))
+        check_exposed_listeners(config, str(file))
     except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
+        raise InvalidConfigError(str(error)) from error
     return config
 
 
-def run(config: NodeConfig) -> NoReturn:
-    """Run a node until it ends, and end this process with its exit code."""
+def run_and_exit(config: NodeConfig) -> NoReturn:
+    """Run a node until it stops, and exit this process with its exit code."""
     from quorate.node.main import run_node
 
     sys.exit(run_node(config))
 
 
-def watch_supervisor(pipe: int) -> None:
-    """Stop this process once the writing end of `pipe` is closed."""
-    threading.Thread(target=_stop_with, args=(pipe,), name="supervisor-watch", daemon=True).start()
+def watch_supervisor(pipe_fd: int) -> None:
+    """Start a thread that stops this process once the write end of `pipe_fd` is closed."""
+    threading.Thread(target=_stop_on_pipe_close, args=(pipe_fd,), name="supervisor-watch", daemon=True).start()
 
 
 def parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
-    """Split `--set` options into names and text values.  `make_config` converts each to the type of its setting."""
+    """Split `--set` options into names and text values. `make_config` converts each to the type of its setting."""
     parsed: dict[str, SettingValue] = {}
     for setting in settings:
         name, equals, value = setting.partition("=")
@@ -150,16 +160,16 @@ def parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
     return parsed
 
 
-def _stop_with(pipe: int) -> None:
-    """Stop this process, as SIGTERM does, once the writing end of `pipe` is closed.
+def _stop_on_pipe_close(pipe_fd: int) -> None:
+    """Send SIGTERM to this process once the write end of `pipe_fd` is closed, and SIGKILL after a grace period.
 
-    The supervisor holds that end and never writes.  However it dies, the kernel closes
-    the end, so no node outlives it; a signal on the parent's death (PR_SET_PDEATHSIG)
-    would bind nodes to the thread that started them and to Linux.
+    The supervisor holds the write end and never writes to it. However the supervisor dies, the kernel closes that end,
+    so no node outlives it. `PR_SET_PDEATHSIG` is not used because it works only on Linux and is tied to the thread that
+    started the node.
     """
-    while os.read(pipe, 1):
+    while os.read(pipe_fd, 1):
         pass
-    logging.getLogger(__name__).warning("the process that supervised this node is gone; stopping")
+    logging.getLogger(__name__).warning("the supervisor of this node has exited; stopping")
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(STOP_GRACE_S)
     os.kill(os.getpid(), signal.SIGKILL)

@@ -1,7 +1,8 @@
-"""The file that takes a node's output: its last lines, and a bound on its length.
+"""Reads the last lines of a supervised node's log file, and limits the file's size.
 
-The node holds the file open all the time, so that even an interpreter that breaks can write to it.  A log that is too
-long is therefore shortened in its place, not renamed; being open for appending, it goes on at its new end.
+The node keeps the file open as its stdout and stderr, so that even a crashing interpreter can write to it. An oversized
+log is therefore truncated in place instead of rotated. The file is open in append mode, so the node continues at the
+new end.
 """
 
 from __future__ import annotations
@@ -9,30 +10,33 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-LIMIT_BYTES = 16 << 20
-"""A longer log is shortened."""
-KEPT_BYTES = 4 << 20
+MAX_LOG_BYTES = 16 << 20
+"""A log that exceeds this size is trimmed to `RETAINED_BYTES`."""
+RETAINED_BYTES = 4 << 20
 
 
-def tail(log: Path, lines: int) -> list[str]:
-    """The last lines, whatever is in them."""
-    return _end(log, 200 * lines).decode("utf-8", "replace").splitlines()[-lines:]
+def tail(log: Path, line_count: int) -> list[str]:
+    """Return the last lines of a log, replacing any invalid UTF-8."""
+    return _read_last_bytes(log, 200 * line_count).decode("utf-8", "replace").splitlines()[-line_count:]
 
 
-def shorten(log: Path) -> None:
-    """Of a log longer than LIMIT_BYTES keep the end only.  On a full disk this makes room, and needs none before.
+def trim_log(log: Path) -> None:
+    """Keep only the end of a log that exceeds `MAX_LOG_BYTES`. This needs no free space, so it works on a full disk.
 
-    Of what is written meanwhile, a line may be lost, and others stand before what was kept.  Raises OSError.
+    Lines that are written concurrently may be lost, or may appear before the retained lines.
+
+    Raises:
+        OSError: The file cannot be read or written.
     """
-    if log.stat().st_size <= LIMIT_BYTES:
+    if log.stat().st_size <= MAX_LOG_BYTES:
         return
-    kept = _end(log, KEPT_BYTES)
+    retained = _read_last_bytes(log, RETAINED_BYTES)
     os.truncate(log, 0)
     with log.open("ab") as file:
-        file.write(kept[kept.find(b"\n") + 1 :])
+        file.write(retained[retained.find(b"\n") + 1 :])
 
 
-def _end(log: Path, size: int) -> bytes:
+def _read_last_bytes(log: Path, size: int) -> bytes:
     with log.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - size))
         return file.read(size)

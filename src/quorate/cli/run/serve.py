@@ -1,4 +1,4 @@
-"""`quorate serve`: a user's classes, served by a cluster on this machine, or by one node of a larger one."""
+"""`quorate serve`: serves a user's classes as replicated objects, on a local cluster or as one node of a larger one."""
 
 from __future__ import annotations
 
@@ -16,45 +16,47 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from quorate.cli.common.cluster_dir import known_classes, locked_folder, note_classes, open_cluster, remove_cluster
-from quorate.cli.common.errors import EXIT_FAILURE, CommandError, WrongConfiguration
+from quorate.cli.common.cluster_dir import load_classes, locked_directory, open_cluster, remove_cluster, save_classes
+from quorate.cli.common.errors import EXIT_FAILURE, CommandError, InvalidConfigError
 from quorate.cli.common.ports import BasePorts, check_ports
-from quorate.cli.run.local_cluster import run_cluster, this_command, token_option
-from quorate.cli.run.node import read_settings, run, watch_supervisor
+from quorate.cli.run.local_cluster import program_name, run_cluster, token_flag
+from quorate.cli.run.node import load_node_config, run_and_exit, watch_supervisor
 from quorate.node.config.config import DEFAULT_OBJECTS, MAX_MEMBERS, NodeConfig, SettingValue
-from quorate.objects.model.schema import Offer, changes, changes_types, read_offer
+from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
 
 DEFAULT_NODES = 3
-PEER_PORT_DISTANCE = 1000
-ADMIN_PORT_DISTANCE = 2000
+PEER_PORT_OFFSET = 1000
+ADMIN_PORT_OFFSET = 2000
 SERVICES = ("objects",)
-LOAD_PATIENCE_S = 10
-"""After this, say what a file may have that never ends."""
+LOAD_WARNING_DELAY_S = 10
+"""If the user's file takes longer than this to load, print a hint that it may contain code that never returns."""
 
 EPILOG = """\b
 Examples:
-  quorate serve shop.py                      three nodes here; data in ./shop-data, HTTP on ports 8000 to 8002
-  quorate serve shop.py --port 8100          other ports
-  quorate serve shop.py --fresh              forget the data of earlier runs
-  quorate serve shop.py --config node.toml   one node of a cluster on several machines, with its settings
+  quorate serve shop.py                      three local nodes on ports 8000-8002, with data in ./shop-data
+  quorate serve shop.py --port 8100          use other ports
+  quorate serve shop.py --fresh              delete the data of earlier runs
+  quorate serve shop.py --config node.toml   run one node of a multi-machine cluster
 
-After a change of FILE, press Ctrl-C and start again: the data stays. Where fields of a class have changed so that
-its stored objects do not fit any more, nothing starts, and you are told what to write.
+After editing FILE, press Ctrl-C and run the command again. The data is kept. If a class has changed so that it
+cannot read its stored objects, the command does not start and explains what to add.
 
-docs/objects.md shows how such a file is written.
+See docs/objects.md for how to write FILE.
 """
 
 
 @click.command(epilog=EPILOG)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="Run one node, with these settings.")
+@click.option(
+    "--config", type=click.Path(path_type=Path), metavar="FILE", help="Run a single node with this configuration file."
+)
 @click.option(
     "--nodes",
     type=click.IntRange(1, MAX_MEMBERS),
     metavar="N",
-    help=f"How many nodes.  [default: {DEFAULT_NODES}, or as the data was made]",
+    help=f"Number of nodes.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
 )
 @click.option(
     "--port",
@@ -62,24 +64,27 @@ docs/objects.md shows how such a file is written.
     default=DEFAULT_OBJECTS.port,
     show_default=True,
     metavar="PORT",
-    help="Port of node 0 for HTTP. Node I has PORT + I.",
+    help="HTTP port of node 0. Node I uses PORT + I.",
 )
 @click.option(
     "--peer-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help=f"Port of node 0 for the other nodes.  [default: --port + {PEER_PORT_DISTANCE}]",
+    help=f"Peer port of node 0.  [default: --port + {PEER_PORT_OFFSET}]",
 )
 @click.option(
     "--admin-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help=f"Port of node 0 for status and metrics.  [default: --port + {ADMIN_PORT_DISTANCE}]",
+    help=f"Admin port of node 0, for status and metrics.  [default: --port + {ADMIN_PORT_OFFSET}]",
 )
 @click.option(
-    "--data", type=click.Path(path_type=Path), metavar="DIR", help="Folder of the data.  [default: FILE's name + -data]"
+    "--data",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Data directory.  [default: NAME-data for the file NAME.py]",
 )
-@click.option("--fresh", is_flag=True, help="Delete the data of earlier runs and begin anew.")
+@click.option("--fresh", is_flag=True, help="Delete the data of earlier runs before starting.")
 @click.option("--stop-with-fd", type=int, hidden=True, help="Stop when the other end of this pipe is closed.")
 def serve(
     file: Path,
@@ -92,119 +97,147 @@ def serve(
     fresh: bool,
     stop_with_fd: int | None,
 ) -> None:
-    """Serve the classes in FILE until Ctrl-C."""
+    """Serve the classes in FILE as replicated objects."""
     if config is not None:
-        _check_alone(click.get_current_context(), config)
+        _reject_local_cluster_options(click.get_current_context(), config)
         if stop_with_fd is not None:
             watch_supervisor(stop_with_fd)
-        run(_settings_with(file, config))
-    offer = _look_at(file)
+        run_and_exit(_load_single_node_config(file, config))
+    schema = _load_schema(file)
     data = data or Path(f"{file.stem}-data")
     ports = BasePorts(
         {"objects": port},
-        peer_port if peer_port is not None else port + PEER_PORT_DISTANCE,
-        admin_port if admin_port is not None else port + ADMIN_PORT_DISTANCE,
+        peer_port if peer_port is not None else port + PEER_PORT_OFFSET,
+        admin_port if admin_port is not None else port + ADMIN_PORT_OFFSET,
     )
-    with locked_folder(data):
+    with locked_directory(data):
         if fresh:
-            # First, because nodes that still run on these ports would lose their data.
+            # Check the ports first, so that the data of nodes that are still running is not deleted.
             check_ports(ports, nodes or DEFAULT_NODES)
             remove_cluster(data)
-        mark = open_cluster(
+        metadata = open_cluster(
             data,
             nodes,
             None,
             SERVICES,
             default_nodes=DEFAULT_NODES,
-            check=lambda mark: check_ports(ports, mark.nodes),
+            validate=lambda metadata: check_ports(ports, metadata.nodes),
         )
-        _check_fields(file, data, offer, "Or begin anew with --fresh, which deletes all of them.")
+        _check_schema_compatibility(file, data, schema, "Or start over with --fresh, which deletes all stored objects.")
 
-        def advise(configs: Sequence[NodeConfig], leader_process: int | None, folder: Path) -> str:
-            return what_to_try(offer, configs, leader_process, folder)
+        def next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, directory: Path) -> str:
+            return format_next_steps(schema, configs, leader_pid, directory)
 
-        clean = asyncio.run(run_cluster(data, mark, ports, advise, settings={"objects.code": str(file.absolute())}))
-    if not clean:
+        stopped_cleanly = asyncio.run(
+            run_cluster(data, metadata, ports, next_steps, settings={"objects.code": str(file.absolute())})
+        )
+    if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
 
 
-def _check_alone(context: click.Context, config: Path) -> None:
-    """Nobody shall believe that data was deleted, or a port changed."""
+def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
+    """Reject the options that --config would ignore, so that the user does not assume that they took effect."""
     for name in ("nodes", "port", "peer_port", "admin_port", "data", "fresh"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = f"--{name.replace('_', '-')}"
-            raise click.UsageError(f"{option} is for nodes that all run here. With --config, {config} says it.")
+            raise click.UsageError(
+                f"{option} only applies to a local cluster. With --config, the settings come from {config}."
+            )
 
 
-def _settings_with(file: Path, config: Path) -> NodeConfig:
-    """Of one node, once its code is seen to fit.  Raises WrongConfiguration: a supervisor need not try again."""
-    settings = read_settings(config, _overrides(config, file))
+def _load_single_node_config(file: Path, config: Path) -> NodeConfig:
+    """Load the configuration for --config, and check that the code in `file` can read the stored objects.
+
+    Raises:
+        InvalidConfigError: Either is invalid, so a process supervisor should not retry.
+    """
+    settings = load_node_config(config, _config_overrides(config, file))
     try:
-        offer = _look_at(file)
+        schema = _load_schema(file)
         settings.data.mkdir(0o700, parents=True, exist_ok=True)
-        _check_fields(file, settings.data, offer, "Or serve the code of before.")
+        _check_schema_compatibility(file, settings.data, schema, "Or go back to the previous version of the code.")
     except CommandError as error:
-        raise WrongConfiguration(error.message) from error
+        raise InvalidConfigError(error.message) from error
     return settings
 
 
-def _overrides(config: Path, file: Path) -> dict[str, SettingValue]:
-    """What is said here, beside what the file says.  A file that cannot be read is told of later."""
+def _config_overrides(config: Path, file: Path) -> dict[str, SettingValue]:
+    """Return the settings that this command adds to the configuration file. An unreadable file is reported later."""
     settings: dict[str, SettingValue] = {"objects.code": str(file.absolute())}
     try:
-        names_services = "services" in tomllib.loads(config.read_text(encoding="utf-8"))
+        has_services = "services" in tomllib.loads(config.read_text(encoding="utf-8"))
     except (OSError, ValueError):
-        names_services = True
-    return settings if names_services else {"services": ",".join(SERVICES), **settings}
+        has_services = True
+    return settings if has_services else {"services": ",".join(SERVICES), **settings}
 
 
-def _look_at(file: Path) -> Offer:
-    """In a process of its own: the code may do anything.  Raises CommandError."""
+def _load_schema(file: Path) -> Schema:
+    """Return the schema of the classes in `file`, or raise `CommandError`.
+
+    The file is loaded in a subprocess, because it can run arbitrary code.
+    """
     command = [sys.executable, "-P", "-m", "quorate.objects.worker.main", str(file.absolute())]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True) as process:
         try:
-            said, complaints = process.communicate(timeout=LOAD_PATIENCE_S)
+            stdout, stderr = process.communicate(timeout=LOAD_WARNING_DELAY_S)
         except subprocess.TimeoutExpired:
-            # It may have much to import.
-            hint = "what runs for ever belongs under `if __name__ == '__main__':`"
-            click.echo(f"{file} has not ended after {LOAD_PATIENCE_S} s, still waiting: {hint}", err=True)
-            said, complaints = process.communicate()
-    if process.returncode == 0 and said:
-        return read_offer(said)
-    # What the file itself has printed is the user's, too.
-    raise CommandError(complaints.strip() or f"{file} ended its process with exit code {process.returncode}")
+            # Keep waiting, because the file may just have slow imports.
+            hint = "put code that runs forever under `if __name__ == '__main__':`"
+            click.echo(f"{file} is still loading after {LOAD_WARNING_DELAY_S} s: {hint}", err=True)
+            stdout, stderr = process.communicate()
+    if process.returncode == 0 and stdout:
+        return parse_schema(stdout)
+    # Show all of stderr, including anything that the user's file printed.
+    raise CommandError(stderr.strip() or f"{file} exited with code {process.returncode} while loading")
 
 
-def _check_fields(file: Path, data: Path, offer: Offer, otherwise: str) -> None:
-    """Against those with which the objects were written.  Raises CommandError, which ends with `otherwise`."""
-    known = known_classes(data)
-    if known is not None:
-        before = read_offer(known)
-        problems = dict(changes(before, offer))
-        # The declarations say only what may have been written. A release that wrote nothing can be rolled back.
-        suspects = {kind for kind in problems if not changes_types(before.classes[kind], offer.classes[kind])}
-        if suspects and (reasons := _unreadable(file, data, suspects)) is not None:
-            for kind in suspects - reasons.keys():
-                del problems[kind]
-            for kind, reason in reasons.items():
-                problems[kind] = f"{problems[kind].rstrip()}\n  For example: {reason}\n"
+def _check_schema_compatibility(file: Path, data: Path, schema: Schema, alternative: str) -> None:
+    """Check `schema` against the one that the stored objects were written with, and then save it.
+
+    Raises:
+        CommandError: The schemas are incompatible. The message ends with `alternative`.
+    """
+    saved_json = load_classes(data)
+    if saved_json is not None:
+        saved_schema = parse_schema(saved_json)
+        problems = dict(incompatible_changes(saved_schema, schema))
+        # The saved schema only says what may have been written, so check the actual objects. This allows rolling back a
+        # release that wrote nothing.
+        suspects = {
+            type_name
+            for type_name in problems
+            if not has_type_changes(saved_schema.classes[type_name], schema.classes[type_name])
+        }
+        if suspects and (reasons := _find_unreadable_classes(file, data, suspects)) is not None:
+            for type_name in suspects - reasons.keys():
+                del problems[type_name]
+            for type_name, reason in reasons.items():
+                problems[type_name] = f"{problems[type_name].rstrip()}\n  For example: {reason}\n"
         if problems:
-            lines = [f"{file} does not fit the objects in {data}:", *problems.values(), otherwise]
+            lines = [f"{file} is incompatible with the objects stored in {data}:", *problems.values(), alternative]
             raise CommandError("\n".join(lines))
-        if gone := [shape.name for name, shape in before.classes.items() if name not in offer.classes]:
-            click.echo(f"{file} has no class {' and '.join(gone)} any more: its objects stay, out of reach.", err=True)
-        offer = offer.after(before)
-    note_classes(data, offer.as_text())
+        if removed := [
+            class_schema.name for name, class_schema in saved_schema.classes.items() if name not in schema.classes
+        ]:
+            click.echo(
+                f"{file} no longer defines {' and '.join(removed)}: the stored objects are kept but cannot be "
+                "accessed.",
+                err=True,
+            )
+        schema = schema.with_removed_classes(saved_schema)
+    save_classes(data, schema.to_json())
 
 
-def _unreadable(file: Path, data: Path, kinds: Collection[str]) -> dict[str, str] | None:
-    """Return which of these classes cannot read a stored object, and why. None: that could not be checked."""
+def _find_unreadable_classes(file: Path, data: Path, type_names: Collection[str]) -> dict[str, str] | None:
+    """Return the classes that cannot read one of their stored objects, with the reason, or `None` if the check
+    failed.
+    """
     objects = _newest_objects(data)
     if objects is None:
         return None
     with tempfile.TemporaryFile(dir=data) as frames:
-        write_objects((each for each in objects if each[0].kind in kinds), frames)
+        write_objects((stored for stored in objects if stored[0].type_name in type_names), frames)
         frames.seek(0)
         command = [sys.executable, "-P", "-m", "quorate.objects.worker.compatibility", str(file.absolute())]
         process = subprocess.run(command, stdin=frames, capture_output=True, text=True, check=False)
@@ -217,44 +250,44 @@ def _unreadable(file: Path, data: Path, kinds: Collection[str]) -> dict[str, str
 
 def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
     """Return the objects of the most up-to-date node in a node's or a cluster's directory, or None if none loads."""
-    from quorate.node.main import stored_objects
-    from quorate.storage.datadir.metadata import FILE_NAME
-    from quorate.storage.disk.posix import RealDisk
+    from quorate.node.main import read_stored_objects
+    from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME
+    from quorate.storage.disk.posix import PosixDisk
 
     newest_revision, newest = -1, None
-    for identity in [*data.glob(FILE_NAME), *sorted(data.glob(f"node-*/data/{FILE_NAME}"))]:
+    for identity_file in [*data.glob(IDENTITY_FILE_NAME), *sorted(data.glob(f"node-*/data/{IDENTITY_FILE_NAME}"))]:
         try:
-            with closing(RealDisk(identity.parent)) as disk:
-                revision, objects = stored_objects(disk)
+            with closing(PosixDisk(identity_file.parent)) as disk:
+                revision, objects = read_stored_objects(disk)
         except Exception as error:  # the node itself reports and repairs whatever is wrong with its directory
-            click.echo(f"The objects in {identity.parent} could not be checked: {error}", err=True)
+            click.echo(f"The objects in {identity_file.parent} could not be checked: {error}", err=True)
             continue
         if revision > newest_revision:
             newest_revision, newest = revision, objects
     return newest
 
 
-def what_to_try(offer: Offer, configs: Sequence[NodeConfig], leader_process: int | None, data: Path) -> str:
-    """Addresses and commands that work as they stand."""
+def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:
+    """Return the URLs and ready-to-run example commands that are printed after startup."""
     address = configs[0].listen.objects
     url = f"http://localhost:{address.port}"
-    served = ", ".join([*(shape.name for shape in offer.classes.values()), *offer.transactions])
-    example, kill = "", "Kill"
-    if offer.example is not None:
-        path, arguments = offer.example
+    served_names = ", ".join([*(class_schema.name for class_schema in schema.classes.values()), *schema.transactions])
+    example, kill_prefix = "", "Kill"
+    if schema.example is not None:
+        path, arguments = schema.example
         command = f"curl localhost:{address.port}{path} -H 'content-type: application/json' -d {shlex.quote(arguments)}"
-        example, kill = f"Try, in another terminal:\n\n  {command}\n\n", "then kill"
-    status = f"{this_command()} status --endpoint {configs[0].listen.admin}{token_option(data)}"
+        example, kill_prefix = f"Try, in another terminal:\n\n  {command}\n\n", "then kill"
+    status = f"{program_name()} status --endpoint {configs[0].listen.admin}{token_flag(data)}"
     return f"""\
-Serving {served}.
+Serving {served_names}.
 
-  {url}                 to see and try them in a browser
-  {url}/openapi.json    their description
+  {url}                 browse and call them in a browser
+  {url}/openapi.json    OpenAPI description
   {status}
 
-{example}{kill} the leader, and see everything go on:
+{example}{kill_prefix} the leader and watch the service continue:
 
-  kill -9 {leader_process}
+  kill -9 {leader_pid}
 
 Ctrl-C stops all nodes; the data stays in {data} (--fresh deletes it).
 """

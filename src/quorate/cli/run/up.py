@@ -1,4 +1,4 @@
-"""`quorate up`: a whole cluster on this machine, supervised."""
+"""`quorate up`: runs a complete, supervised cluster on this machine."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.common.cluster_dir import ClusterMark, locked_folder, open_cluster, remove_cluster
-from quorate.cli.common.discovery import DATA, OBSERVERS
+from quorate.cli.common.cluster_dir import ClusterMetadata, locked_directory, open_cluster, remove_cluster
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.ports import BasePorts, check_ports
-from quorate.cli.run.local_cluster import node_config, run_cluster, this_command, token_option
+from quorate.cli.run.local_cluster import build_node_config, program_name, run_cluster, token_flag
 from quorate.cli.run.node import parse_settings
 from quorate.node.config.address import Address
 from quorate.node.config.config import DEFAULT_SERVICES, MAX_MEMBERS, NodeConfig, SettingValue, parse_services
-from quorate.node.config.protocols import PROTOCOL_NAMES, protocol_text, protocols_of
+from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
 
 DEFAULT_NODES = 3
 DEFAULT_ZOOKEEPER_PORT = 2181
 DEFAULT_ETCD_PORT = 2379
-PEER_PORT_DISTANCE = 1000
-ADMIN_PORT_DISTANCE = 2000
-SETTABLE = ("timing", "limits", "storage", "etcd", "log")
-"""Sections of the settings that this command leaves alone."""
+PEER_PORT_OFFSET = 1000
+ADMIN_PORT_OFFSET = 2000
+OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", "etcd", "log")
+"""The configuration sections that --set may change. This command generates the others."""
 
-PYTHON = """\
+PYTHON_EXAMPLE = """\
 or in Python:
 
   import quorate
@@ -37,7 +37,7 @@ or in Python:
 
 """
 
-KAZOO = """\
+KAZOO_EXAMPLE = """\
 or in Python, with `pip install kazoo`:
 
   from kazoo.client import KazooClient
@@ -50,17 +50,18 @@ or in Python, with `pip install kazoo`:
 
 EPILOG = """\b
 Examples:
-  quorate up                              three nodes, data in ./quorate-data
-  quorate up --nodes 5 --data /srv/lab    five nodes, data elsewhere
-  quorate up --zookeeper-port 12181       beside a ZooKeeper on 2181
-  quorate up --services etcd              no ZooKeeper; decided for good when the data is made
-  quorate up --set log.format=json        the nodes' logs as JSON
-  quorate up --fresh                      forget the data of earlier runs
+  quorate up                              three nodes, with data in ./quorate-data
+  quorate up --nodes 5 --data /srv/lab    five nodes, with data in /srv/lab
+  quorate up --zookeeper-port 12181       avoid a ZooKeeper that already uses port 2181
+  quorate up --services etcd              serve only etcd (cannot be changed later)
+  quorate up --set log.format=json        write the node logs as JSON
+  quorate up --fresh                      delete the data of earlier runs
 
-Node I, counted from 0, listens on each port + I, on 127.0.0.1 only: with five nodes ZooKeeper has 2181
-to 2185, etcd 2379 to 2383, peers 3181 to 3185, status and metrics 4181 to 4185. To spread a cluster over
-machines, run `quorate node` on each; docs/deployment.md shows it. A cluster that runs grows by
-`quorate member add`, with the new node started by hand.
+Nodes are numbered from 0 and listen only on 127.0.0.1. Node I uses each base port + I. With five nodes, ZooKeeper
+uses ports 2181-2185, etcd 2379-2383, peers 3181-3185, and status and metrics 4181-4185.
+
+To run a cluster on several machines, use `quorate node` on each (see docs/deployment.md). To grow a running
+cluster, use `quorate member add` and start the new node manually.
 """
 
 
@@ -69,28 +70,28 @@ machines, run `quorate node` on each; docs/deployment.md shows it. A cluster tha
     "--nodes",
     type=click.IntRange(1, MAX_MEMBERS),
     metavar="N",
-    help=f"How many nodes.  [default: {DEFAULT_NODES}, or as the data was made]",
+    help=f"Number of nodes.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
 )
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
-    default=DATA,
+    default=DEFAULT_DATA_DIR,
     show_default=True,
     metavar="DIR",
-    help="Folder for settings, logs and data of all nodes. It survives between runs.",
+    help="Directory for the configuration, logs and data of all nodes. It is kept between runs.",
 )
 @click.option(
     "--protocol",
     metavar="NAME",
-    help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, one for each group, as in etcd=raft,zookeeper=zab; "
-    "with paxos:4+2, 4 nodes elect and 2 decide. "
-    f"[default: {protocol_text(protocols_of(None, DEFAULT_SERVICES))}, or as the data was made]",
+    help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, or one per group, as in etcd=raft,zookeeper=zab. paxos:4+2 "
+    "uses an election quorum of 4 and a write quorum of 2.  [default: "
+    f"{format_protocols(parse_protocols(None, DEFAULT_SERVICES))}, or that of the existing cluster]",
 )
 @click.option(
     "--services",
     callback=lambda context, option, value: None if value is None else _parse_services(value),
     metavar="NAMES",
-    help=f"What it serves, separated by commas.  [default: {','.join(DEFAULT_SERVICES)}, or as the data was made]",
+    help=f"Comma-separated services to run.  [default: {','.join(DEFAULT_SERVICES)}, or those of the existing cluster]",
 )
 @click.option(
     "--zookeeper-port",
@@ -98,7 +99,7 @@ machines, run `quorate node` on each; docs/deployment.md shows it. A cluster tha
     default=DEFAULT_ZOOKEEPER_PORT,
     show_default=True,
     metavar="PORT",
-    help="Port of node 0 for ZooKeeper clients.",
+    help="ZooKeeper client port of node 0.",
 )
 @click.option(
     "--etcd-port",
@@ -106,19 +107,19 @@ machines, run `quorate node` on each; docs/deployment.md shows it. A cluster tha
     default=DEFAULT_ETCD_PORT,
     show_default=True,
     metavar="PORT",
-    help="Port of node 0 for etcd clients.",
+    help="etcd client port of node 0.",
 )
 @click.option(
     "--peer-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help=f"Port of node 0 for the other nodes.  [default: --zookeeper-port + {PEER_PORT_DISTANCE}]",
+    help=f"Peer port of node 0.  [default: --zookeeper-port + {PEER_PORT_OFFSET}]",
 )
 @click.option(
     "--admin-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help=f"Port of node 0 for status and metrics.  [default: --zookeeper-port + {ADMIN_PORT_DISTANCE}]",
+    help=f"Admin port of node 0, for status and metrics.  [default: --zookeeper-port + {ADMIN_PORT_OFFSET}]",
 )
 @click.option(
     "--set",
@@ -126,10 +127,11 @@ machines, run `quorate node` on each; docs/deployment.md shows it. A cluster tha
     multiple=True,
     callback=lambda context, option, value: _parse_settings(value),
     metavar="NAME=VALUE",
-    help=f"A setting of all nodes, from {', '.join(f'[{section}]' for section in SETTABLE)}; repeatable.",
+    help=f"Override a setting on all nodes, in {', '.join(f'[{section}]' for section in OVERRIDABLE_SECTIONS)}. Can be "
+    "repeated.",
 )
-@click.option("--fresh", is_flag=True, help="Delete the data of earlier runs and begin anew.")
-@click.option("--no-restart", is_flag=True, help="Leave a node that ended as it is.")
+@click.option("--fresh", is_flag=True, help="Delete the data of earlier runs before starting.")
+@click.option("--no-restart", is_flag=True, help="Do not restart nodes that exit.")
 def up(
     nodes: int | None,
     data: Path,
@@ -146,26 +148,28 @@ def up(
     """Run a durable cluster on this machine until Ctrl-C."""
     client_ports = {"zookeeper": zookeeper_port, "etcd": etcd_port}
 
-    def ports_of(served: tuple[str, ...]) -> BasePorts:
+    def base_ports(enabled_services: tuple[str, ...]) -> BasePorts:
         return BasePorts(
-            {service: client_ports[service] for service in served},
-            peer_port if peer_port is not None else zookeeper_port + PEER_PORT_DISTANCE,
-            admin_port if admin_port is not None else zookeeper_port + ADMIN_PORT_DISTANCE,
+            {service: client_ports[service] for service in enabled_services},
+            peer_port if peer_port is not None else zookeeper_port + PEER_PORT_OFFSET,
+            admin_port if admin_port is not None else zookeeper_port + ADMIN_PORT_OFFSET,
         )
 
-    def check(mark: ClusterMark) -> None:
-        check_ports(ports_of(mark.services), mark.nodes)
-        node_config(data, mark, ports_of(mark.services), 0, settings)
+    def validate(metadata: ClusterMetadata) -> None:
+        check_ports(base_ports(metadata.services), metadata.nodes)
+        build_node_config(data, metadata, base_ports(metadata.services), 0, settings)
 
-    with locked_folder(data):
+    with locked_directory(data):
         if fresh:
-            # First, because nodes that still run on these ports would lose their data under their feet.
-            check_ports(ports_of(services or DEFAULT_SERVICES), nodes or DEFAULT_NODES)
+            # Check the ports first, so that the data of nodes that are still running is not deleted.
+            check_ports(base_ports(services or DEFAULT_SERVICES), nodes or DEFAULT_NODES)
             remove_cluster(data)
-        mark = open_cluster(data, nodes, protocol, services, default_nodes=DEFAULT_NODES, check=check)
-        ports = ports_of(mark.services)
-        clean = asyncio.run(run_cluster(data, mark, ports, what_to_try, settings=settings, restart=not no_restart))
-    if not clean:
+        metadata = open_cluster(data, nodes, protocol, services, default_nodes=DEFAULT_NODES, validate=validate)
+        ports = base_ports(metadata.services)
+        stopped_cleanly = asyncio.run(
+            run_cluster(data, metadata, ports, format_next_steps, settings=settings, restart=not no_restart)
+        )
+    if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
 
 
@@ -175,55 +179,57 @@ def _parse_services(text: str) -> tuple[str, ...]:
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
     if unknown := {*services} - {*DEFAULT_SERVICES}:
-        raise click.BadParameter(f"{min(unknown)} need code to serve: quorate serve FILE")
+        raise click.BadParameter(f"the {min(unknown)} service needs code to serve: use `quorate serve FILE`")
     return services
 
 
 def _parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
     parsed = parse_settings(settings)
     for name in parsed:
-        if name.partition(".")[0] not in SETTABLE:
-            raise click.BadParameter(f"{name} is not for you to set here: `quorate up` decides it")
+        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS:
+            raise click.BadParameter(f"{name} cannot be set here, because `quorate up` generates it")
     return parsed
 
 
-def what_to_try(configs: Sequence[NodeConfig], leader_process: int | None, data: Path) -> str:
-    """Commands and client programs that work as they stand."""
-    admin, token = configs[0].listen.admin, shlex.quote(str(data / OBSERVERS))
-    status = f"{this_command()} status{_endpoint_option(admin)}{token_option(data)}"
-    look = f'curl -H "Authorization: Bearer $(cat {token})" http://{admin}/status'
-    served = {service: [str(config.clients()[service]) for config in configs] for service in configs[0].services}
-    commands, program = [status, look], ""
-    if "etcd" in served:
-        url, endpoints = _url_option(served["etcd"]), ",".join(served["etcd"])
-        commands += [f"{this_command()} put greeting hello{url}", f"{this_command()} get greeting{url}"]
-        commands.append(f"{this_command()} lock printer{url} -- sleep 60        (and once more: it waits its turn)")
-        commands.append(f"etcdctl --endpoints={endpoints} get greeting        (or any other client of etcd)")
-        program = PYTHON.format(address=f'"{endpoints}"' if url else "")
-    if "zookeeper" in served:
-        commands.append(f"zkCli.sh -server {served['zookeeper'][0]}        (or any other client of ZooKeeper)")
-        program = program or KAZOO.format(hosts=",".join(served["zookeeper"]))
+def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:
+    """Return the ready-to-run example commands and programs that are printed after startup."""
+    admin, token_file = configs[0].listen.admin, shlex.quote(str(data / OBSERVERS_FILE))
+    status_command = f"{program_name()} status{_endpoint_flag(admin)}{token_flag(data)}"
+    curl_command = f'curl -H "Authorization: Bearer $(cat {token_file})" http://{admin}/status'
+    client_addresses = {
+        service: [str(config.client_listeners()[service]) for config in configs] for service in configs[0].services
+    }
+    commands, program = [status_command, curl_command], ""
+    if "etcd" in client_addresses:
+        url, endpoints = _url_flag(client_addresses["etcd"]), ",".join(client_addresses["etcd"])
+        commands += [f"{program_name()} put greeting hello{url}", f"{program_name()} get greeting{url}"]
+        commands.append(f"{program_name()} lock printer{url} -- sleep 60        (run it twice: the second one waits)")
+        commands.append(f"etcdctl --endpoints={endpoints} get greeting        (or any other etcd client)")
+        program = PYTHON_EXAMPLE.format(address=f'"{endpoints}"' if url else "")
+    if "zookeeper" in client_addresses:
+        commands.append(f"zkCli.sh -server {client_addresses['zookeeper'][0]}        (or any other ZooKeeper client)")
+        program = program or KAZOO_EXAMPLE.format(hosts=",".join(client_addresses["zookeeper"]))
     lines = "\n".join(f"  {command}" for command in commands)
     return f"""\
-Try, in another terminal and in this folder:
+Try, in another terminal and in this directory:
 
 {lines}
 
 {program}then kill the leader and see the lock survive:
 
-  kill -9 {leader_process}
+  kill -9 {leader_pid}
 
 Ctrl-C stops all nodes; the data stays in {data} (--fresh deletes it).
 """
 
 
-def _url_option(endpoints: Sequence[str]) -> str:
-    # What clients look for by themselves: `client.settings.LOCAL_CLUSTER`, which takes longer to import.
-    is_found = endpoints[0] == f"127.0.0.1:{DEFAULT_ETCD_PORT}"
-    return "" if is_found else f" --url {','.join(endpoints)}"
+def _url_flag(endpoints: Sequence[str]) -> str:
+    # Clients connect to this address by default. Their constant is not used here, because it is slow to import.
+    is_default = endpoints[0] == f"127.0.0.1:{DEFAULT_ETCD_PORT}"
+    return "" if is_default else f" --url {','.join(endpoints)}"
 
 
-def _endpoint_option(admin: Address) -> str:
-    if admin.port == DEFAULT_ZOOKEEPER_PORT + ADMIN_PORT_DISTANCE:
+def _endpoint_flag(admin: Address) -> str:
+    if admin.port == DEFAULT_ZOOKEEPER_PORT + ADMIN_PORT_OFFSET:
         return ""
     return f" --endpoint {admin}"

@@ -1,4 +1,4 @@
-"""Ends the body of a `with` block when what it relies on is lost."""
+"""A cancel scope that aborts the body of a `with` block, for example when a lock is lost."""
 
 from __future__ import annotations
 
@@ -8,21 +8,22 @@ from types import TracebackType
 from typing import Self
 
 
-class Interruptible:
-    """What `asyncio.timeout` does for time, for any other reason.
+class CancelScope:
+    """A context manager that cancels its block on request, as `asyncio.timeout` does at a deadline.
 
-    `interrupt` cancels the task that is in the block, and the block then raises `error()` in place of the cancellation.
-    A task that is cancelled by others meanwhile stays cancelled.  It must not be interrupted by its own task.
+    `interrupt` cancels the task that is running the block, and the block raises `make_error()` instead of
+    `CancelledError`. If other code also cancels the task, it stays cancelled. The task in the block must not call
+    `interrupt` itself.
     """
 
-    def __init__(self, error: Callable[[], Exception]) -> None:
-        self._error = error
+    def __init__(self, make_error: Callable[[], Exception]) -> None:
+        self._make_error = make_error
         self._task: asyncio.Task[object] | None = None
         self._cancelling = 0
         self._interrupted = False
 
     def interrupt(self) -> None:
-        """No effect outside the block, or a second time."""
+        """Cancel the task in the block. Does nothing outside the block or when called again."""
         if self._task is not None and not self._interrupted:
             self._interrupted = True
             self._task.cancel()
@@ -34,9 +35,9 @@ class Interruptible:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         task, self._task = self._task, None
         assert task is not None
-        if self._interrupted and task.uncancel() <= self._cancelling and kind is asyncio.CancelledError:
-            raise self._error() from error
+        if self._interrupted and task.uncancel() <= self._cancelling and exc_type is asyncio.CancelledError:
+            raise self._make_error() from error

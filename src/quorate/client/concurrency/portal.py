@@ -1,8 +1,8 @@
-"""An event loop in a thread of its own, for callers that wait.
+"""Runs coroutines for blocking callers on an event loop in a background thread.
 
-A `with` block of a thread may rely on something that can be lost, a lock for example: it *guards* the block.  Nothing
-is ever raised into a thread from outside.  But once a guard is lost, the call that the thread waits for ends, and that
-call and every further one within the block raise what the guard says.
+A thread's `with` block may depend on a resource that can be lost, such as a lock. That resource is a *guard* of the
+block. The portal never injects an exception into a running thread. Instead, when a guard is lost, it cancels the call
+that the thread is waiting for. That call, and every later call in the block, raises the guard's error.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from quorate.errors import ClientClosed, LockLost
 from quorate.runtime.background_loop import new_background_loop
 
 R = TypeVar("R")
-END_LIMIT_S: Final = 5.0
-"""So long `close` and Ctrl-C wait for what they have cancelled."""
+CANCEL_TIMEOUT_S: Final = 5.0
+"""How long `close` and Ctrl-C wait for cancelled work to finish."""
 
 
 class Guard(Protocol):
-    """What a block relies on.  All of it may be asked by any thread."""
+    """A resource that a `with` block depends on and that can be lost. Its members must be thread-safe."""
 
     @property
     def is_lost(self) -> bool: ...
@@ -32,241 +32,259 @@ class Guard(Protocol):
 
 
 class _Call(Generic[R]):
-    """One call, made by one thread and carried out in the loop's."""
+    """One coroutine that a calling thread submits to the event loop, and its outcome."""
 
-    def __init__(self, work: Coroutine[Any, Any, R]) -> None:
-        self.work = work
-        self.ended = threading.Lock()
-        self.ended.acquire()
+    def __init__(self, coroutine: Coroutine[Any, Any, R]) -> None:
+        self.coroutine = coroutine
+        self.completion = threading.Lock()
+        self.completion.acquire()
         self.is_submitted = False
-        """`start` may have been scheduled.  From then on, only the loop's thread may touch `work`."""
-        self.has_ended = False
+        """Whether `start` may have been scheduled. Once it is set, only the loop's thread may touch `coroutine`."""
+        self.is_done = False
         self.error: BaseException | None = None
         self.result: R | None = None
         self._task: asyncio.Task[None] | None = None
-        self._has_begun = False
+        self._has_started = False
         self._is_cancelled = False
 
     def start(self) -> None:
-        self._task = asyncio.ensure_future(self._carry_out())
+        self._task = asyncio.ensure_future(self._run())
 
-    async def _carry_out(self) -> None:
-        self._has_begun = True
+    async def _run(self) -> None:
+        self._has_started = True
         if self._is_cancelled:
             self.cancel()
         try:
-            self.result = await self.work
+            self.result = await self.coroutine
         except BaseException as error:
             self.error = error
         finally:
-            self._end()
+            self._complete()
 
-    def _end(self) -> None:
+    def _complete(self) -> None:
         # Freeing a task runs a weakref callback, which in the caller's thread could swallow a signal's exception.
         self._task = None
-        self.has_ended = True
-        self.ended.release()
+        self.is_done = True
+        self.completion.release()
 
     def abort(self) -> None:
         """Cancel the call for an interrupted caller, which may have been interrupted before it scheduled `start`."""
         if self._task is not None:
             self.cancel()
-        elif not self.has_ended:
-            self.work.close()
-            self._end()
+        elif not self.is_done:
+            self.coroutine.close()
+            self._complete()
 
     def cancel(self) -> None:
-        """It may come before `start`.  A task that is cancelled before it has begun never says that it has ended."""
+        """Cancel the call, even before `start`.
+
+        A task that is cancelled before its first step never runs its `finally` clause, so the caller would wait
+        forever. In that case `_run` performs the cancellation itself.
+        """
         self._is_cancelled = True
-        if self._task is not None and self._has_begun:
+        if self._task is not None and self._has_started:
             self._task.cancel()
 
 
-class _Thread:
-    """What one calling thread is doing."""
+class _CallerState:
+    """The guards and the in-flight call of one calling thread."""
 
     def __init__(self) -> None:
         self.guards: list[Guard] = []
-        self.is_finishing = False
-        """What it does now must be done, whatever is lost."""
+        self.is_cleaning_up = False
+        """Whether the current call is a cleanup, which must run even if a guard is lost."""
         self.call: _Call[Any] | None = None
 
     def lost_error(self) -> LockLost | None:
-        if self.is_finishing:
+        if self.is_cleaning_up:
             return None
         return next((guard.lost_error() for guard in self.guards if guard.is_lost), None)
 
 
-class _Own:
-    """Holds one `_Thread` for each calling thread."""
+class _CallerStates:
+    """Thread-local storage that holds one `_CallerState` for each calling thread."""
 
     def __init__(self) -> None:
         # Not a base class: gevent may replace `threading.local` after this module has been imported.
         self._local = threading.local()
 
     @property
-    def thread(self) -> _Thread:
+    def thread(self) -> _CallerState:
         try:
-            return cast(_Thread, self._local.thread)
+            return cast(_CallerState, self._local.thread)
         except AttributeError:
-            return cast(_Thread, vars(self._local).setdefault("thread", _Thread()))
+            return cast(_CallerState, vars(self._local).setdefault("thread", _CallerState()))
 
 
 class Portal:
-    """Started by the first call.  It does not outlive a fork: the child must make its own."""
+    """Runs coroutines on a background event loop and blocks the calling thread until they complete.
+
+    The first call starts the loop's thread. A portal does not survive a fork, so a child process must create its own.
+    """
 
     def __init__(self) -> None:
-        self._process = os.getpid()
-        self._own = _Own()
-        self._changing = threading.RLock()  # a signal handler may call while its thread has it
-        self._guarded: dict[Guard, _Thread] = {}
+        self._pid = os.getpid()
+        self._callers = _CallerStates()
+        self._lock = threading.RLock()  # reentrant, because a signal handler may make a call while its thread holds it
+        self._guard_owners: dict[Guard, _CallerState] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
 
     # --- calls -------------------------------------------------------------------------------
 
-    def run(self, work: Coroutine[Any, Any, R]) -> R:
-        """What `work` returns or raises.  Ctrl-C cancels it.
+    def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        """Run `coroutine` on the event loop and return its result. Ctrl-C cancels it.
 
-        Raises ClientClosed after `close`, and what a lost guard of this thread says.
+        Raises:
+            ClientClosed: The portal is closed.
+            LockLost: A guard of the calling thread was lost.
         """
-        thread = self._own.thread
-        call = _Call(work)
-        # A signal handler may call while its thread waits.
-        interrupted, thread.call = thread.call, call
+        caller = self._callers.thread
+        call = _Call(coroutine)
+        # A signal handler may make a nested call while its thread is waiting.
+        outer_call, caller.call = caller.call, call
         try:
-            self._begin(thread, call)
-            call.ended.acquire()
+            self._submit(caller, call)
+            call.completion.acquire()
         except BaseException:
             if not call.is_submitted:
-                work.close()
-            elif self.call_soon(call.abort) and not call.has_ended:
-                call.ended.acquire(timeout=END_LIMIT_S)
+                coroutine.close()
+            elif self.call_soon(call.abort) and not call.is_done:
+                call.completion.acquire(timeout=CANCEL_TIMEOUT_S)
             raise
         finally:
-            thread.call = interrupted
+            caller.call = outer_call
         if call.error is None:
             return cast(R, call.result)
         if isinstance(call.error, asyncio.CancelledError):
-            raise thread.lost_error() or ClientClosed("the client was closed") from None
+            raise caller.lost_error() or ClientClosed("the client was closed") from None
         raise call.error
 
-    def _begin(self, thread: _Thread, call: _Call[Any]) -> None:
-        # What is lost from now on cancels the call.
-        if thread.guards and (loss := thread.lost_error()):
-            raise loss
-        self._require_own_process()
-        with self._changing:  # `close` comes before, and is noticed, or after, and ends the call
-            loop = self._running_loop()
+    def _submit(self, caller: _CallerState, call: _Call[Any]) -> None:
+        # A guard that is lost after this check cancels the call instead.
+        if caller.guards and (error := caller.lost_error()):
+            raise error
+        self._check_not_forked()
+        with self._lock:  # `close` either runs first and is detected here, or runs later and cancels the call
+            loop = self._ensure_loop()
             call.is_submitted = True
-            # In the caller's context, so that its trace goes on in the loop's thread.
+            # Copy the caller's context, so that its trace continues in the loop's thread.
             loop.call_soon_threadsafe(call.start, context=contextvars.copy_context())
 
     def call_soon(self, callback: Callable[[], object]) -> bool:
         """Schedule `callback` in the loop's thread.  Return False if this process has no running loop."""
-        if self._loop is not None and self.is_own:
+        if self._loop is not None and self.is_current_process:
             try:
                 self._loop.call_soon_threadsafe(callback)
             except RuntimeError:
                 if not self._loop.is_closed():
-                    raise  # from a signal handler
+                    raise  # the error came from a signal handler
             else:
                 return True
         return False
 
     @property
-    def is_own(self) -> bool:
-        """False after a fork: the thread and its connections are the parent's."""
-        return self._process == os.getpid()
+    def is_current_process(self) -> bool:
+        """Whether this process created the portal. False after a fork, because the thread stays in the parent."""
+        return self._pid == os.getpid()
 
-    def _require_own_process(self) -> None:
-        """Raises RuntimeError."""
-        if not self.is_own:
-            raise RuntimeError("this began before a fork, so it is the parent process's: begin a new one")
+    def _check_not_forked(self) -> None:
+        """Raise `RuntimeError` if the portal belongs to a parent process."""
+        if not self.is_current_process:
+            raise RuntimeError(
+                "this object was created before a fork and belongs to the parent process: create a new one"
+            )
 
-    def _running_loop(self) -> asyncio.AbstractEventLoop:
+    def _ensure_loop(self) -> asyncio.AbstractEventLoop:
         if self._closed:
             raise ClientClosed("the client is closed")
         if threading.current_thread() is self._thread:
-            raise RuntimeError("a callback runs in the client's own thread and must not wait for it: start a thread")
+            raise RuntimeError(
+                "a callback runs in the client's own thread and must not make blocking calls to the client: start a "
+                "thread"
+            )
         if self._loop is None:
             loop = new_background_loop()
-            self._thread = threading.Thread(target=_serve, args=[loop], name="quorate", daemon=True)
+            self._thread = threading.Thread(target=_run_loop, args=[loop], name="quorate", daemon=True)
             self._thread.start()
             self._loop = loop
         return self._loop
 
-    def finish(self, work: Coroutine[Any, Any, R]) -> R:
-        """As `run`, also after a guard was lost: for what ends a block and must not be left undone."""
-        thread = self._own.thread
-        thread.is_finishing = True
+    def run_cleanup(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        """Run `coroutine` like `run`, but even if a guard was lost. Use it for the cleanup at the end of a block."""
+        caller = self._callers.thread
+        caller.is_cleaning_up = True
         try:
-            return self.run(work)
+            return self.run(coroutine)
         finally:
-            thread.is_finishing = False
+            caller.is_cleaning_up = False
 
     # --- guards ------------------------------------------------------------------------------
 
-    def guard(self, guard: Guard) -> Callable[[], None]:
-        """This thread's block relies on it from now on.  Returns what the loop's thread is to call when it is lost."""
-        thread = self._own.thread
-        self._guarded[guard] = thread
-        thread.guards.append(guard)
+    def add_guard(self, guard: Guard) -> Callable[[], None]:
+        """Register `guard` for the calling thread, and return the callback that the loop must call when it is lost."""
+        caller = self._callers.thread
+        self._guard_owners[guard] = caller
+        caller.guards.append(guard)
 
-        def lost() -> None:
-            call = thread.call
-            if guard in thread.guards and not thread.is_finishing and call is not None:
+        def on_lost() -> None:
+            call = caller.call
+            if guard in caller.guards and not caller.is_cleaning_up and call is not None:
                 call.cancel()
 
-        return lost
+        return on_lost
 
-    def release(self, guard: Guard) -> None:
-        """The block is over; a generator may end it in another thread.  No effect where it began before a fork."""
-        # In this order, a second call completes a `guard` or `release` that a signal handler interrupted.
-        thread = self._guarded.get(guard)
-        if thread is not None and guard in thread.guards:
-            thread.guards.remove(guard)
-        self._guarded.pop(guard, None)
+    def remove_guard(self, guard: Guard) -> None:
+        """Unregister `guard` at the end of its block, which a generator may reach in another thread.
 
-    # --- the end -----------------------------------------------------------------------------
-
-    def close(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Carry out `last`, end the calls of other threads, and stop the loop.  No effect the second time.
-
-        In the loop's own thread (a callback, or the garbage collector) it returns at once, and the rest follows.
+        This does nothing if the guard was registered before a fork.
         """
-        if not self.is_own:
+        # In this order, a second call completes an `add_guard` or `remove_guard` that a signal handler interrupted.
+        caller = self._guard_owners.get(guard)
+        if caller is not None and guard in caller.guards:
+            caller.guards.remove(guard)
+        self._guard_owners.pop(guard, None)
+
+    # --- shutdown --------------------------------------------------------------------------------------
+
+    def close(self, cleanup: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `cleanup`, cancel the calls of other threads and stop the loop. Later calls do nothing.
+
+        When called in the loop's own thread, by a callback or the garbage collector, it returns immediately and the
+        shutdown continues in the background.
+        """
+        if not self.is_current_process:
             return
-        with self._changing:
+        with self._lock:
             loop, thread = self._loop, self._thread
             if self._closed or loop is None or thread is None:
                 self._closed = True
                 return
             self._closed = True
-        ending = asyncio.run_coroutine_threadsafe(_end(last()), loop)
+        shutdown = asyncio.run_coroutine_threadsafe(_shutdown(cleanup()), loop)
         if threading.current_thread() is thread:
-            ending.add_done_callback(lambda _: loop.stop())
+            shutdown.add_done_callback(lambda _: loop.stop())
             return
         try:
-            ending.result(END_LIMIT_S)
+            shutdown.result(CANCEL_TIMEOUT_S)
         finally:
             loop.call_soon_threadsafe(loop.stop)
-            thread.join(END_LIMIT_S)
+            thread.join(CANCEL_TIMEOUT_S)
 
 
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     try:
         loop.run_forever()
     finally:
         loop.close()
 
 
-async def _end(last: Coroutine[Any, Any, None]) -> None:
-    await last
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
+async def _shutdown(cleanup: Coroutine[Any, Any, None]) -> None:
+    await cleanup
+    remaining_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in remaining_tasks:
         task.cancel()
-    if others:
-        await asyncio.wait(others)
+    if remaining_tasks:
+        await asyncio.wait(remaining_tasks)
     await asyncio.get_running_loop().shutdown_asyncgens()

@@ -1,11 +1,13 @@
-"""Blocking classes, made of the asynchronous ones.
+"""Builds the blocking classes from the asynchronous ones, so that every operation has one implementation.
 
-There is one implementation of everything.  A blocking class says which methods it takes over:
+A blocking class subclasses `SyncWrapper` and lists the methods that it exposes:
 
-    class Counter(Face[AsyncCounter]):
-        add = waits(AsyncCounter.add)
+```python
+class Counter(SyncWrapper[AsyncCounter]):
+    add = blocking(AsyncCounter.add)
+```
 
-Signature, types and documentation are those of the asynchronous method.
+Each generated method has the signature, type hints and docstring of the asynchronous method.
 """
 
 from __future__ import annotations
@@ -19,104 +21,109 @@ from quorate.client.concurrency.portal import Portal
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
-F = TypeVar("F", bound="Face[Any]")
+F = TypeVar("F", bound="SyncWrapper[Any]")
 R = TypeVar("R")
 P = ParamSpec("P")
 
 
-class Face(Generic[A_co]):
-    """An asynchronous object, and the portal through which blocking callers reach it."""
+class SyncWrapper(Generic[A_co]):
+    """Base class of the blocking API: wraps an asynchronous object and runs its methods through a `Portal`."""
 
     survives_fork: ClassVar[bool] = True
-    """False for what begins something that a child process cannot go on with."""
+    """Whether a forked child process gets a fresh copy. False for stateful objects, such as leases and watches."""
 
-    def __init__(self, core: A_co, portal: Portal) -> None:
-        self._core = core
+    def __init__(self, wrapped: A_co, portal: Portal) -> None:
+        self._wrapped = wrapped
         self._portal = portal
-        self._make: Callable[[], tuple[A_co, Portal]] | None = None
-        """Gives both anew.  It also refers to the client, which closes itself when nobody does."""
+        self._factory: Callable[[], tuple[A_co, Portal]] | None = None
+        """Recreates the object and its portal after a fork. It also keeps the client from being garbage collected."""
 
     @property
     def portal(self) -> Portal:
-        """To be asked before `_core`: in a child process both are made anew, unless `survives_fork` is false."""
-        if not self._portal.is_own and self.survives_fork:
-            # Of two threads that come first at the same time, both get what one has made.
-            core, portal = vars(self).setdefault(f"_in_process_{os.getpid()}", self._made_anew())
-            self._core, self._portal = core, portal
+        """The portal for the current process.
+
+        Read it before `_wrapped`: in a forked child it recreates both, unless `survives_fork` is false.
+        """
+        if not self._portal.is_current_process and self.survives_fork:
+            # If two threads race here, `setdefault` gives both of them the same pair.
+            wrapped, portal = vars(self).setdefault(f"_in_process_{os.getpid()}", self._recreate())
+            self._wrapped, self._portal = wrapped, portal
         return self._portal
 
-    def _made_anew(self) -> tuple[A_co, Portal]:
-        return (self._core, self._portal) if self._make is None else self._make()
+    def _recreate(self) -> tuple[A_co, Portal]:
+        return (self._wrapped, self._portal) if self._factory is None else self._factory()
 
 
-def waits(
+def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
-) -> Callable[Concatenate[Face[A], P], R]:
-    """A method that waits for the end of an asynchronous one."""
+) -> Callable[Concatenate[SyncWrapper[A], P], R]:
+    """Return a method that runs the coroutine method `method` and blocks until it completes."""
 
     @functools.wraps(method)
-    def call(self: Face[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
         portal = self.portal
-        return portal.run(method(self._core, *args, **kwargs))
+        return portal.run(method(self._wrapped, *args, **kwargs))
 
-    return call
+    return wrapper
 
 
-def iterates(
+def blocking_page_iterator(
     method: Callable[Concatenate[A, P], AsyncIterator[Sequence[R]]],
-) -> Callable[Concatenate[Face[A], P], Iterator[R]]:
-    """An iterator over what an asynchronous one gives in pages: so one wait serves many items."""
+) -> Callable[Concatenate[SyncWrapper[A], P], Iterator[R]]:
+    """Return a method that iterates over the items of the pages that `method` yields, blocking once per page."""
 
     @functools.wraps(method)
-    def call(self: Face[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
         portal = self.portal
-        pages = method(self._core, *args, **kwargs)
-        while (page := portal.run(_next_of(pages))) is not None:
+        pages = method(self._wrapped, *args, **kwargs)
+        while (page := portal.run(_next_or_none(pages))) is not None:
             yield from page
 
-    return call
+    return wrapper
 
 
-def follows(method: Callable[Concatenate[A, P], AsyncIterator[R]]) -> Callable[Concatenate[Face[A], P], Iterator[R]]:
-    """An iterator over what an asynchronous one gives, which waits for each item."""
+def blocking_iterator(
+    method: Callable[Concatenate[A, P], AsyncIterator[R]],
+) -> Callable[Concatenate[SyncWrapper[A], P], Iterator[R]]:
+    """Return a method that iterates over the items that `method` yields, blocking once per item."""
 
     @functools.wraps(method)
-    def call(self: Face[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
         portal = self.portal
-        items = method(self._core, *args, **kwargs)
-        while (item := portal.run(_next_of(items))) is not None:
+        items = method(self._wrapped, *args, **kwargs)
+        while (item := portal.run(_next_or_none(items))) is not None:
             yield item
 
-    return call
+    return wrapper
 
 
-async def _next_of(items: AsyncIterator[R]) -> R | None:
+async def _next_or_none(items: AsyncIterator[R]) -> R | None:
     return await anext(items, None)
 
 
-def makes(
-    face: Callable[[R, Portal], F], method: Callable[Concatenate[A, P], R]
-) -> Callable[Concatenate[Face[A], P], F]:
-    """A method that gives the blocking face of what another one makes."""
+def wrapping(
+    wrapper_type: Callable[[R, Portal], F], method: Callable[Concatenate[A, P], R]
+) -> Callable[Concatenate[SyncWrapper[A], P], F]:
+    """Return a method that calls the factory `method` and wraps its result in `wrapper_type`."""
 
     @functools.wraps(method)
-    def call(self: Face[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
-        def make() -> tuple[R, Portal]:
+    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
+        def factory() -> tuple[R, Portal]:
             portal = self.portal
-            return method(self._core, *args, **kwargs), portal
+            return method(self._wrapped, *args, **kwargs), portal
 
-        made = face(*make())
-        made._make = make
-        return made
+        result = wrapper_type(*factory())
+        result._factory = factory
+        return result
 
-    return call
+    return wrapper
 
 
-def calls(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[Face[A], P], R]:
-    """A method that has nothing to wait for."""
+def passthrough(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[SyncWrapper[A], P], R]:
+    """Return a method that calls the non-blocking `method` directly, in the caller's thread."""
 
     @functools.wraps(method)
-    def call(self: Face[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return method(self._core, *args, **kwargs)
+    def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return method(self._wrapped, *args, **kwargs)
 
-    return call
+    return wrapper

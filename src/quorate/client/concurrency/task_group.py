@@ -1,4 +1,4 @@
-"""Work in the background that ends with its owner, and what the loop calls back."""
+"""Helpers for background tasks that are cancelled with their owner, and for validating user callbacks."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from quorate.errors import QuorateError
 C = TypeVar("C", bound=Callable[..., object])
 
 
-def plain(callback: C) -> C:
-    """Raises TypeError for a coroutine function.  Nobody awaits what a callback returns, so it would never run."""
+def require_sync_callback(callback: C) -> C:
+    """Return `callback`, or raise `TypeError` if it is a coroutine function, which would never be awaited."""
     if inspect.iscoroutinefunction(callback):
         raise TypeError(
             f"{callback!r} would be called and not awaited: expected a plain function, which may start a task"
@@ -21,27 +21,34 @@ def plain(callback: C) -> C:
     return callback
 
 
-class Tasks:
-    """A task that fails is reported to the loop, unless the cluster was the reason: its owner learns of that itself."""
+class BackgroundTasks:
+    """A set of background tasks that can be cancelled together.
+
+    A task's exception is passed to the loop's exception handler, unless it is a `QuorateError`. The task's owner
+    detects cluster failures by other means.
+    """
 
     def __init__(self) -> None:
         self._running: dict[asyncio.Task[None], None] = {}
 
-    def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._running[task] = None
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._on_done)
         return task
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
+    def _on_done(self, task: asyncio.Task[None]) -> None:
         del self._running[task]
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, QuorateError):
-            task.get_loop().call_exception_handler({"message": "a task failed", "exception": error, "task": task})
+            task.get_loop().call_exception_handler(
+                {"message": "a background task failed", "exception": error, "task": task}
+            )
 
     def cancel(self) -> None:
-        """All but the task that calls this."""
+        """Cancel all tasks except the calling one."""
         for task in self._running:
             if task is not asyncio.current_task():
-                # Each has begun by then: else its `finally`, on which others may wait, would not run.
+                # Defer the cancellation until the task has started. Otherwise its `finally` clause, which other tasks
+                # may wait for, would not run.
                 task.get_loop().call_soon(task.cancel)

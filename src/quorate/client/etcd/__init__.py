@@ -1,1 +1,1 @@
-"""A low-level asyncio client for the etcd v3 API."""
+"""A low-level asyncio client for the etcd v3 API. Start with `client`, which defines `EtcdClient`."""

@@ -1,8 +1,8 @@
-"""A user of etcd, whose calls carry a token.
+"""Password authentication for the etcd client: obtains auth tokens and renews them.
 
-etcd gives a token for a name and password.  It forgets the token some minutes after its last use, when a member
-restarts, and when anybody changes users or roles.  A call that was refused for its token was not done: it is sent again
-with a new one.
+etcd issues a token in exchange for a user name and password. The token becomes invalid a few minutes after its last
+use, when a member restarts, and when users or roles change. A request that is rejected because of its token was not
+executed, so the client resends it with a new token.
 """
 
 from __future__ import annotations
@@ -17,52 +17,57 @@ from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import AuthenticateRequest, AuthenticateResponse
 
 PATH: Final = "/etcdserverpb.Auth/Authenticate"
-_WANTS_TOKEN: Final = frozenset(
+_TOKEN_ERRORS: Final = frozenset(
     error.value for error in (EtcdError.INVALID_TOKEN, EtcdError.AUTH_REVISION_OLD, EtcdError.NO_USER)
 )
-_PASSING: Final = frozenset({Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED})
-"""A login that fails with one of these says nothing about the user."""
+_TRANSIENT_CODES: Final = frozenset({Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED})
+"""A login that fails with one of these codes says nothing about the credentials."""
 
 
-def wants_token(error: GrpcError) -> bool:
-    """The call was refused, and may not be with a new token."""
-    return (error.code, error.message) in _WANTS_TOKEN
+def is_token_error(error: GrpcError) -> bool:
+    """Return whether the request was rejected because its auth token is missing or stale."""
+    return (error.code, error.message) in _TOKEN_ERRORS
 
 
-def may_want_token(cancel_reason: str) -> bool:
-    """A watch was refused, and may not be with a new token: etcd 3.5 says "permission denied" of old ones too."""
-    return any(message in cancel_reason for _, message in (*_WANTS_TOKEN, EtcdError.PERMISSION_DENIED.value))
+def may_be_token_error(cancel_reason: str) -> bool:
+    """Return whether a new token might fix a rejected watch. etcd 3.5 also says "permission denied" for stale
+    tokens.
+    """
+    return any(message in cancel_reason for _, message in (*_TOKEN_ERRORS, EtcdError.PERMISSION_DENIED.value))
 
 
-class User:
-    """Logs in on channels."""
+class Authenticator:
+    """Logs in with a user's credentials and attaches the auth token to a gRPC channel."""
 
     def __init__(self, name: str, password: str) -> None:
         self._request = AuthenticateRequest(name=name, password=password).SerializeToString()
-        self._logging_in = asyncio.Lock()
-        self._unanswered: WeakSet[Channel] = WeakSet()
+        self._login_lock = asyncio.Lock()
+        self._incomplete_logins: WeakSet[Channel] = WeakSet()
 
     def lacks_token(self, channel: Channel) -> bool:
-        """Whether the channel has no token only because its last login has got no answer."""
-        return channel in self._unanswered
+        """Return whether the channel has no token only because its last login is pending or failed transiently."""
+        return channel in self._incomplete_logins
 
-    async def log_in(self, channel: Channel, refused: tuple[tuple[str, str], ...], limit_s: float) -> None:
-        """Give the channel a token, unless its metadata have changed since they were `refused`.  Raises GrpcError.
+    async def log_in(self, channel: Channel, rejected_metadata: tuple[tuple[str, str], ...], timeout_s: float) -> None:
+        """Attach a new token to the channel, unless another call has already replaced `rejected_metadata`.
 
-        Where etcd has no users, the channel goes without.
+        If authentication is disabled on the server, the channel is left without a token.
+
+        Raises:
+            GrpcError: The login failed.
         """
-        async with self._logging_in:
-            if channel.metadata is not refused:
+        async with self._login_lock:
+            if channel.metadata is not rejected_metadata:
                 return
-            channel.metadata = ()  # etcd 3.4 refuses to log in who still shows the old one
-            self._unanswered.add(channel)
+            channel.metadata = ()  # etcd 3.4 rejects a login that still carries the old token
+            self._incomplete_logins.add(channel)
             try:
-                answer = await channel.unary(PATH, self._request, limit_s)
+                response = await channel.unary(PATH, self._request, timeout_s)
             except GrpcError as error:
-                if error.code not in _PASSING:
-                    self._unanswered.discard(channel)
+                if error.code not in _TRANSIENT_CODES:
+                    self._incomplete_logins.discard(channel)
                 if (error.code, error.message) != EtcdError.AUTH_NOT_ENABLED.value:
                     raise
             else:
-                self._unanswered.discard(channel)
-                channel.metadata = (("token", AuthenticateResponse.FromString(answer).token),)
+                self._incomplete_logins.discard(channel)
+                channel.metadata = (("token", AuthenticateResponse.FromString(response).token),)

@@ -1,22 +1,14 @@
-"""A small asyncio client of etcd's v3 API, for Quorate and for etcd itself.
+"""A low-level asyncio client for the etcd v3 API, which works with both Quorate and etcd.
 
-It keeps one connection at a time to one of its members, and goes on to the next when that is lost, does not answer, or
-says that it cannot.  Watches go on by themselves where they were.  A request that a member refuses for lack of a leader
-was not executed, so it is retried.  Apart from that and from `read`, no request is sent twice: a call whose answer did
-not come raises OutcomeUnknown, and only the caller can know whether asking again is safe.  Calls made while there is no
-connection wait for one, as long as a call may take.
+The client is connected to one member at a time. It fails over to the next member when the connection is lost, or when
+the member stops responding or reports that it is unavailable. Watches resume automatically without losing events. A
+call that is made while disconnected waits for a connection until its timeout expires.
 
-Requests and answers are etcd's messages (`quorate.wire.etcd.messages`), as its API reference has them:
+A request is retried only if it was definitely not executed, for example because the member had no leader, or if it is
+sent through `read`. Otherwise a lost response raises `OutcomeUnknown`, because only the caller knows whether a retry is
+safe.
 
-    async with EtcdClient(["127.0.0.1:2379"], Random()) as client:
-        await client.put(PutRequest(key=b"greeting", value=b"hello"))
-        answer = await client.range(RangeRequest(key=b"greeting"))
-        watch = client.watch(WatchCreateRequest(key=b"greeting", start_revision=answer.header.revision + 1))
-        async for response in watch:
-            print(response.events)
-
-It runs on any asyncio loop, reads time from the loop alone and takes its randomness from the caller, so it also runs on
-a simulated loop.
+The client takes time only from the event loop and randomness only from its caller, so it also runs in the simulator.
 """
 
 from __future__ import annotations
@@ -27,19 +19,19 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from quorate.client.etcd.auth import User, wants_token
+from quorate.client.etcd.auth import Authenticator, is_token_error
 from quorate.client.etcd.errors import (
     ClientClosed,
     EtcdClientError,
-    NotDone,
+    NotExecuted,
     OutcomeUnknown,
     Unavailable,
     error_for,
-    is_in_trouble,
-    not_done,
+    not_executed_error,
+    should_fail_over,
 )
-from quorate.client.etcd.keepalive import KeepAlives
-from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, Watches
+from quorate.client.etcd.keepalive import KeepAliveStream
+from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
 from quorate.net.grpc.client.channel import Channel, NotSentError
 from quorate.net.grpc.status import GrpcError
 from quorate.wire.etcd.errors import EtcdError
@@ -77,60 +69,67 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 LOG: Final = logging.getLogger("quorate.client.etcd")
 
-CONNECT_LIMIT_S: Final = 2.0
-FINISH_LIMIT_S: Final = 1.0
-"""As long may calls under way take on a connection whose server wants to stop, before the next one is made."""
+CONNECT_TIMEOUT_S: Final = 2.0
+DRAIN_TIMEOUT_S: Final = 1.0
+"""How long in-flight calls may take to finish on a connection that the client is leaving."""
 RETRY_DELAY_MS: Final = 100
-"""Between two rounds through the members, and before a stream is opened again: as long again by chance."""
+"""Delay between passes over the members, and before a stream is reopened. Jitter of up to the same length is added."""
 ELECTION_WAIT_S: Final = 0.5
 """How long a call retries on a member without a leader before it tries the next member.  Most elections are over by
 then, so they do not make every client reconnect."""
 NO_LEADER_DELAY_S: Final = 0.05
 READ_RETRY_DELAY_S: Final = 0.02
 """Keeps the client from flooding a server that fails every read at once."""
-RETRY_SHARE: Final = 0.9
-"""Retries end after this share of the timeout.  A later one could time out, and make a certain outcome unknown."""
-NOT_TRIED: Final = "the client has not tried yet"
+RETRY_BUDGET_RATIO: Final = 0.9
+"""Retries stop after this fraction of the timeout. A later retry could time out and make a known outcome unknown."""
+NOT_TRIED: Final = "no connection has been attempted yet"
 
 
-class _Link:
-    """A connection while it is the present one."""
+class _Connection:
+    """The gRPC channel to the current member, with the state that is needed to close it gracefully."""
 
     def __init__(self, channel: Channel, member: str) -> None:
         self.channel = channel
         self.member = member
         self.dropped = asyncio.Event()
-        """Not to be used any more."""
-        self.is_cut = False
-        """Calls under way must not end by themselves."""
-        self.calls = 0
+        """Set when the connection must no longer be used for new calls."""
+        self.should_abort = False
+        """Whether in-flight calls are aborted instead of being allowed to finish."""
+        self.in_flight = 0
         """The number of unary calls in flight."""
-        self.drains = False
-        """The member has no leader but still responds, so calls in flight get to see their own refusal."""
+        self.should_drain = False
+        """Set if the member has no leader but still responds, so that in-flight calls receive their own rejections."""
 
     async def unary(self, path: str, message: bytes, timeout_s: float, metadata: Sequence[tuple[str, str]]) -> bytes:
-        self.calls += 1
+        self.in_flight += 1
         try:
             return await self.channel.unary(path, message, timeout_s, metadata)
         finally:
-            self.calls -= 1
+            self.in_flight -= 1
 
     async def drain(self) -> None:
         """Wait briefly for the calls in flight.  Closing the connection would make their outcome unknown."""
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + FINISH_LIMIT_S
-        while self.calls and loop.time() < until_s:  # noqa: ASYNC110 (an event would cost every call)
+        deadline_s = loop.time() + DRAIN_TIMEOUT_S
+        while self.in_flight and loop.time() < deadline_s:  # noqa: ASYNC110 (an event would cost every call)
             await asyncio.sleep(NO_LEADER_DELAY_S / 10)
 
 
 class EtcdClient:
-    """`endpoints` are "host:port", one or more; a call takes at most `timeout_s` seconds.
+    """An asyncio client for the etcd v3 gRPC API, with failover between members and resumable watches.
 
-    `tls` says whom to trust and which certificate to show.  It is made to offer HTTP/2, and nothing else.  `user` and
-    `password` are those of etcd's own users.
+    Requests and responses are etcd's protobuf messages, defined in `quorate.wire.etcd.messages`. A call that fails
+    raises `NotExecuted`, which carries etcd's error if a member rejected the request, or `OutcomeUnknown`.
 
-    A call raises NotDone (with etcd's error, if a member refused it) or OutcomeUnknown.  For a read, both mean that
-    there is no answer.
+    Example:
+        ```python
+        async with EtcdClient(["127.0.0.1:2379"], Random()) as client:
+            await client.put(PutRequest(key=b"greeting", value=b"hello"))
+            result = await client.range(RangeRequest(key=b"greeting"))
+            request = WatchCreateRequest(key=b"greeting", start_revision=result.header.revision + 1)
+            async for response in client.watch(request):
+                print(response.events)
+        ```
     """
 
     def __init__(
@@ -141,36 +140,50 @@ class EtcdClient:
         tls: ssl.SSLContext | None = None,
         user: str = "",
         password: str = "",
-        first_limit_s: float = inf,
+        first_connect_timeout_s: float = inf,
         *,
         find_leader: bool = True,
     ) -> None:
-        """Until it has reached a server, a call waits for `first_limit_s` seconds at most: the address may be wrong.
+        """Create a client without connecting yet.
 
-        With `find_leader=False`, a member without a leader may hold a request, and its refusal is not retried.
+        Args:
+            endpoints: The `"host:port"` of one or more members.
+            random: Chooses the first member and the retry jitter.
+            timeout_s: Seconds that a call may take.
+            tls: The TLS context. Its ALPN protocols are changed to HTTP/2 only.
+            user: The name of an etcd user, or empty for no authentication.
+            password: The user's password.
+            first_connect_timeout_s: Seconds that a call waits if the client has never been connected. A short value
+                reports a wrong address quickly.
+            find_leader: If false, a member without a leader may hold a request, and its rejection is not retried.
+
+        Raises:
+            ValueError: `endpoints` is empty or contains an invalid address.
         """
         if not endpoints:
             raise ValueError("endpoints: expected at least one host:port")
-        self._members = [_host_and_port(endpoint) for endpoint in endpoints]
+        self._members = [_parse_endpoint(endpoint) for endpoint in endpoints]
         self._random = random
         self._timeout_s = timeout_s
-        self._first_limit_s = first_limit_s
+        self._first_connect_timeout_s = first_connect_timeout_s
         self._find_leader = find_leader
         self._election_wait_s = min(ELECTION_WAIT_S, timeout_s / (2 * len(self._members)))
         self._tls = tls
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
-        self._user = User(user, password) if user else None
+        self._authenticator = Authenticator(user, password) if user else None
         self.connections = 0
-        """So far: while a call waits for its answer this does not change, unless the call fails."""
+        """The number of connections made so far. It does not change while a call awaits its response, unless that call
+        fails.
+        """
         self.member = ""
-        """host:port of the newest connection."""
-        self._watches = Watches(self._user)
-        self._keep_alives = KeepAlives()
-        self._link: _Link | None = None
-        self._no_link_because = NOT_TRIED
-        self._linked = asyncio.Event()
-        """Set while there is a link."""
+        """The `host:port` of the most recent connection."""
+        self._watches = WatchStream(self._authenticator)
+        self._keep_alives = KeepAliveStream()
+        self._connection: _Connection | None = None
+        self._disconnect_reason = NOT_TRIED
+        self._connection_ready = asyncio.Event()
+        """Set while the client is connected, and when it is closed."""
         self._may_connect = asyncio.Event()
         self._may_connect.set()
         self._task: asyncio.Task[None] | None = None
@@ -178,28 +191,28 @@ class EtcdClient:
 
     @property
     def is_connected(self) -> bool:
-        """Whether a call can be sent at once."""
-        return self._link is not None
+        """Whether the client is connected, so that a call can be sent immediately."""
+        return self._connection is not None
 
     def connection_error(self) -> str:
         """Return why no server is connected, or "" if one is connected or the first attempt is still running."""
-        return "" if self._link is not None or self._no_link_because == NOT_TRIED else self._no_link_because
+        return "" if self._connection is not None or self._disconnect_reason == NOT_TRIED else self._disconnect_reason
 
-    # --- life --------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to connect.  The first call does it too, and waits for it."""
+        """Start connecting in the background. This is optional, because the first call also starts it."""
         if self._task is None and not self._closed:
             self._task = asyncio.get_running_loop().create_task(self._run())
-            self._task.add_done_callback(_report)
+            self._task.add_done_callback(_report_crash)
 
     async def close(self) -> None:
-        """Calls under way end with OutcomeUnknown, and watches end."""
+        """Close the connection and end all watches. In-flight calls raise `OutcomeUnknown`."""
         self._closed = True
-        if self._link is not None:
-            self._link.is_cut = True
+        if self._connection is not None:
+            self._connection.should_abort = True
         self._watches.close()
-        self._linked.set()  # whoever waits for a connection is told
+        self._connection_ready.set()  # wake the calls that are waiting for a connection
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -212,270 +225,316 @@ class EtcdClient:
         await self.close()
 
     def drop_connection(self) -> None:
-        """Cut the connection, and go on to the next member."""
-        if self._link is not None:
-            self._link.is_cut = True
-            self._leave(self._link, "the caller dropped the connection")
+        """Abort the current connection and fail over to the next member."""
+        if self._connection is not None:
+            self._connection.should_abort = True
+            self._fail_over(self._connection, "the caller dropped the connection")
 
-    def heard_since(self, since_s: float) -> bool:
-        """Whether anything came from the present server after that time of the loop."""
-        return self._link is not None and self._link.channel.heard_s > since_s
+    def has_received_since(self, since_s: float) -> bool:
+        """Return whether any data has arrived from the current member after the loop time `since_s`."""
+        return self._connection is not None and self._connection.channel.last_received_s > since_s
 
     def suspend(self) -> None:
-        """Cut the connection and look for no other before `resume`, as if the process stood still; calls wait."""
+        """Abort the connection and stay disconnected until `resume`, to imitate a paused process. New calls wait."""
         self._may_connect.clear()
         self.drop_connection()
 
     def resume(self) -> None:
+        """Allow the client to reconnect after `suspend`."""
         self._may_connect.set()
 
     # --- keys --------------------------------------------------------------------------------
 
     def range(self, request: RangeRequest) -> Coroutine[Any, Any, RangeResponse]:
+        """Read a key or a range of keys."""
         return self.call("KV/Range", request, RangeResponse)
 
     def put(self, request: PutRequest) -> Coroutine[Any, Any, PutResponse]:
+        """Write a key."""
         return self.call("KV/Put", request, PutResponse)
 
     def delete_range(self, request: DeleteRangeRequest) -> Coroutine[Any, Any, DeleteRangeResponse]:
+        """Delete a key or a range of keys."""
         return self.call("KV/DeleteRange", request, DeleteRangeResponse)
 
     def txn(self, request: TxnRequest) -> Coroutine[Any, Any, TxnResponse]:
+        """Execute a transaction."""
         return self.call("KV/Txn", request, TxnResponse)
 
-    async def read(self, ask: Callable[[Q], Coroutine[Any, Any, R]], question: Q) -> R:
-        """What `ask(question)` returns.  It is asked again where its answer was lost, so it must change nothing."""
+    async def read(self, send: Callable[[Q], Coroutine[Any, Any, R]], request: Q) -> R:
+        """Return the result of `send(request)`, retrying if the response is lost. The request must be read-only.
+
+        Raises:
+            Unavailable: No response arrived within the timeout.
+        """
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + self._timeout_s
+        deadline_s = loop.time() + self._timeout_s
         while True:
             try:
-                return await ask(question)
+                return await send(request)
             except OutcomeUnknown as error:
                 if not error.is_transient:
                     raise
-                if loop.time() >= until_s:
+                if loop.time() >= deadline_s:
                     # A read has no effect, so there is no outcome to be unsure about.
                     raise Unavailable(str(error), error.error) from error
             await asyncio.sleep(READ_RETRY_DELAY_S)
 
     def compact(self, request: CompactionRequest) -> Coroutine[Any, Any, CompactionResponse]:
+        """Discard the history before a revision."""
         return self.call("KV/Compact", request, CompactionResponse)
 
     # --- watches -----------------------------------------------------------------------------
 
     def watch(self, request: WatchCreateRequest) -> Watch:
-        """Begins as soon as there is a connection.  `watch_id` is the client's own affair."""
+        """Create a watch, which starts as soon as the client is connected. The client assigns `watch_id` itself."""
         self.start()
         return self._watches.add(request)
 
     def request_progress(self) -> None:
-        """All watches are told how far they are, as soon as they are up to date; nobody is without a connection."""
+        """Request a progress notification for all watches, once they have caught up. Does nothing while
+        disconnected.
+        """
         self._watches.request_progress()
 
     # --- leases ------------------------------------------------------------------------------
 
     def lease_grant(self, request: LeaseGrantRequest) -> Coroutine[Any, Any, LeaseGrantResponse]:
-        """The server draws the ID where the request has none."""
+        """Create a lease. If the request has no ID, the server chooses one."""
         return self.call("Lease/LeaseGrant", request, LeaseGrantResponse)
 
     def lease_revoke(self, request: LeaseRevokeRequest) -> Coroutine[Any, Any, LeaseRevokeResponse]:
+        """Revoke a lease and delete its keys."""
         return self.call("Lease/LeaseRevoke", request, LeaseRevokeResponse)
 
     def lease_time_to_live(self, request: LeaseTimeToLiveRequest) -> Coroutine[Any, Any, LeaseTimeToLiveResponse]:
-        """Its TTL is -1 where there is no such lease."""
+        """Return a lease's remaining TTL, which is -1 if the lease does not exist."""
         return self.call("Lease/LeaseTimeToLive", request, LeaseTimeToLiveResponse)
 
     def lease_leases(self, request: LeaseLeasesRequest) -> Coroutine[Any, Any, LeaseLeasesResponse]:
+        """List all leases."""
         return self.call("Lease/LeaseLeases", request, LeaseLeasesResponse)
 
     async def keep_alive(self, lease: int) -> LeaseKeepAliveResponse:
-        """Once: the lease lasts for the answer's TTL from when this was called.  TTL 0: there is no such lease."""
+        """Renew a lease once.
+
+        Returns:
+            The response. The lease lasts for its TTL, counted from the start of this call. A TTL of 0 means that the
+            lease does not exist.
+
+        Raises:
+            OutcomeUnknown: No response arrived.
+        """
         self.start()
         try:
             async with asyncio.timeout(self._timeout_s):
                 return await self._keep_alives.send(lease)
         except TimeoutError:
-            self._leave_present("a keep-alive was not answered")
-            raise OutcomeUnknown(f"keep-alive of lease {lease:x}: no answer within {self._timeout_s:g} s") from None
+            self._fail_over_current("a keep-alive timed out")
+            raise OutcomeUnknown(f"keep-alive of lease {lease:x}: no response within {self._timeout_s:g} s") from None
 
     # --- requests ----------------------------------------------------------------------------
 
-    async def call(self, method: str, request: Message, kind: type[M]) -> M:
-        """Any unary method of etcd's API, such as "Auth/UserList"."""
+    async def call(self, method: str, request: Message, response_type: type[M]) -> M:
+        """Call any unary method of the etcd API.
+
+        Args:
+            method: The service and method, for example `"Auth/UserList"`.
+            request: The request message.
+            response_type: The class of the response message.
+
+        Raises:
+            NotExecuted: The request was not executed.
+            OutcomeUnknown: The request may have been executed.
+        """
         message = request.SerializeToString()
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + self._timeout_s
-        # The same for all calls that need not wait: so their headers are the same, too.
-        left_s = self._timeout_s
+        deadline_s = loop.time() + self._timeout_s
+        # Calls that do not have to wait all use the same timeout, so their headers are identical and can be cached.
+        remaining_s = self._timeout_s
         metadata = REQUIRE_LEADER if self._find_leader and _needs_leader(method, request) else ()
-        retry_until_s = until_s - (1 - RETRY_SHARE) * self._timeout_s
-        refused_by: _Link | None = None
-        leave_at_s = inf
+        retry_deadline_s = deadline_s - (1 - RETRY_BUDGET_RATIO) * self._timeout_s
+        leaderless_connection: _Connection | None = None
+        fail_over_at_s = inf
         while True:
-            link = self._link
-            if link is None:
-                link = await self._connected(method, until_s if refused_by is None else retry_until_s)
-                left_s = max(until_s - loop.time(), 0.0)
-            shown = link.channel.metadata if self._user else ()
+            connection = self._connection
+            if connection is None:
+                connection = await self._wait_for_connection(
+                    method, deadline_s if leaderless_connection is None else retry_deadline_s
+                )
+                remaining_s = max(deadline_s - loop.time(), 0.0)
+            sent_metadata = connection.channel.metadata if self._authenticator else ()
             try:
-                return kind.FromString(await link.unary(f"/etcdserverpb.{method}", message, left_s, metadata))
+                return response_type.FromString(
+                    await connection.unary(f"/etcdserverpb.{method}", message, remaining_s, metadata)
+                )
             except NotSentError as error:
-                # Only this may be tried again: no server has looked at it.
-                if loop.time() >= until_s:
+                # A retry is safe, because no server has processed the request.
+                if loop.time() >= deadline_s:
                     raise error_for(error, method) from error
-                if link.channel.is_connected:
+                if connection.channel.is_connected:
                     await asyncio.sleep(self._retry_delay_s())
                 else:
-                    self._leave(link, error.message)
-                left_s = max(until_s - loop.time(), 0.0)
+                    self._fail_over(connection, error.message)
+                remaining_s = max(deadline_s - loop.time(), 0.0)
             except GrpcError as error:
-                if self._user is not None and wants_token(error):
-                    await self._renew_token(self._user, link, shown, method, until_s)
-                    left_s = max(until_s - loop.time(), 0.0)
+                if self._authenticator is not None and is_token_error(error):
+                    await self._renew_token(self._authenticator, connection, sent_metadata, method, deadline_s)
+                    remaining_s = max(deadline_s - loop.time(), 0.0)
                     continue
                 if metadata and _is_no_leader(error):
-                    if link is not refused_by:
-                        refused_by, leave_at_s = link, loop.time() + self._election_wait_s
-                    await self._pause_without_leader(link, min(leave_at_s, retry_until_s))
-                    if loop.time() >= retry_until_s:
+                    if connection is not leaderless_connection:
+                        leaderless_connection, fail_over_at_s = connection, loop.time() + self._election_wait_s
+                    await self._wait_for_leader(connection, min(fail_over_at_s, retry_deadline_s))
+                    if loop.time() >= retry_deadline_s:
                         raise error_for(error, method) from error
-                    left_s = until_s - loop.time()
+                    remaining_s = deadline_s - loop.time()
                     continue
-                if is_in_trouble(error):
-                    self._leave(link, error.message)
+                if should_fail_over(error):
+                    self._fail_over(connection, error.message)
                 if error.message.startswith(f"grpc: received message larger than max ({len(message)} vs. "):
-                    # The server says it of the request.  Of an answer, this client says it.
-                    raise NotDone(f"{method}: {error.message}", EtcdError.REQUEST_TOO_LARGE) from error
+                    # The size matches the request, so the server rejected it. This client reports an oversized response
+                    # with the same words.
+                    raise NotExecuted(f"{method}: {error.message}", EtcdError.REQUEST_TOO_LARGE) from error
                 raise error_for(error, method) from error
             except MalformedMessage as error:
                 raise OutcomeUnknown(f"{method}: {error}") from error
 
-    async def _pause_without_leader(self, link: _Link, leave_at_s: float) -> None:
-        """Wait before a retry on a member that has no leader, or move to the next member once `leave_at_s` is due."""
+    async def _wait_for_leader(self, connection: _Connection, fail_over_at_s: float) -> None:
+        """Pause before a retry on a member that has no leader, and fail over once `fail_over_at_s` has passed."""
         loop = asyncio.get_running_loop()
-        await asyncio.sleep(min(NO_LEADER_DELAY_S, max(leave_at_s - loop.time(), 0.0)))
-        if loop.time() >= leave_at_s:
-            link.drains = True
-            self._leave(link, f"{link.member} has no leader")
+        await asyncio.sleep(min(NO_LEADER_DELAY_S, max(fail_over_at_s - loop.time(), 0.0)))
+        if loop.time() >= fail_over_at_s:
+            connection.should_drain = True
+            self._fail_over(connection, f"{connection.member} has no leader")
 
     async def _renew_token(
-        self, user: User, link: _Link, refused: tuple[tuple[str, str], ...], what: str, until_s: float
+        self,
+        authenticator: Authenticator,
+        connection: _Connection,
+        rejected_metadata: tuple[tuple[str, str], ...],
+        operation: str,
+        deadline_s: float,
     ) -> None:
-        """Raises NotDone, because the call that wants the token was refused."""
+        """Log in again. A failure raises `NotExecuted`, because the call that needed the token was rejected."""
         loop = asyncio.get_running_loop()
         try:
-            await user.log_in(link.channel, refused, max(until_s - loop.time(), 0.0))
+            await authenticator.log_in(connection.channel, rejected_metadata, max(deadline_s - loop.time(), 0.0))
         except GrpcError as error:
-            if is_in_trouble(error):
-                self._leave(link, error.message)
-                if self._find_leader and _is_no_leader(error) and loop.time() < until_s:
+            if should_fail_over(error):
+                self._fail_over(connection, error.message)
+                if self._find_leader and _is_no_leader(error) and loop.time() < deadline_s:
                     return  # the call is retried on the next member
-            raise not_done(f"{what}: no token: {error.message}", error_for(error, what).error) from error
+            raise not_executed_error(
+                f"{operation}: cannot obtain an auth token: {error.message}", error_for(error, operation).error
+            ) from error
 
-    async def _connected(self, what: str, until_s: float) -> _Link:
-        """Raises Unavailable if there is no connection in time."""
+    async def _wait_for_connection(self, operation: str, deadline_s: float) -> _Connection:
+        """Return the connection as soon as there is one. Raises `Unavailable` at the deadline."""
         self.start()
         if not self.connections:
-            until_s = min(until_s, asyncio.get_running_loop().time() + self._first_limit_s)
+            deadline_s = min(deadline_s, asyncio.get_running_loop().time() + self._first_connect_timeout_s)
         try:
-            async with asyncio.timeout_at(until_s):
-                while self._link is None and not self._closed:
-                    await self._linked.wait()
+            async with asyncio.timeout_at(deadline_s):
+                while self._connection is None and not self._closed:
+                    await self._connection_ready.wait()
         except TimeoutError:
-            if not self.connections and self._first_limit_s < inf:
+            if not self.connections and self._first_connect_timeout_s < inf:
                 raise Unavailable(
-                    f"no server answers: {self._no_link_because}. Is this the address of a cluster that runs? "
-                    "`quorate up` starts one on this machine"
+                    f"no server is reachable: {self._disconnect_reason}. Check the address and that the cluster is "
+                    "running. `quorate up` starts one on this machine"
                 ) from None
-            raise Unavailable(f"{what}: no connection within {self._timeout_s:g} s: {self._no_link_because}") from None
-        if self._closed or self._link is None:
-            raise ClientClosed(f"{what}: the client is closed")
-        return self._link
+            raise Unavailable(
+                f"{operation}: no connection within {self._timeout_s:g} s: {self._disconnect_reason}"
+            ) from None
+        if self._closed or self._connection is None:
+            raise ClientClosed(f"{operation}: the client is closed")
+        return self._connection
 
-    def _leave_present(self, why: str) -> None:
-        if self._link is not None:
-            self._leave(self._link, why)
+    def _fail_over_current(self, reason: str) -> None:
+        if self._connection is not None:
+            self._fail_over(self._connection, reason)
 
-    def _leave(self, link: _Link, why: str) -> None:
-        """The next member may do better."""
-        if not link.dropped.is_set():
-            LOG.info("leaving %s: %s", link.member, why)
-            self._no_link_because = why
-            link.dropped.set()
-            if self._link is link:
-                self._link = None
-                self._linked.clear()
+    def _fail_over(self, connection: _Connection, reason: str) -> None:
+        """Stop using `connection`, which makes the connection loop move on to the next member."""
+        if not connection.dropped.is_set():
+            LOG.info("disconnecting from %s: %s", connection.member, reason)
+            self._disconnect_reason = reason
+            connection.dropped.set()
+            if self._connection is connection:
+                self._connection = None
+                self._connection_ready.clear()
 
     # --- connections -------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        """Connect, serve, and connect again, until the client is closed."""
-        members = _shuffled(self._members, self._random)
+        """Connect to the members in round-robin order until the client is closed."""
+        members = _rotate_randomly(self._members, self._random)
         while True:
             for host, port in members:
                 await self._may_connect.wait()
-                await self._use(host, port)
+                await self._run_connection(host, port)
             await asyncio.sleep(self._retry_delay_s())
 
     def _retry_delay_s(self) -> float:
         return (RETRY_DELAY_MS + self._random.randrange(0, RETRY_DELAY_MS)) / 1000
 
-    async def _use(self, host: str, port: int) -> None:
-        """One member, for as long as that goes well."""
+    async def _run_connection(self, host: str, port: int) -> None:
+        """Connect to one member, and serve watches and keep-alives until the connection is dropped."""
         channel = Channel(host, port, self._tls)
         try:
-            async with asyncio.timeout(CONNECT_LIMIT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await channel.connect()
         except (NotSentError, TimeoutError) as error:
-            self._no_link_because = str(error) or f"{host}:{port} did not answer"
-            LOG.info("no connection to %s:%d: %s", host, port, error)
+            self._disconnect_reason = str(error) or f"{host}:{port} did not respond"
+            LOG.info("cannot connect to %s:%d: %s", host, port, error)
             return
         await self._log_in(channel)
         if not self._may_connect.is_set():
             await channel.close()
             return
-        link = _Link(channel, f"{host}:{port}")
+        connection = _Connection(channel, f"{host}:{port}")
         self.connections += 1
-        self.member = link.member
-        self._link = link
-        self._linked.set()
-        channel.when_ended(lambda: self._leave(link, "the connection has ended"))
+        self.member = connection.member
+        self._connection = connection
+        self._connection_ready.set()
+        channel.add_shutdown_callback(lambda: self._fail_over(connection, "the connection was closed"))
         streams = [
-            asyncio.ensure_future(self._keep_stream(link, serve))
+            asyncio.ensure_future(self._maintain_stream(connection, serve))
             for serve in (self._watches.serve, self._keep_alives.serve)
         ]
         try:
-            await link.dropped.wait()
-            if link.drains:
-                await link.drain()
+            await connection.dropped.wait()
+            if connection.should_drain:
+                await connection.drain()
         finally:
-            self._leave(link, "the client was closed")
+            self._fail_over(connection, "the client was closed")
             for stream in streams:
                 stream.cancel()
             await asyncio.gather(*streams, return_exceptions=True)
-            await channel.close(0.0 if link.is_cut else FINISH_LIMIT_S)
+            await channel.close(0.0 if connection.should_abort else DRAIN_TIMEOUT_S)
 
     async def _log_in(self, channel: Channel) -> None:
-        """Who has to go without a token is told so by the first call."""
-        if self._user is not None:
+        """Log in if the client has credentials. A failure is only logged, because the first call will report it."""
+        if self._authenticator is not None:
             try:
-                await self._user.log_in(channel, channel.metadata, CONNECT_LIMIT_S)
+                await self._authenticator.log_in(channel, channel.metadata, CONNECT_TIMEOUT_S)
             except GrpcError as error:
-                LOG.info("no token: %s", error)
+                LOG.info("cannot obtain an auth token: %s", error)
 
-    async def _keep_stream(self, link: _Link, serve: Callable[[Channel], Awaitable[None]]) -> None:
-        """Open it again where it ends, as long as the member is not in trouble."""
+    async def _maintain_stream(self, connection: _Connection, serve: Callable[[Channel], Awaitable[None]]) -> None:
+        """Run a stream and reopen it whenever it ends, or fail over if the member is unhealthy."""
         while True:
             try:
-                await serve(link.channel)
+                await serve(connection.channel)
             except GrpcError as error:
-                if is_in_trouble(error):
-                    link.drains |= self._find_leader and _is_no_leader(error)
-                    self._leave(link, error.message)
+                if should_fail_over(error):
+                    connection.should_drain |= self._find_leader and _is_no_leader(error)
+                    self._fail_over(connection, error.message)
                     return
-                LOG.info("a stream to %s ended: %s", link.member, error)
-                if wants_token(error):
-                    await self._log_in(link.channel)
+                LOG.info("a stream to %s ended: %s", connection.member, error)
+                if is_token_error(error):
+                    await self._log_in(connection.channel)
             await asyncio.sleep(self._retry_delay_s())
 
 
@@ -490,24 +549,24 @@ def _is_no_leader(error: GrpcError) -> bool:
     return (error.code, error.message) == EtcdError.NO_LEADER.value
 
 
-def _report(task: asyncio.Task[None]) -> None:
-    """It ends by being cancelled; anything else is a bug, which must not wait for whoever asks."""
+def _report_crash(task: asyncio.Task[None]) -> None:
+    """Report a crash of the connection loop immediately. The loop should only ever end by cancellation."""
     error = None if task.cancelled() else task.exception()
     if error is not None:
         task.get_loop().call_exception_handler({"message": "the etcd client failed", "exception": error, "task": task})
 
 
-def _host_and_port(endpoint: str) -> tuple[str, int]:
+def _parse_endpoint(endpoint: str) -> tuple[str, int]:
     host, _, port = endpoint.rpartition(":")
     if not host or not port.isdigit():
         raise ValueError(f"endpoint {endpoint!r}: expected host:port")
     return host.strip("[]"), int(port)
 
 
-def _shuffled(members: Sequence[tuple[str, int]], random: RandomSource) -> list[tuple[str, int]]:
-    """So that not all clients begin with the same member."""
+def _rotate_randomly(members: Sequence[tuple[str, int]], random: RandomSource) -> list[tuple[str, int]]:
+    """Rotate the list by a random offset, so that clients spread over the members."""
     start = random.randrange(0, len(members))
     return [*members[start:], *members[:start]]
 
 
-__all__ = ["ClientClosed", "EtcdClient", "EtcdClientError", "NotDone", "OutcomeUnknown", "Watch"]
+__all__ = ["ClientClosed", "EtcdClient", "EtcdClientError", "NotExecuted", "OutcomeUnknown", "Watch"]

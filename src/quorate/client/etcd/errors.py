@@ -1,12 +1,13 @@
-"""What a call of etcd's API can come to, other than its answer.
+"""The exceptions of the etcd client, and the mapping from gRPC errors to them.
 
+```text
 EtcdClientError
-  NotDone           the request certainly was not done, and will not be
-    Unavailable     because no server was reachable, or the server had no leader or was overloaded
-    ClientClosed
-    Rejected        the server refused it with an error text that etcd does not define
-  OutcomeUnknown    it may have been done, or may yet be: only the caller can know whether to ask again.  With `error`
-                    ANSWER_TOO_LARGE it was done.
+  NotExecuted       the request was not executed and never will be
+    Unavailable     no server was reachable, or the server had no leader or was overloaded
+    ClientClosed    the client is closed
+    Rejected        the server rejected the request with a message that etcd does not define
+  OutcomeUnknown    the request may have been executed, or may still be
+```
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ from quorate.wire.etcd.errors import EtcdError
 
 
 class EtcdClientError(errors.QuorateError):
-    """`error` is etcd's own, where the words are one of those."""
+    """Base class of the etcd client's exceptions.
+
+    Attributes:
+        error: The etcd error that matches the server's status, or `None` if there is no match.
+    """
 
     def __init__(self, message: str, error: EtcdError | None = None) -> None:
         super().__init__(message)
@@ -30,28 +35,30 @@ class EtcdClientError(errors.QuorateError):
 
     @property
     def is_transient(self) -> bool:
-        """It may pass by itself: no member could be reached, or the one that was asked could not do it now."""
-        return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _TROUBLED
+        """Whether a retry may succeed, because no member was reachable or the member was temporarily unable to
+        serve.
+        """
+        return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _FAILOVER_CODES
 
 
-class NotDone(EtcdClientError, errors.Refused):
-    """Certainly not done."""
+class NotExecuted(EtcdClientError, errors.Refused):
+    """The request was not executed and never will be."""
 
 
-class Unavailable(NotDone, errors.Unavailable):
-    """The request was not executed because of an outage.  It can be retried."""
+class Unavailable(NotExecuted, errors.Unavailable):
+    """The request was not executed because of an outage. It can be retried."""
 
 
-class ClientClosed(NotDone, errors.ClientClosed):
-    """The client was closed before it asked."""
+class ClientClosed(NotExecuted, errors.ClientClosed):
+    """The client was closed before the request was sent."""
 
     @property
     def is_transient(self) -> bool:
         return False
 
 
-class Rejected(NotDone):
-    """The server or a proxy refused the request with a status code that a retry cannot change."""
+class Rejected(NotExecuted):
+    """The server or a proxy rejected the request with a status code that a retry cannot change."""
 
     @property
     def is_transient(self) -> bool:
@@ -59,41 +66,46 @@ class Rejected(NotDone):
 
 
 class OutcomeUnknown(EtcdClientError, errors.OutcomeUnknown):
-    """Perhaps done."""
+    """The request may have been executed, or may still be executed later.
+
+    If `error` is `ANSWER_TOO_LARGE`, it was executed, but the response was too large to deliver.
+    """
 
 
-DOUBTFUL: Final = frozenset(
+AMBIGUOUS_ERRORS: Final = frozenset(
     {
-        EtcdError.ANSWER_TOO_LARGE,  # it was done
+        EtcdError.ANSWER_TOO_LARGE,  # the request was executed
         EtcdError.LEADER_CHANGED,
-        EtcdError.STOPPED,  # etcd says so of what is under way, too
+        EtcdError.STOPPED,  # etcd also reports this for requests that are in flight
         EtcdError.TIMEOUT,
         EtcdError.TIMEOUT_LEADER_FAILED,
         EtcdError.TIMEOUT_CONNECTION_LOST,
     }
 )
-"""Words of a member that gives up waiting for what may have been proposed, or its answer.  All others refuse."""
+"""Errors that a member can return after it has proposed the request. All other etcd errors are rejections."""
 _BY_STATUS: Final[Mapping[tuple[Code, str], EtcdError]] = MappingProxyType({error.value: error for error in EtcdError})
-_TROUBLED: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
-_REJECTING: Final = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED})
+_FAILOVER_CODES: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
+_PERMANENT_CODES: Final = frozenset(
+    {Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED}
+)
 
 
-def error_for(error: GrpcError, what: str) -> EtcdClientError:
-    """The client's error for how a call has ended."""
-    known = _BY_STATUS.get((error.code, error.message))
-    text = f"{what}: {error.message}"
-    if known is None and error.code in _REJECTING:
-        return Rejected(text)
-    certain = isinstance(error, NotSentError) or (known is not None and known not in DOUBTFUL)
-    return not_done(text, known) if certain else OutcomeUnknown(text, known)
+def error_for(error: GrpcError, operation: str) -> EtcdClientError:
+    """Convert a gRPC error to the client exception that says whether the request may have been executed."""
+    etcd_error = _BY_STATUS.get((error.code, error.message))
+    message = f"{operation}: {error.message}"
+    if etcd_error is None and error.code in _PERMANENT_CODES:
+        return Rejected(message)
+    is_definite = isinstance(error, NotSentError) or (etcd_error is not None and etcd_error not in AMBIGUOUS_ERRORS)
+    return not_executed_error(message, etcd_error) if is_definite else OutcomeUnknown(message, etcd_error)
 
 
-def not_done(message: str, error: EtcdError | None) -> NotDone:
+def not_executed_error(message: str, error: EtcdError | None) -> NotExecuted:
     """Return the error for a request that was not executed: `Unavailable` if the cause is transient."""
-    refusal = NotDone(message, error)
-    return Unavailable(message, error) if refusal.is_transient else refusal
+    rejection = NotExecuted(message, error)
+    return Unavailable(message, error) if rejection.is_transient else rejection
 
 
-def is_in_trouble(error: GrpcError) -> bool:
-    """Another member may know better."""
-    return error.code in _TROUBLED
+def should_fail_over(error: GrpcError) -> bool:
+    """Return whether the error suggests that this member is unhealthy, so that the client should try another."""
+    return error.code in _FAILOVER_CODES

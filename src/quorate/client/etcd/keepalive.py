@@ -1,4 +1,4 @@
-"""Keep-alives of a client: one stream for all of its leases."""
+"""Sends the keep-alives for all of a client's leases over one gRPC stream."""
 
 from __future__ import annotations
 
@@ -14,22 +14,26 @@ from quorate.wire.etcd.messages import LeaseKeepAliveRequest, LeaseKeepAliveResp
 PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 
 
-class KeepAlives:
-    """Sends them over the present connection; those that are not answered by its end are lost."""
+class KeepAliveStream:
+    """Sends lease keep-alives on the current connection and matches the responses to their callers."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, deque[asyncio.Future[LeaseKeepAliveResponse]]] = {}
-        """By lease; the server answers those of one lease in their order."""
+        self._pending: dict[int, deque[asyncio.Future[LeaseKeepAliveResponse]]] = {}
+        """Pending keep-alives by lease ID. The server responds to those of one lease in order."""
         self._stream: ClientStream | None = None
-        self._wanted = asyncio.Event()
+        self._has_requests = asyncio.Event()
 
     async def send(self, lease: int) -> LeaseKeepAliveResponse:
-        """Its TTL is 0 where there is no such lease.  Raises OutcomeUnknown where no answer came."""
+        """Send one keep-alive and return the response, whose TTL is 0 if the lease does not exist.
+
+        Raises:
+            OutcomeUnknown: The stream ended before the response arrived.
+        """
         future: asyncio.Future[LeaseKeepAliveResponse] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(lease, deque()).append(future)
-        self._wanted.set()
+        self._pending.setdefault(lease, deque()).append(future)
+        self._has_requests.set()
         self._send(lease)
-        # Who gives up waiting leaves it in its place: the answer that comes is not that of the next one.
+        # A cancelled future stays in the queue, so that its response is not given to the next caller.
         return await future
 
     def _send(self, lease: int) -> None:
@@ -37,34 +41,34 @@ class KeepAlives:
             self._stream.send(LeaseKeepAliveRequest(ID=lease).SerializeToString())
 
     async def serve(self, channel: Channel) -> None:
-        """Over a connection, as soon as there is anything to send, until the stream ends.  Raises GrpcError."""
-        await self._wanted.wait()
+        """Open the stream once there is a keep-alive to send, and run it until it ends. Raises `GrpcError`."""
+        await self._has_requests.wait()
         self._stream = channel.stream(PATH, REQUIRE_LEADER)
         try:
-            for lease, waiting in self._waiting.items():
-                for _ in waiting:
+            for lease, futures in self._pending.items():
+                for _ in futures:
                     self._send(lease)
             async for message in self._stream:
-                self._came(LeaseKeepAliveResponse.FromString(message))
+                self._on_response(LeaseKeepAliveResponse.FromString(message))
         finally:
             self._stream.cancel()
             self._stream = None
-            for lease in list(self._waiting):
-                self._lose(lease)
-            # Nothing is sent again: whoever waited knows that it may not have been heard.
-            self._wanted.clear()
+            for lease in list(self._pending):
+                self._fail_pending(lease)
+            # Nothing is resent. The callers were notified that their keep-alives may have been lost.
+            self._has_requests.clear()
 
-    def _came(self, response: LeaseKeepAliveResponse) -> None:
-        waiting = self._waiting.get(response.ID)
-        if not waiting:
+    def _on_response(self, response: LeaseKeepAliveResponse) -> None:
+        futures = self._pending.get(response.ID)
+        if not futures:
             return
-        future = waiting.popleft()
-        if not waiting:
-            del self._waiting[response.ID]
+        future = futures.popleft()
+        if not futures:
+            del self._pending[response.ID]
         if not future.done():
             future.set_result(response)
 
-    def _lose(self, lease: int) -> None:
-        for future in self._waiting.pop(lease, ()):
+    def _fail_pending(self, lease: int) -> None:
+        for future in self._pending.pop(lease, ()):
             if not future.done():
                 future.set_exception(OutcomeUnknown(f"keep-alive of lease {lease:x}: the connection was lost"))

@@ -1,4 +1,4 @@
-"""Watches of a client: each goes on over as many connections as it takes, from the revision after the last it saw."""
+"""Multiplexes a client's watches over one gRPC stream and resumes them after a reconnection."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Final
 
-from quorate.client.etcd.auth import User, may_want_token
+from quorate.client.etcd.auth import Authenticator, may_be_token_error
 from quorate.client.etcd.errors import ClientClosed
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError
@@ -22,184 +22,190 @@ from quorate.wire.etcd.messages import (
 
 PATH: Final = "/etcdserverpb.Watch/Watch"
 REQUIRE_LEADER: Final = (("hasleader", "true"),)
-"""Rather than wait beside a member that knows no leader, try another."""
-NO_WATCH: Final = -1
-"""The watch id of answers that are about all watches of a stream (progress), or about none (one was refused)."""
+"""Makes a member without a leader reject the request instead of holding it, so that the client can try another."""
+NO_WATCH_ID: Final = -1
+"""The watch ID of a response that concerns all watches (progress) or none (a rejected create request)."""
 
 
 class Watch:
-    """An asynchronous iterator over all that the server says of one watch, in order.
+    """An asynchronous iterator over the responses of one etcd watch, across reconnections.
 
-    A `created` response comes for each connection, others hold events, whole revisions each, or (without any) tell of
-    progress; the last is `canceled`.  It ends there, or when the client is closed.
+    Each connection starts with a `created` response. Later responses contain either the events of whole revisions, or
+    no events, which makes them progress notifications. The iteration ends after a `canceled` response, or when the
+    client is closed.
     """
 
-    def __init__(self, watches: Watches, request: WatchCreateRequest) -> None:
+    def __init__(self, stream: WatchStream, request: WatchCreateRequest) -> None:
         self.request = request
         self.next_revision = request.start_revision
-        """It was told of all before this one, by the server's word; 0 while that is open: from now on."""
-        self.resume_revision = request.start_revision
-        """From where it goes on over another connection.
-
-        An answer to `request_progress` does not move it.  etcd 3.4, and 3.5 before 3.5.8, gives that answer at once,
-        also to watches that still catch up: events up to its revision may be yet to come (etcd's issue 15220).
+        """According to the server, all events before this revision were delivered. 0 until the start revision is
+        known.
         """
-        self.is_over = False
-        self._watches = watches
-        self._arrived: deque[WatchResponse] = deque()
-        self._woken = asyncio.Event()
-        self._part: WatchResponse | None = None
-        """The first fragments of a response."""
+        self.resume_revision = request.start_revision
+        """The revision from which the watch resumes on a new connection.
+
+        A response to `request_progress` does not advance it. etcd 3.4, and 3.5 before 3.5.8, sends that response
+        immediately, even to watches that are still catching up, so earlier events may still follow (etcd issue 15220).
+        """
+        self.is_closed = False
+        self._stream = stream
+        self._responses: deque[WatchResponse] = deque()
+        self._wakeup = asyncio.Event()
+        self._partial_response: WatchResponse | None = None
+        """The fragments received so far of a fragmented response."""
         self.was_denied = False
-        """On the last stream.  The next one has a new token."""
+        """Whether the server rejected this watch's token on the previous stream. The next stream uses a new token."""
 
     def cancel(self) -> None:
-        """Ask the server to end it; what was on its way still comes.  Without a connection it ends at once."""
-        self._watches.cancel(self)
+        """Cancel the watch. Responses in flight are still delivered. While disconnected, the watch ends immediately."""
+        self._stream.cancel(self)
 
     def __aiter__(self) -> AsyncIterator[WatchResponse]:
         return self
 
     async def __anext__(self) -> WatchResponse:
-        while not self._arrived:
-            if self.is_over:
+        while not self._responses:
+            if self.is_closed:
                 raise StopAsyncIteration
-            self._woken.clear()
-            await self._woken.wait()
-        return self._arrived.popleft()
+            self._wakeup.clear()
+            await self._wakeup.wait()
+        return self._responses.popleft()
 
-    # --- the stream's side -------------------------------------------------------------------
+    # --- called by WatchStream -------------------------------------------------------------------------
 
-    def came(self, response: WatchResponse) -> None:
-        if self._part is not None:
-            self._part.events.extend(response.events)
-            self._part.fragment = response.fragment
-            response = self._part
-        self._part = response if response.fragment else None
-        if self._part is not None:
+    def on_response(self, response: WatchResponse) -> None:
+        """Reassemble fragments, advance the revisions and queue the response for the iterator."""
+        if self._partial_response is not None:
+            self._partial_response.events.extend(response.events)
+            self._partial_response.fragment = response.fragment
+            response = self._partial_response
+        self._partial_response = response if response.fragment else None
+        if self._partial_response is not None:
             return
         if response.canceled:
-            self.is_over = True
+            self.is_closed = True
         elif response.events:
-            self._told_before(response.events[-1].kv.mod_revision + 1)
+            self._advance_to(response.events[-1].kv.mod_revision + 1)
         elif not response.created or not self.next_revision:
-            # Progress: all before was told.  Or it has just begun, with what comes next.
-            self._told_before(response.header.revision + 1, is_certain=response.watch_id != NO_WATCH)
-        self._arrived.append(response)
-        self._woken.set()
+            # This is a progress notification, or the creation of a watch that starts after the current revision.
+            self._advance_to(response.header.revision + 1, is_reliable=response.watch_id != NO_WATCH_ID)
+        self._responses.append(response)
+        self._wakeup.set()
 
-    def _told_before(self, revision: int, *, is_certain: bool = True) -> None:
+    def _advance_to(self, revision: int, *, is_reliable: bool = True) -> None:
         self.next_revision = max(self.next_revision, revision)
-        if is_certain:
+        if is_reliable:
             self.resume_revision = max(self.resume_revision, revision)
 
     def connection_lost(self) -> None:
-        self._part = None
+        self._partial_response = None
 
-    def end(self) -> None:
-        self.is_over = True
-        self._woken.set()
+    def close(self) -> None:
+        self.is_closed = True
+        self._wakeup.set()
 
 
-class Watches:
-    """All watches of a client, on one stream at a time."""
+class WatchStream:
+    """Runs all watches of a client on one gRPC stream, and recreates them on each new stream."""
 
-    def __init__(self, user: User | None = None) -> None:
-        self._user = user
+    def __init__(self, authenticator: Authenticator | None = None) -> None:
+        self._authenticator = authenticator
         self._lacks_token = False
-        """The present stream was opened while a login had no answer.  Its refusals do not end a watch."""
-        self._open: dict[int, Watch] = {}
-        """By the id that they have on every stream."""
+        """Whether the stream was opened after an incomplete login. Its auth errors then do not end a watch."""
+        self._watches_by_id: dict[int, Watch] = {}
+        """The open watches. A watch keeps its ID on every stream."""
         self._created: dict[int, None] = {}
-        """Those that the present stream knows."""
+        """IDs of the watches that the server has confirmed on the current stream."""
         self._cancelling: dict[int, None] = {}
-        self._numbers = 0
+        self._last_watch_id = 0
         self._stream: ClientStream | None = None
-        self._wanted = asyncio.Event()
+        self._has_watches = asyncio.Event()
         self._closed = False
 
     def add(self, request: WatchCreateRequest) -> Watch:
-        """Raises ClientClosed."""
+        """Create a watch. Raises `ClientClosed` if the client is closed."""
         if self._closed:
             raise ClientClosed("the client is closed")
-        # A copy, which also makes one of ours of a message of the protobuf package.
+        # Copy the request. This also converts a message of the `protobuf` package to our own class.
         watch = Watch(self, WatchCreateRequest.FromString(request.SerializeToString()))
-        self._numbers += 1
-        self._open[self._numbers] = watch
-        self._create(self._numbers, watch)
-        self._wanted.set()
+        self._last_watch_id += 1
+        self._watches_by_id[self._last_watch_id] = watch
+        self._send_create(self._last_watch_id, watch)
+        self._has_watches.set()
         return watch
 
-    def _create(self, number: int, watch: Watch) -> None:
+    def _send_create(self, watch_id: int, watch: Watch) -> None:
         if self._stream is not None:
-            request = watch.request.replaced(watch_id=number, start_revision=watch.resume_revision)
+            request = watch.request.replaced(watch_id=watch_id, start_revision=watch.resume_revision)
             self._stream.send(WatchRequest(create_request=request).SerializeToString())
 
     def cancel(self, watch: Watch) -> None:
-        number = next((number for number, other in self._open.items() if other is watch), None)
-        if number is None:
+        watch_id = next((watch_id for watch_id, other in self._watches_by_id.items() if other is watch), None)
+        if watch_id is None:
             return
         if self._stream is None:
-            del self._open[number]
-            watch.end()
+            del self._watches_by_id[watch_id]
+            watch.close()
         else:
-            self._cancelling[number] = None
-            request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=number))
+            self._cancelling[watch_id] = None
+            request = WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch_id))
             self._stream.send(request.SerializeToString())
 
     def request_progress(self) -> None:
-        """Have the server tell all watches how far they are, as soon as they are up to date."""
+        """Request a progress notification for all watches, which the server sends once they have caught up."""
         if self._stream is not None:
             self._stream.send(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 
     async def serve(self, channel: Channel) -> None:
-        """Watch over a connection, as soon as there is anything to watch, until the stream ends.  Raises GrpcError."""
-        await self._wanted.wait()
-        self._lacks_token = self._user is not None and self._user.lacks_token(channel)
+        """Open the stream once there is a watch, and run it until it ends. Raises `GrpcError`."""
+        await self._has_watches.wait()
+        self._lacks_token = self._authenticator is not None and self._authenticator.lacks_token(channel)
         self._stream = channel.stream(PATH, REQUIRE_LEADER)
         try:
-            for number, watch in self._open.items():
-                self._create(number, watch)
+            for watch_id, watch in self._watches_by_id.items():
+                self._send_create(watch_id, watch)
             async for message in self._stream:
-                self._came(WatchResponse.FromString(message))
+                self._on_response(WatchResponse.FromString(message))
         finally:
             self._stream.cancel()
             self._stream = None
             self._created.clear()
-            for number in self._cancelling:
-                self._open.pop(number).end()
+            for watch_id in self._cancelling:
+                self._watches_by_id.pop(watch_id).close()
             self._cancelling.clear()
-            for watch in self._open.values():
+            for watch in self._watches_by_id.values():
                 watch.connection_lost()
 
-    def _came(self, response: WatchResponse) -> None:
-        number = response.watch_id
-        if number == NO_WATCH and not response.canceled:
-            for created in self._created:
-                self._open[created].came(response)
+    def _on_response(self, response: WatchResponse) -> None:
+        watch_id = response.watch_id
+        if watch_id == NO_WATCH_ID and not response.canceled:
+            for created_id in self._created:
+                self._watches_by_id[created_id].on_response(response)
             return
-        if number == NO_WATCH:
-            # Refused; the server answers in the order of requests.
-            number = next((waiting for waiting in self._open if waiting not in self._created), NO_WATCH)
-        watch = self._open.get(number)
+        if watch_id == NO_WATCH_ID:
+            # A create request was rejected. The server responds in order, so it was the oldest unconfirmed one.
+            watch_id = next(
+                (pending_id for pending_id in self._watches_by_id if pending_id not in self._created), NO_WATCH_ID
+            )
+        watch = self._watches_by_id.get(watch_id)
         if watch is None:
             return
-        is_final = self._user is None or (watch.was_denied and not self._lacks_token)
-        if may_want_token(response.cancel_reason) and not is_final:
+        is_final = self._authenticator is None or (watch.was_denied and not self._lacks_token)
+        if may_be_token_error(response.cancel_reason) and not is_final:
             watch.was_denied = not self._lacks_token
             raise GrpcError(*EtcdError.INVALID_TOKEN.value)
         watch.was_denied = False
         if response.canceled:
-            del self._open[number]
-            self._created.pop(number, None)
-            self._cancelling.pop(number, None)
+            del self._watches_by_id[watch_id]
+            self._created.pop(watch_id, None)
+            self._cancelling.pop(watch_id, None)
         elif response.created:
-            self._created[number] = None
-        watch.came(response)
+            self._created[watch_id] = None
+        watch.on_response(response)
 
     def close(self) -> None:
         self._closed = True
-        for watch in self._open.values():
-            watch.end()
-        self._open.clear()
+        for watch in self._watches_by_id.values():
+            watch.close()
+        self._watches_by_id.clear()
         self._created.clear()

@@ -1,1 +1,1 @@
-"""The key-value API of the client: keys, leases, transactions and watches."""
+"""The key-value API of the client: keys, leases, transactions and watches. Start with `keys`."""

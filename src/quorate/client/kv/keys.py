@@ -1,17 +1,17 @@
-"""Keys and values: read, write, watch, and change several together."""
+"""The key-value operations of the client: get, put, delete, scan, watch, transactions and leases."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, Self, Unpack
 
-from quorate.client.etcd.errors import NotDone
-from quorate.client.kv.lease import AsyncLease, LeaseId
+from quorate.client.etcd.errors import NotExecuted
+from quorate.client.kv.lease import AsyncLease, LeaseLike
 from quorate.client.kv.transaction import AsyncKVTransaction
 from quorate.client.kv.watch import AsyncWatch
 from quorate.client.shared.config import ClientOptions, Settings, make_settings
-from quorate.client.shared.context import Core
-from quorate.client.shared.values import Entry, Key, Value, end_of_prefix, key_bytes, value_bytes
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
 from quorate.errors import Compacted, Conflict
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import (
@@ -24,28 +24,36 @@ from quorate.wire.etcd.messages import (
     TxnRequest,
 )
 
-PAGE: Final = 1000
-"""Keys that one answer to `scan` holds at most."""
+SCAN_PAGE_SIZE: Final = 1000
+"""The maximum number of keys that `scan` fetches per request."""
 
 
 class AsyncKVClient:
-    """`AsyncClient` without its recipes, for programs that must start fast.
+    """The key-value part of `AsyncClient`, without the recipes, for programs that need a short import time.
 
-    Every call raises Refused (certainly not done) or OutcomeUnknown (perhaps done; a read: no answer).
+    Any request can raise `Refused` if it had no effect, or `OutcomeUnknown` if it may have had one.
     """
 
     def __init__(self, address: str | Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
-        """`options` are in `quorate.client.shared.config.ClientOptions`: certificates, user and password, time limit,
-        name.
+        """Create a client without connecting yet.
 
-        Raises ValueError for an address that is none, and OSError where a certificate cannot be read.
+        Args:
+            address: A `"host:port"` or a URL, or several of them in a list or a comma-separated string. Defaults to the
+                environment variable `QUORATE_URL`, and then to the local cluster that `quorate up` starts.
+            **options: TLS, authentication and timeout settings. See `ClientOptions`.
+
+        Raises:
+            ValueError: The address or the timeout is invalid.
+            TypeError: An option is unknown.
+            OSError: A certificate file cannot be read.
         """
-        self._core = Core(make_settings(address, options))
+        self._context = ClientContext(make_settings(address, options))
 
     @classmethod
     def with_settings(cls, settings: Settings) -> Self:
+        """Create a client from settings that are already resolved."""
         client = cls.__new__(cls)
-        client._core = Core(settings)
+        client._context = ClientContext(settings)
         return client
 
     async def __aenter__(self) -> Self:
@@ -55,78 +63,166 @@ class AsyncKVClient:
         await self.close()
 
     async def close(self) -> None:
-        """Locks are released and leases end.  Calls under way raise OutcomeUnknown."""
-        await self._core.close()
+        """Release all locks, revoke all leases and close the connection. In-flight calls raise `OutcomeUnknown`."""
+        await self._context.close()
 
     @property
     def server(self) -> str:
-        """host:port of the member that was connected last, empty before the first."""
-        return self._core.etcd.member
+        """The `host:port` of the most recently connected server, or an empty string before the first connection."""
+        return self._context.etcd.member
 
     # --- keys --------------------------------------------------------------------------------
 
     async def get(self, key: Key, *, revision: int = 0) -> Entry | None:
-        """The newest acknowledged value, or that of `revision`; None where there is no such key.
+        """Read a key. The read is linearizable: it sees every write that was acknowledged before it started.
 
-        Raises Compacted where the revision is too old.
+        Args:
+            key: The key to read.
+            revision: Read the key as of this revision. 0 reads the latest value.
+
+        Returns:
+            The entry, or `None` if the key does not exist.
+
+        Raises:
+            Compacted: `revision` is no longer available.
+            Unavailable: The cluster did not respond within the timeout.
         """
-        answer = await self._read(RangeRequest(key=key_bytes(key), revision=revision))
-        return Entry.from_key_value(answer.kvs[0]) if answer.kvs else None
+        response = await self._read(RangeRequest(key=encode_key(key), revision=revision))
+        return Entry.from_key_value(response.kvs[0]) if response.kvs else None
 
     async def _read(self, request: RangeRequest) -> RangeResponse:
         try:
-            return await self._core.etcd.read(self._core.etcd.range, request)
-        except NotDone as error:
+            return await self._context.etcd.read(self._context.etcd.range, request)
+        except NotExecuted as error:
             if error.error is EtcdError.COMPACTED:
-                raise Compacted(f"revision {request.revision} is no longer kept") from error
+                raise Compacted(f"revision {request.revision} has been compacted") from error
             raise
 
-    async def put(self, key: Key, value: Value, *, lease: LeaseId | None = None) -> int:
-        """Write bytes, text, or anything that JSON can hold.  Returns the revision of the change."""
-        answer = await self._core.etcd.put(_put(key, value, lease))
-        return answer.header.revision
+    async def put(self, key: Key, value: Value, *, lease: LeaseLike | None = None) -> int:
+        """Write a key, whether or not it exists.
 
-    async def create(self, key: Key, value: Value, *, lease: LeaseId | None = None) -> int:
-        """Write a key that does not exist.  Returns the revision.  Raises Conflict where it does."""
-        missing = Compare(key=key_bytes(key), target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)
-        return await self._change_if(missing, RequestOp(request_put=_put(key, value, lease)), f"{key!r} exists already")
+        Args:
+            key: The key to write.
+            value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
+            lease: Delete the key when this lease ends.
 
-    async def replace(self, entry: Entry, value: Value, *, lease: LeaseId | None = None) -> int:
-        """Write only if the key is as it was when `entry` was read (compare and swap).
+        Returns:
+            The revision of the write.
 
-        Returns the revision.  Raises Conflict where somebody has changed it since.
+        Raises:
+            Refused: The key was not written.
+            OutcomeUnknown: The response was lost, so the key may have been written.
+        """
+        response = await self._context.etcd.put(_put_request(key, value, lease))
+        return response.header.revision
+
+    async def create(self, key: Key, value: Value, *, lease: LeaseLike | None = None) -> int:
+        """Write a key only if it does not exist.
+
+        Args:
+            key: The key to create.
+            value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
+            lease: Delete the key when this lease ends.
+
+        Returns:
+            The revision of the write.
+
+        Raises:
+            Conflict: The key already exists.
+            Refused: The key was not written for another reason.
+            OutcomeUnknown: The response was lost, so the key may have been written.
+        """
+        is_missing = Compare(key=encode_key(key), target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)
+        return await self._write_if(
+            is_missing, RequestOp(request_put=_put_request(key, value, lease)), f"{key!r} already exists"
+        )
+
+    async def replace(self, entry: Entry, value: Value, *, lease: LeaseLike | None = None) -> int:
+        """Write a key only if it has not changed since `entry` was read (compare-and-swap).
+
+        Args:
+            entry: The entry that an earlier read returned.
+            value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
+            lease: Delete the key when this lease ends.
+
+        Returns:
+            The revision of the write.
+
+        Raises:
+            Conflict: The key was modified or deleted after it was read.
+            Refused: The key was not written for another reason.
+            OutcomeUnknown: The response was lost, so the key may have been written.
         """
         if not isinstance(entry, Entry):
-            raise TypeError(f"replace() takes an entry of get(), not {entry!r}; create() writes what is not there")
-        put = RequestOp(request_put=_put(entry.key, value, lease))
-        return await self._change_if(_unchanged(entry), put, f"{entry.key!r} has changed since it was read")
+            raise TypeError(
+                f"replace() takes an entry returned by get(), not {entry!r}; use create() to write a new key"
+            )
+        put = RequestOp(request_put=_put_request(entry.key, value, lease))
+        return await self._write_if(_compare_unchanged(entry), put, f"{entry.key!r} has changed since it was read")
 
     async def delete(self, key: Key | Entry) -> bool:
-        """Whether there was such a key.  With an Entry: only if it is unchanged, else raises Conflict."""
+        """Delete a key.
+
+        Args:
+            key: The key to delete. If it is an `Entry`, the key is deleted only if it has not changed since it was
+                read.
+
+        Returns:
+            Whether the key existed.
+
+        Raises:
+            Conflict: `key` is an `Entry`, and the key was modified or deleted after it was read.
+            Refused: The key was not deleted for another reason.
+            OutcomeUnknown: The response was lost, so the key may have been deleted.
+        """
         if isinstance(key, Entry):
-            delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key_bytes(key.key)))
-            await self._change_if(_unchanged(key), delete, f"{key.key!r} has changed since it was read")
+            delete = RequestOp(request_delete_range=DeleteRangeRequest(key=encode_key(key.key)))
+            await self._write_if(_compare_unchanged(key), delete, f"{key.key!r} has changed since it was read")
             return True
-        answer = await self._core.etcd.delete_range(DeleteRangeRequest(key=key_bytes(key)))
-        return answer.deleted > 0
+        response = await self._context.etcd.delete_range(DeleteRangeRequest(key=encode_key(key)))
+        return response.deleted > 0
 
     async def delete_prefix(self, prefix: Key) -> int:
-        """Delete all keys that begin with `prefix`.  Returns how many."""
-        start = key_bytes(prefix)
-        answer = await self._core.etcd.delete_range(DeleteRangeRequest(key=start, range_end=end_of_prefix(start)))
-        return answer.deleted
+        """Atomically delete all keys that start with a prefix.
 
-    async def _change_if(self, condition: Compare, change: RequestOp, otherwise: str) -> int:
-        answer = await self._core.etcd.txn(TxnRequest(compare=[condition], success=[change]))
-        if not answer.succeeded:
-            raise Conflict(otherwise)
-        return answer.header.revision
+        Args:
+            prefix: The prefix, which must not be empty.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            Refused: The keys were not deleted.
+            OutcomeUnknown: The response was lost, so the keys may have been deleted.
+        """
+        start = encode_key(prefix)
+        response = await self._context.etcd.delete_range(
+            DeleteRangeRequest(key=start, range_end=prefix_range_end(start))
+        )
+        return response.deleted
+
+    async def _write_if(self, condition: Compare, operation: RequestOp, conflict_message: str) -> int:
+        response = await self._context.etcd.txn(TxnRequest(compare=[condition], success=[operation]))
+        if not response.succeeded:
+            raise Conflict(conflict_message)
+        return response.header.revision
 
     async def scan(self, prefix: Key = "", *, revision: int = 0, keys_only: bool = False) -> AsyncIterator[Entry]:
-        """All keys that begin with `prefix`, in their order, as of one revision: the present one, or `revision`.
+        """Iterate over the keys that start with a prefix, in key order and as of a single revision.
 
-        They are fetched a thousand at a time.  With `keys_only`, values stay on the server and are empty here.  Raises
-        Compacted where that revision is no longer kept.
+        Keys are fetched in pages of 1,000.
+
+        Args:
+            prefix: The prefix. An empty prefix matches all keys.
+            revision: Read the keys as of this revision. 0 uses the latest revision at the start of the scan.
+            keys_only: Do not fetch the values. Each entry's `value` is then empty.
+
+        Yields:
+            One entry for each key.
+
+        Raises:
+            Compacted: The revision was compacted before the scan finished.
+            Unavailable: The cluster did not respond within the timeout.
         """
         async for page in self.scan_pages(prefix, revision=revision, keys_only=keys_only):
             for entry in page:
@@ -135,40 +231,73 @@ class AsyncKVClient:
     async def scan_pages(
         self, prefix: Key = "", *, revision: int = 0, keys_only: bool = False
     ) -> AsyncIterator[list[Entry]]:
-        """As `scan`, an answer of the server's at a time."""
-        start = key_bytes(prefix) if prefix else b"\0"
-        end = end_of_prefix(start) if prefix else b"\0"
+        """Iterate over the keys that start with a prefix, fetching them in pages of 1,000.
+
+        The keys are in key order, and all pages are read at the same revision.
+
+        Args:
+            prefix: The prefix. An empty prefix matches all keys.
+            revision: Read the keys as of this revision. 0 uses the latest revision at the start of the scan.
+            keys_only: Do not fetch the values. Each entry's `value` is then empty.
+
+        Yields:
+            A list of entries from `AsyncClient.scan_pages`, or a single entry from `Client.scan`.
+
+        Raises:
+            Compacted: The revision was compacted before the scan finished.
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        start = encode_key(prefix) if prefix else b"\0"
+        end = prefix_range_end(start) if prefix else b"\0"
         while True:
-            request = RangeRequest(key=start, range_end=end, limit=PAGE, revision=revision, keys_only=keys_only)
-            answer = await self._read(request)
-            yield [Entry.from_key_value(item) for item in answer.kvs]
-            if not answer.more:
+            request = RangeRequest(
+                key=start, range_end=end, limit=SCAN_PAGE_SIZE, revision=revision, keys_only=keys_only
+            )
+            response = await self._read(request)
+            yield [Entry.from_key_value(item) for item in response.kvs]
+            if not response.more:
                 return
-            revision = revision or answer.header.revision
-            start = answer.kvs[-1].key + b"\0"
+            revision = revision or response.header.revision
+            start = response.kvs[-1].key + b"\0"
 
     def watch(self, key: Key, *, prefix: bool = False, revision: int = 0) -> AsyncWatch:
-        """Every change of a key, or of all that begin with it (all there are: ""), from now on or from `revision` on.
+        """Watch a key, or all keys with a prefix, for changes.
 
-            async for change in client.watch("config/", prefix=True):
-                print(change.key, change.entry)
+        The watch resumes after a lost connection without skipping any change. If that is impossible, iterating over it
+        raises `Compacted`.
 
-        It goes on over lost connections without a gap.  Raises Compacted where there would be one.
+        Args:
+            key: The key or prefix to watch.
+            prefix: Watch all keys that start with `key`. An empty `key` then matches all keys.
+            revision: The first revision to report. 0 reports only the changes after the watch has started.
+
+        Returns:
+            An iterator of `Change` objects, which is also a context manager.
         """
-        return AsyncWatch(self._core, key_bytes(key) if key or not prefix else b"", prefix, revision)
+        return AsyncWatch(self._context, encode_key(key) if key or not prefix else b"", prefix, revision)
 
     def transaction(self) -> AsyncKVTransaction:
-        """Read and change several keys together, or nothing at all: see `AsyncKVTransaction`."""
-        return AsyncKVTransaction(self._core)
+        """Return an optimistic transaction, which reads and writes several keys atomically.
+
+        Use it as a context manager. It commits at the end of the block, and raises `Conflict` if a key that it read has
+        changed.
+        """
+        return AsyncKVTransaction(self._context)
 
     def lease(self, ttl: float) -> AsyncLease:
-        """Keys written with it are deleted when its `with` block ends, or `ttl` seconds after this process does."""
-        return AsyncLease(self._core, ttl)
+        """Return a lease, which the client keeps alive during its `with` block.
+
+        Keys that are written with the lease are deleted when the block ends.
+
+        Args:
+            ttl: Seconds until the keys are deleted if this process stops responding.
+        """
+        return AsyncLease(self._context, ttl)
 
 
-def _put(key: Key, value: Value, lease: LeaseId | None) -> PutRequest:
-    return PutRequest(key=key_bytes(key), value=value_bytes(value), lease=0 if lease is None else lease.id)
+def _put_request(key: Key, value: Value, lease: LeaseLike | None) -> PutRequest:
+    return PutRequest(key=encode_key(key), value=encode_value(value), lease=0 if lease is None else lease.id)
 
 
-def _unchanged(entry: Entry) -> Compare:
-    return Compare(key=key_bytes(entry.key), target=Compare.MOD, result=Compare.EQUAL, mod_revision=entry.revision)
+def _compare_unchanged(entry: Entry) -> Compare:
+    return Compare(key=encode_key(entry.key), target=Compare.MOD, result=Compare.EQUAL, mod_revision=entry.revision)

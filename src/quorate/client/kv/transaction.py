@@ -1,20 +1,20 @@
-"""Several keys, changed together or not at all."""
+"""Optimistic transactions, which read and write several keys atomically."""
 
 from __future__ import annotations
 
 from types import TracebackType
 from typing import Protocol, Self
 
-from quorate.client.concurrency.sync_wrapper import Face, calls, waits
-from quorate.client.kv.lease import LeaseId
-from quorate.client.shared.context import Core
-from quorate.client.shared.values import Entry, Key, Value, key_bytes, key_text, value_bytes
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
+from quorate.client.kv.lease import LeaseLike
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.values import Entry, Key, Value, decode_key, encode_key, encode_value
 from quorate.errors import Conflict, LockLost
 from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 
-class Held(Protocol):
-    """A lock, as far as transactions need it."""
+class LockLike(Protocol):
+    """A lock, permit or leadership that a transaction can require to be held at commit."""
 
     def lock_key(self) -> bytes: ...
 
@@ -22,118 +22,178 @@ class Held(Protocol):
 
 
 class AsyncKVTransaction:
-    """What is read in the block must be unchanged when it ends; then all that was written there is done at once.
+    """An optimistic transaction, which commits its writes atomically if the keys that it read are unchanged.
 
+    Create it with `AsyncClient.transaction`. Writes are buffered and committed at the end of the `async with` block. If
+    a key that was read has changed by then, `Conflict` is raised, and you can retry with a new transaction. If the
+    block raises an exception, nothing is written.
+
+    Example:
+        ```python
         async with client.transaction() as t:
             stock = await t.get("stock/apples")
             t.put("stock/apples", stock.json() - 1)
             t.put("orders/17", {"apples": 1})
-
-    Raises Conflict at the end of the block where somebody has changed what was read: run it again.  Nothing is done
-    where an exception leaves the block.
+        ```
     """
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
-        self._read: dict[bytes, Entry | None] = {}
-        self._expected: dict[tuple[bytes, int], None] = {}
+    def __init__(self, context: ClientContext) -> None:
+        self._context = context
+        self._read_set: dict[bytes, Entry | None] = {}
+        self._expected_revisions: dict[tuple[bytes, int], None] = {}
         """Each key with a revision that it must have at commit; 0 if it must be missing.  A key can appear twice."""
-        self._changes: dict[bytes, RequestOp] = {}
-        self._held: dict[bytes, Held] = {}
+        self._writes: dict[bytes, RequestOp] = {}
+        self._required_locks: dict[bytes, LockLike] = {}
         self.revision = 0
-        """Of the change, once it is done."""
+        """The revision of the commit, or 0 before the transaction has committed."""
 
     async def get(self, key: Key) -> Entry | None:
-        """The key's value; the second time, the same as the first."""
-        data = key_bytes(key)
-        if data not in self._read:
-            answer = await self._core.etcd.read(self._core.etcd.range, RangeRequest(key=data))
-            self._expect(data, Entry.from_key_value(answer.kvs[0]) if answer.kvs else None)
-        return self._read[data]
+        """Read a key, and require it to be unchanged at commit.
+
+        Repeated reads of a key return the same entry. Reads do not see this transaction's buffered writes.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The entry, or `None` if the key does not exist.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        encoded_key = encode_key(key)
+        if encoded_key not in self._read_set:
+            result = await self._context.etcd.read(self._context.etcd.range, RangeRequest(key=encoded_key))
+            self._expect(encoded_key, Entry.from_key_value(result.kvs[0]) if result.kvs else None)
+        return self._read_set[encoded_key]
 
     def _expect(self, key: bytes, entry: Entry | None) -> None:
         """Add a commit condition.  It never replaces an earlier one: if two disagree, the commit must fail."""
-        self._read.setdefault(key, entry)
-        self._expected[key, entry.revision if entry else 0] = None
+        self._read_set.setdefault(key, entry)
+        self._expected_revisions[key, entry.revision if entry else 0] = None
 
-    def require(self, what: Entry | Held) -> None:
-        """An entry, which was read before the block, must be unchanged.  A lock must still be held.
+    def require(self, what: Entry | LockLike) -> None:
+        """Require that an entry is unchanged, or that a lock is still held, when the transaction commits.
 
-        The servers check that when they make the change: so a process that stood still cannot write any more once its
-        lock has ended.  The end of the block raises LockLost then.  This raises RuntimeError for a lock that is not
-        acquired.
+        The cluster checks the condition atomically with the writes, so a process that was paused cannot write after it
+        has lost its lock. The commit raises `Conflict` for a changed entry, and `LockLost` for a lost lock.
+
+        Args:
+            what: An entry that was read outside the transaction, or an acquired lock, permit or leadership.
+
+        Raises:
+            RuntimeError: The lock is not acquired.
         """
         if isinstance(what, Entry):
-            self._expect(key_bytes(what.key), what)
+            self._expect(encode_key(what.key), what)
         else:
-            self._held[what.lock_key()] = what
+            self._required_locks[what.lock_key()] = what
 
     def require_missing(self, key: Key) -> None:
-        """There must be no such key."""
-        self._expect(key_bytes(key), None)
+        """Require that a key does not exist when the transaction commits.
 
-    def put(self, key: Key, value: Value, *, lease: LeaseId | None = None) -> None:
-        data = key_bytes(key)
-        put = PutRequest(key=data, value=value_bytes(value), lease=lease.id if lease is not None else 0)
-        self._changes[data] = RequestOp(request_put=put)
+        Args:
+            key: The key that must be missing.
+        """
+        self._expect(encode_key(key), None)
+
+    def put(self, key: Key, value: Value, *, lease: LeaseLike | None = None) -> None:
+        """Write a key when the transaction commits.
+
+        Args:
+            key: The key to write.
+            value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
+            lease: Delete the key when this lease ends.
+        """
+        encoded_key = encode_key(key)
+        put = PutRequest(key=encoded_key, value=encode_value(value), lease=lease.id if lease is not None else 0)
+        self._writes[encoded_key] = RequestOp(request_put=put)
 
     def delete(self, key: Key) -> None:
-        data = key_bytes(key)
-        self._changes[data] = RequestOp(request_delete_range=DeleteRangeRequest(key=data))
+        """Delete a key when the transaction commits.
+
+        Args:
+            key: The key to delete.
+        """
+        encoded_key = encode_key(key)
+        self._writes[encoded_key] = RequestOp(request_delete_range=DeleteRangeRequest(key=encoded_key))
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is None:
+        if exc_type is None:
             await self.commit()
 
     async def commit(self) -> None:
-        """Raises Conflict, LockLost, Refused, OutcomeUnknown."""
+        """Apply the buffered writes atomically. The end of the `with` block calls this automatically.
+
+        Raises:
+            Conflict: A key that was read or required has changed, so nothing was written.
+            LockLost: A required lock is no longer held, so nothing was written.
+            Refused: The transaction was not committed for another reason.
+            OutcomeUnknown: The response was lost, so the transaction may have been committed.
+        """
         conditions = [
             Compare(key=key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
-            for key, revision in self._expected
+            for key, revision in self._expected_revisions
         ]
-        # No claim's key is ever used again.
+        # Lock keys are never reused, so a lock is still held if its key exists.
         conditions += [
-            Compare(key=claim, target=Compare.CREATE, result=Compare.GREATER, create_revision=0) for claim in self._held
+            Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=0)
+            for lock_key in self._required_locks
         ]
-        claims = [RequestOp(request_range=RangeRequest(key=claim, count_only=True)) for claim in self._held]
-        request = TxnRequest(compare=conditions, success=list(self._changes.values()), failure=claims)
-        answer = await self._core.etcd.txn(request)
-        if not answer.succeeded:
-            for held, response in zip(self._held.values(), answer.responses, strict=True):
+        lock_reads = [
+            RequestOp(request_range=RangeRequest(key=lock_key, count_only=True)) for lock_key in self._required_locks
+        ]
+        request = TxnRequest(compare=conditions, success=list(self._writes.values()), failure=lock_reads)
+        result = await self._context.etcd.txn(request)
+        if not result.succeeded:
+            for lock, response in zip(self._required_locks.values(), result.responses, strict=True):
                 if not response.response_range.count:
-                    raise held.lost_error()
-            keys = ", ".join(repr(key_text(key)) for key in self._read)
-            raise Conflict(f"nothing was changed: {keys} changed meanwhile")
-        self.revision = answer.header.revision
+                    raise lock.lost_error()
+            keys = ", ".join(repr(decode_key(key)) for key in self._read_set)
+            raise Conflict(f"nothing was changed: {keys} changed during the transaction")
+        self.revision = result.header.revision
 
 
-class KVTransaction(Face[AsyncKVTransaction]):
-    """`AsyncKVTransaction` for blocking callers: `with client.transaction() as t`."""
+class KVTransaction(SyncWrapper[AsyncKVTransaction]):
+    """A blocking optimistic transaction, which commits atomically if the keys that it read are unchanged.
+
+    Create it with `Client.transaction`. Writes are buffered and committed at the end of the `with` block. If a key that
+    was read has changed by then, `Conflict` is raised, and you can retry with a new transaction. If the block raises an
+    exception, nothing is written.
+
+    Example:
+        ```python
+        with client.transaction() as t:
+            stock = t.get("stock/apples")
+            t.put("stock/apples", stock.json() - 1)
+            t.put("orders/17", {"apples": 1})
+        ```
+    """
 
     survives_fork = False
 
-    get = waits(AsyncKVTransaction.get)
-    require = calls(AsyncKVTransaction.require)
-    require_missing = calls(AsyncKVTransaction.require_missing)
-    put = calls(AsyncKVTransaction.put)
-    delete = calls(AsyncKVTransaction.delete)
-    commit = waits(AsyncKVTransaction.commit)
+    get = blocking(AsyncKVTransaction.get)
+    require = passthrough(AsyncKVTransaction.require)
+    require_missing = passthrough(AsyncKVTransaction.require_missing)
+    put = passthrough(AsyncKVTransaction.put)
+    delete = passthrough(AsyncKVTransaction.delete)
+    commit = blocking(AsyncKVTransaction.commit)
 
     @property
     def revision(self) -> int:
-        """Of the change, once it is done."""
-        return self._core.revision
+        """The revision of the commit, or 0 before the transaction has committed."""
+        return self._wrapped.revision
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is None:
+        if exc_type is None:
             self.commit()

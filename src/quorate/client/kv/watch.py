@@ -1,43 +1,54 @@
-"""Changes of keys, as an iterator."""
+"""Watches, which report the changes of a key or prefix as an iterator."""
 
 from __future__ import annotations
 
 from collections import deque
 from typing import Self
 
-from quorate.client.concurrency.sync_wrapper import Face, waits
-from quorate.client.shared.context import Core
-from quorate.client.shared.values import Change, Entry, end_of_prefix, key_text
-from quorate.client.shared.wait_timeout import wait_limit
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.values import Change, Entry, decode_key, prefix_range_end
+from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.client.shared.watch_recovery import CheckedWatch
 from quorate.errors import Refused, Unavailable
 from quorate.wire.etcd.messages import Event, WatchCreateRequest
 
 
 class AsyncWatch:
-    """Begins with its first use.  `async with` waits until the server watches, and ends it behind the block."""
+    """An asynchronous iterator over the changes of a key or prefix, in revision order and without gaps.
 
-    def __init__(self, core: Core, key: bytes, prefix: bool, revision: int) -> None:
-        self._core = core
+    Create it with `AsyncClient.watch`. The watch starts on first use. Entering it with `async with` waits until the
+    server has created it, so every later change is reported. Leaving the block cancels it.
+
+    Example:
+        ```python
+        async with client.watch("config/", prefix=True) as changes:
+            async for change in changes:
+                print(change.key, change.entry)
+        ```
+    """
+
+    def __init__(self, context: ClientContext, key: bytes, prefix: bool, revision: int) -> None:
+        self._context = context
         self._request = WatchCreateRequest(
             key=key or b"\0",
-            range_end=end_of_prefix(key) if prefix else b"",
+            range_end=prefix_range_end(key) if prefix else b"",
             start_revision=revision,
-            progress_notify=True,  # so that a watch of quiet keys never falls behind what is compacted
+            progress_notify=True,  # keeps the resume revision of an idle watch ahead of compaction
         )
         self._watch: CheckedWatch | None = None
         self._events: deque[Event] = deque()
         self._created = False
 
     async def open(self) -> None:
-        """Wait until the server has created the watch.  Every later change is delivered.
+        """Wait until the server has created the watch. Every later change is delivered.
 
         Raises:
             Unavailable: No server created the watch within the client's timeout.
         """
-        operation = f"watch {key_text(self._request.key)!r}"
+        operation = f"watch {decode_key(self._request.key)!r}"
         try:
-            async with wait_limit(self._core.settings.timeout_s, operation, self._core.etcd.connection_error):
+            async with wait_deadline(self._context.settings.timeout_s, operation, self._context.etcd.connection_error):
                 while not self._created:
                     await self._receive()
         except Unavailable:
@@ -53,7 +64,7 @@ class AsyncWatch:
         await self.close()
 
     async def close(self) -> None:
-        """No effect the second time."""
+        """Cancel the watch, which ends the iteration. Closing a closed watch does nothing."""
         if self._watch is not None:
             self._watch.cancel()
 
@@ -61,18 +72,24 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Change:
-        """Raises Compacted; Unavailable if the watch cannot be created; StopAsyncIteration once it is closed."""
+        """Wait for the next change and return it.
+
+        Raises:
+            Compacted: Changes were missed because of a compaction or a restore from a backup.
+            Unavailable: No server created the watch within the client's timeout.
+            Refused: The server cancelled the watch, for example because permission was denied.
+        """
         if not self._created:
             await self.open()
         while not self._events:
             await self._receive()
         event = self._events.popleft()
         entry = None if event.type == Event.DELETE else Entry.from_key_value(event.kv)
-        return Change(key_text(event.kv.key), entry, event.kv.mod_revision)
+        return Change(decode_key(event.kv.key), entry, event.kv.mod_revision)
 
     async def _receive(self) -> None:
         if self._watch is None:
-            self._watch = CheckedWatch(self._core.etcd, self._request)
+            self._watch = CheckedWatch(self._context.etcd, self._request)
         response = await anext(self._watch)
         self._created = True
         if response.canceled and response.cancel_reason:
@@ -80,18 +97,29 @@ class AsyncWatch:
         self._events += response.events
 
     async def next_or_none(self) -> Change | None:
-        """The next change, or None once it is closed."""
+        """Return the next change, or `None` if the watch is closed."""
         return await anext(self, None)
 
 
-class Watch(Face[AsyncWatch]):
-    """`AsyncWatch` for blocking callers: `for change in client.watch(key)`."""
+class Watch(SyncWrapper[AsyncWatch]):
+    """A blocking iterator over the changes of a key or prefix, in revision order and without gaps.
+
+    Create it with `Client.watch`. The watch starts on first use. Entering it with `with` waits until the server has
+    created it, so every later change is reported. Leaving the block cancels it.
+
+    Example:
+        ```python
+        with client.watch("config/", prefix=True) as changes:
+            for change in changes:
+                print(change.key, change.entry)
+        ```
+    """
 
     survives_fork = False
 
-    close = waits(AsyncWatch.close)
-    _open = waits(AsyncWatch.open)
-    _next = waits(AsyncWatch.next_or_none)
+    close = blocking(AsyncWatch.close)
+    _open = blocking(AsyncWatch.open)
+    _next = blocking(AsyncWatch.next_or_none)
 
     def __enter__(self) -> Self:
         self._open()
@@ -104,7 +132,13 @@ class Watch(Face[AsyncWatch]):
         return self
 
     def __next__(self) -> Change:
-        """Raises Compacted; StopIteration once it is closed."""
+        """Wait for the next change and return it.
+
+        Raises:
+            Compacted: Changes were missed because of a compaction or a restore from a backup.
+            Unavailable: No server created the watch within the client's timeout.
+            Refused: The server cancelled the watch, for example because permission was denied.
+        """
         change = self._next()
         if change is None:
             raise StopIteration

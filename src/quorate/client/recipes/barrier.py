@@ -1,59 +1,96 @@
-"""A gate that holds everybody up while it is closed.
+"""A distributed barrier, which blocks its waiters while it is closed.
 
-    client.barrier("go").close()    # who prepares the work
-    client.barrier("go").open()     # when it is ready
-    client.barrier("go").wait()     # all others
+Guarantees:
 
-Promises:
-- `wait` returns once the barrier is open, also if it was opened only for a moment.  One that nobody closed is open.
-- It stays closed when the client that closed it ends, until any client opens it.
-- `close` and `open` are done once although answers get lost, so neither undoes what another client did later.
+- `wait` returns once the barrier is open, even if it was open only briefly. A barrier that was never closed is open.
+- The barrier stays closed until some client opens it, even if the client that closed it exits.
+- `close` and `open` take effect at most once even if responses are lost, so a retry never undoes a later change by
+  another client.
 """
 
 from __future__ import annotations
 
-from quorate.client.concurrency.sync_wrapper import Face, waits
-from quorate.client.recipes.wait_queue import line_of
-from quorate.client.shared.context import Core
-from quorate.client.shared.prefix_cache import follow_until
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.prefix_cache import wait_for_prefix
 from quorate.errors import NotAcquired
 from quorate.wire.etcd.messages import DeleteRangeRequest, PutRequest, RequestOp
 
 
 class AsyncBarrier:
-    """Made by `client.barrier`."""
+    """A distributed gate that blocks waiting tasks until a client opens it.
 
-    def __init__(self, core: Core, name: str) -> None:
-        self._core = core
+    Create it with `AsyncClient.barrier`. See `quorate.client.recipes.barrier` for the guarantees.
+
+    Example:
+        ```python
+        barrier = client.barrier("go")
+        await barrier.close()
+        await prepare()  # meanwhile, other clients are in `await barrier.wait()`
+        await barrier.open()
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str) -> None:
+        self._context = context
         self._name = name
-        self._line = line_of("barriers", name)
-        self._key = self._line + b"closed"
+        self._prefix = recipe_prefix("barriers", name)
+        self._key = self._prefix + b"closed"
 
     async def close(self) -> None:
-        """From now on `wait` waits.  No effect on a closed one.  Raises Refused, OutcomeUnknown."""
-        put = PutRequest(key=self._key, value=self._core.owner)
-        await self._core.commit([RequestOp(request_put=put)])
+        """Close the barrier, so that `wait` blocks. It stays closed if it already is.
+
+        Raises:
+            Refused: The barrier was not changed.
+            OutcomeUnknown: No response arrived in time, so the barrier may have been closed.
+        """
+        put = PutRequest(key=self._key, value=self._context.owner)
+        await self._context.commit([RequestOp(request_put=put)])
 
     async def open(self) -> None:
-        """Let everybody through.  No effect on an open one.  Raises Refused, OutcomeUnknown."""
-        await self._core.commit([RequestOp(request_delete_range=DeleteRangeRequest(key=self._key))])
+        """Open the barrier and release all waiters. It stays open if it already is.
+
+        Raises:
+            Refused: The barrier was not changed.
+            OutcomeUnknown: No response arrived in time, so the barrier may have been opened.
+        """
+        await self._context.commit([RequestOp(request_delete_range=DeleteRangeRequest(key=self._key))])
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """Wait until it is open, `timeout` seconds at most.  Returns True, as kazoo's does.
+        """Wait until the barrier is open.
 
-        Raises NotAcquired, which is a TimeoutError, after the time limit (0: where it is closed now), and Unavailable
-        if the cluster does not answer.
+        Args:
+            timeout: Seconds to wait. `None` waits forever; 0 checks once.
+
+        Returns:
+            Always `True`, for compatibility with kazoo's barrier.
+
+        Raises:
+            NotAcquired: The barrier was still closed after the timeout. This is also a `TimeoutError`.
+            Unavailable: The cluster did not respond.
         """
         try:
-            await follow_until(self._core.etcd, self._line, lambda keys: not keys, timeout)
+            await wait_for_prefix(self._context.etcd, self._prefix, lambda keys: not keys, timeout)
             return True
         except TimeoutError:
             raise NotAcquired(f"barrier {self._name!r} was still closed after {timeout:g} s") from None
 
 
-class Barrier(Face[AsyncBarrier]):
-    """Made by `client.barrier`."""
+class Barrier(SyncWrapper[AsyncBarrier]):
+    """A distributed gate that blocks waiting threads until a client opens it.
 
-    close = waits(AsyncBarrier.close)
-    open = waits(AsyncBarrier.open)
-    wait = waits(AsyncBarrier.wait)
+    Create it with `Client.barrier`. See `quorate.client.recipes.barrier` for the guarantees.
+
+    Example:
+        ```python
+        barrier = client.barrier("go")
+        barrier.close()
+        prepare()  # meanwhile, other clients are in `barrier.wait()`
+        barrier.open()
+        ```
+    """
+
+    close = blocking(AsyncBarrier.close)
+    open = blocking(AsyncBarrier.open)
+    wait = blocking(AsyncBarrier.wait)

@@ -1,22 +1,22 @@
-"""Settings that change while programs run: the newest ones are always at hand.
+"""Live configuration: settings that are stored in the cluster and cached in every client.
 
-    config = client.config("shop", default={"debug": False})     # asynchronous code: `await` it
-    if config["debug"]: ...
-    config.on_change(lambda settings: log.setLevel(settings["level"]))
+Guarantees:
 
-Promises:
-- Reading never waits for the cluster, and gives the newest setting that has arrived.  Changes arrive within moments,
-  also after a lost connection; then the newest state counts, and states between may be left out.
-- `update` changes several settings at once or none, and nobody sees a part of it.
-- What is no JSON, or what `validate` refuses, never reaches the program: a warning is logged, and what was valid before
-  still counts.
+- Reads never wait for the cluster. They return the latest settings that have arrived through a watch. After a lost
+  connection the client catches up with the latest state, and may skip intermediate ones.
+- `update` changes several settings atomically, so no client sees a partial update.
+- A value that is not JSON, or a change that `validate` rejects, never reaches the program. The client logs a warning
+  and keeps the previous valid settings.
 
-Only the first use waits, until the settings are there.  Where no cluster answers within the client's `timeout`, the
-default counts until one does, `is_loaded` is false, and a warning is logged.  Without a default, Unavailable is raised.
+Only the first use waits for the settings to load. If the cluster does not respond within the client's `timeout`, the
+default applies until it does, `is_loaded` is false, and a warning is logged. Without a default, `Unavailable` is
+raised.
 
-Each setting is a key of its own and holds JSON, so that people can change it, too:
+Each setting is a separate key with a JSON value, so an operator can also change it from the command line:
 
-    quorate put quorate/config/shop/debug true
+```sh
+quorate put quorate/config/shop/debug true
+```
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from types import MappingProxyType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
-from quorate.client.concurrency.sync_wrapper import Face, waits
-from quorate.client.concurrency.task_group import plain
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.etcd.errors import EtcdClientError, Unavailable
-from quorate.client.recipes.wait_queue import line_of
-from quorate.client.shared.context import Core
-from quorate.client.shared.prefix_cache import follow
-from quorate.client.shared.values import key_text
+from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.prefix_cache import watch_prefix
+from quorate.client.shared.values import decode_key
 from quorate.errors import QuorateError
 from quorate.wire.etcd.messages import KeyValue, PutRequest, RequestOp
 
@@ -47,73 +47,73 @@ Settings: TypeAlias = Mapping[str, Any]
 OnChange = TypeVar("OnChange", bound=Callable[[Settings], object])
 
 
-class _Source:
-    """What the cluster holds of one configuration.  All parts of a client that use it share this."""
+class _ConfigWatcher:
+    """Watches the keys of one configuration on behalf of all `AsyncConfig` objects of a client that use it."""
 
-    def __init__(self, core: Core, prefix: bytes) -> None:
-        self._core = core
+    def __init__(self, context: ClientContext, prefix: bytes) -> None:
+        self._context = context
         self._prefix = prefix
         self.settings: Settings = {}
         self._revisions: Mapping[str, int] = {}
-        """Of their last changes."""
+        """The revision of each setting's last change."""
         self.error: QuorateError | None = None
-        """Why the settings cannot be read, if that will not pass by itself."""
-        self.is_read = False
-        self.users: WeakValueDictionary[int, AsyncConfig] = WeakValueDictionary()
-        """By their ids.  So one that is made for a moment does not stay."""
-        self.kept: list[AsyncConfig] = []
-        """Those with callbacks."""
-        self._news = asyncio.Event()
-        core.tasks.run(self._follow())
+        """The non-transient error that prevents reading the settings, if there is one."""
+        self.is_loaded = False
+        self.subscribers: WeakValueDictionary[int, AsyncConfig] = WeakValueDictionary()
+        """Keyed by `id()`. The references are weak, so that a short-lived config object can be garbage collected."""
+        self.pinned: list[AsyncConfig] = []
+        """Strong references to the config objects that have callbacks."""
+        self._changed = asyncio.Event()
+        context.tasks.spawn(self._follow())
 
     async def _follow(self) -> None:
         while True:
             try:
-                async for keys in follow(self._core.etcd, self._prefix):
-                    self._take(keys)
+                async for keys in watch_prefix(self._context.etcd, self._prefix):
+                    self._load(keys)
             except EtcdClientError as error:
-                LOG.warning("%s cannot be read: %s", key_text(self._prefix), error)
+                LOG.warning("cannot read %s: %s", decode_key(self._prefix), error)
                 self.error = None if error.is_transient else error
-                self._tell()
+                self._notify()
             await asyncio.sleep(RETRY_DELAY_S)
 
-    def _take(self, keys: Mapping[bytes, KeyValue]) -> None:
+    def _load(self, keys: Mapping[bytes, KeyValue]) -> None:
         settings: dict[str, Any] = {}
         for key, item in keys.items():
-            name = key_text(key.removeprefix(self._prefix))
+            name = decode_key(key.removeprefix(self._prefix))
             try:
                 settings[name] = json.loads(item.value)
             except ValueError as error:
-                LOG.warning("%s is no JSON, and does not count: %s", key_text(key), error)
+                LOG.warning("ignoring %s because it is not valid JSON: %s", decode_key(key), error)
                 if name in self.settings:
                     settings[name] = self.settings[name]
         self.settings = settings
-        self._revisions = {key_text(key.removeprefix(self._prefix)): item.mod_revision for key, item in keys.items()}
-        self.is_read = True
+        self._revisions = {decode_key(key.removeprefix(self._prefix)): item.mod_revision for key, item in keys.items()}
+        self.is_loaded = True
         self.error = None
-        for user in [*self.users.values()]:
-            user.apply_update(settings)
-        self._tell()
+        for subscriber in [*self.subscribers.values()]:
+            subscriber.apply_update(settings)
+        self._notify()
 
-    def _tell(self) -> None:
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+    def _notify(self) -> None:
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
 
-    async def read(self) -> None:
-        """Until the settings have been read once.  Raises Refused."""
-        while not self.is_read:
+    async def wait_until_loaded(self) -> None:
+        """Wait until the settings have been read once. Raises `Refused` if reading them fails permanently."""
+        while not self.is_loaded:
             if self.error is not None:
                 raise self.error
-            await self._news.wait()
+            await self._changed.wait()
 
-    async def arrival(self, name: str, revision: int) -> None:
-        """Until the change of this setting at `revision` is known here."""
+    async def wait_for_revision(self, name: str, revision: int) -> None:
+        """Wait until the change of setting `name` at `revision` has arrived."""
         while self._revisions.get(name, 0) < revision:
-            await self._news.wait()
+            await self._changed.wait()
 
 
-class _Current(Mapping[str, Any]):
-    """Reads like the newest settings."""
+class _SettingsMapping(Mapping[str, Any]):
+    """Implements the read-only `Mapping` interface on top of the `current` property."""
 
     @property
     @abstractmethod
@@ -129,18 +129,31 @@ class _Current(Mapping[str, Any]):
         return len(self.current)
 
 
-class AsyncConfig(_Current):
-    """Made by `client.config`.  Use it after `await`: it is a mapping, and never changes while nothing is awaited."""
+class AsyncConfig(_SettingsMapping):
+    """A read-only mapping of settings that follows their changes in the cluster, for asyncio code.
 
-    def __init__(self, core: Core, name: str, default: Settings | None, validate: Callable[[Settings], object]) -> None:
-        self._core = core
+    Create it with `AsyncClient.config`, and await it before the first read. Its contents change only while the task is
+    suspended in an `await`. See `quorate.client.recipes.config` for the guarantees.
+
+    Example:
+        ```python
+        config = await client.config("shop", default={"debug": False})
+        if config["debug"]:
+            await config.update(debug=False)
+        ```
+    """
+
+    def __init__(
+        self, context: ClientContext, name: str, default: Settings | None, validate: Callable[[Settings], object]
+    ) -> None:
+        self._context = context
         self._name = name
-        self._prefix = line_of("config", name)
+        self._prefix = recipe_prefix("config", name)
         self._default = MappingProxyType({**(default or {})})
         self._has_default = default is not None
         self._validate = validate
         self._settings: Settings | None = None
-        self._source: _Source | None = None
+        self._watcher: _ConfigWatcher | None = None
         self._callbacks: list[Callable[[Settings], object]] = []
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -148,74 +161,114 @@ class AsyncConfig(_Current):
         return self
 
     async def open(self) -> None:
-        """Wait until the settings are there, as long as a call may take; then the default counts.  Raises Refused."""
-        source = self._source = self._core.shared(_Source, self._prefix)
-        source.users[id(self)] = self
+        """Load the settings and start to follow their changes. Awaiting the config object calls this.
+
+        If the cluster does not respond within the client's timeout, the default applies until it does.
+
+        Raises:
+            Unavailable: The cluster did not respond, and there is no default.
+            Refused: The server rejected the read.
+        """
+        watcher = self._watcher = self._context.get_shared(_ConfigWatcher, self._prefix)
+        watcher.subscribers[id(self)] = self
         try:
-            async with asyncio.timeout(self._core.settings.timeout_s):
-                await source.read()
+            async with asyncio.timeout(self._context.settings.timeout_s):
+                await watcher.wait_until_loaded()
         except TimeoutError:
             if not self._has_default:
                 raise Unavailable(f"cannot read config {self._name!r}: the cluster is unavailable") from None
-            LOG.warning("config %r: the cluster does not answer, so the default counts until it does", self._name)
+            LOG.warning("config %r: the cluster is unavailable, so the default applies until it responds", self._name)
         if self._settings is None:
             self._settings = self._default
-            self.apply_update(source.settings)
+            self.apply_update(watcher.settings)
 
     def apply_update(self, settings: Settings) -> None:
-        """What the cluster holds now."""
-        new = MappingProxyType({**self._default, **settings})
-        if new == self._settings:
+        """Merge the cluster's settings over the default. If the result is new and valid, adopt it and run the
+        callbacks.
+        """
+        merged = MappingProxyType({**self._default, **settings})
+        if merged == self._settings:
             return
         try:
-            self._validate(new)
+            self._validate(merged)
         except Exception as error:
-            LOG.warning("config %r: a change is not valid, and does not count: %r", self._name, error)
+            LOG.warning("config %r: ignoring a change that is not valid: %r", self._name, error)
             return
         is_change = self._settings is not None
-        self._settings = new
+        self._settings = merged
         for callback in self._callbacks if is_change else ():
-            asyncio.get_running_loop().call_soon(callback, new)
+            asyncio.get_running_loop().call_soon(callback, merged)
 
     # --- reading -----------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
+        """Whether `open` has completed, so that the settings can be read."""
         return self._settings is not None
 
     @property
     def is_loaded(self) -> bool:
         """Whether the settings have been read from the cluster.  False while only the default applies."""
-        return self._source is not None and self._source.is_read
+        return self._watcher is not None and self._watcher.is_loaded
 
     @property
     def current(self) -> Settings:
-        """All settings as of one moment: this mapping does not change any more."""
+        """A consistent snapshot of all settings, which later changes do not affect.
+
+        Raises:
+            RuntimeError: The config object has not been awaited yet.
+        """
         if self._settings is None:
-            raise self._unread()
+            raise self._not_loaded_error()
         return self._settings
 
-    def _unread(self) -> RuntimeError:
-        return RuntimeError(f"config {self._name!r} was not read yet: `await` it before its first use")
+    def _not_loaded_error(self) -> RuntimeError:
+        return RuntimeError(f"config {self._name!r} has not been loaded: `await` it before its first use")
 
     def on_change(self, callback: OnChange) -> OnChange:
-        """Call it with all settings after every change, in the client's thread; it must not block."""
-        if self._source is None:
-            raise self._unread()
-        self._callbacks.append(plain(callback))
-        self._source.kept.append(self)
+        """Register a callback that runs after every change. This can be used as a decorator.
+
+        Args:
+            callback: Called with all settings on the client's event loop. It must not block.
+
+        Returns:
+            `callback`, unchanged.
+
+        Raises:
+            RuntimeError: The config object has not been awaited yet.
+            TypeError: `callback` is a coroutine function.
+        """
+        if self._watcher is None:
+            raise self._not_loaded_error()
+        self._callbacks.append(require_sync_callback(callback))
+        self._watcher.pinned.append(self)
         return callback
 
     # --- writing -----------------------------------------------------------------------------
 
     async def set(self, name: str, value: Any) -> None:
-        """As `update`, for one setting, whatever its name."""
+        """Change one setting. This is equivalent to `update({name: value})`, and raises the same exceptions.
+
+        Args:
+            name: The name of the setting.
+            value: Its new JSON-serializable value.
+        """
         await self.update({name: value})
 
     async def update(self, changes: Settings = MappingProxyType({}), /, **more: Any) -> None:
-        """Change these settings together, and leave others as they are.  Afterwards they can be read here.
+        """Change several settings atomically, and leave the others as they are.
 
-        Raises what `validate` does, TypeError for what is no JSON, Refused and OutcomeUnknown.
+        The new settings are first passed to `validate`, whose exception propagates. After the write, the call waits up
+        to the client's timeout until this object reflects the change.
+
+        Args:
+            changes: The new values by name.
+            **more: Additional new values.
+
+        Raises:
+            TypeError: A value is not JSON-serializable.
+            Refused: The settings were not changed.
+            OutcomeUnknown: No response arrived in time, so the settings may have been changed.
         """
         if self._settings is None:
             await self.open()
@@ -227,33 +280,58 @@ class AsyncConfig(_Current):
         ]
         if not puts:
             return
-        commit = await self._core.commit(RequestOp(request_put=put) for put in puts)
-        assert self._source is not None
+        commit = await self._context.commit(RequestOp(request_put=put) for put in puts)
+        assert self._watcher is not None
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._core.settings.timeout_s):
-                await self._source.arrival(next(iter(changes)), commit.revision)
+            async with asyncio.timeout(self._context.settings.timeout_s):
+                await self._watcher.wait_for_revision(next(iter(changes)), commit.revision)
 
 
-class Config(Face[AsyncConfig], _Current):
-    """Made by `client.config`.  Its first use waits until the settings are there."""
+class Config(SyncWrapper[AsyncConfig], _SettingsMapping):
+    """A read-only mapping of settings that follows their changes in the cluster, for blocking code.
+
+    Create it with `Client.config`. Its first use blocks until the settings are loaded. Use `current` to read several
+    settings consistently. See `quorate.client.recipes.config` for the guarantees.
+
+    Example:
+        ```python
+        config = client.config("shop", default={"level": "INFO"})
+        log.setLevel(config["level"])
+        config.on_change(lambda settings: log.setLevel(settings["level"]))
+        ```
+    """
 
     @property
     def current(self) -> Settings:
-        """As `AsyncConfig.current`."""
+        """A consistent snapshot of all settings, which later changes do not affect.
+
+        Raises:
+            Unavailable: The cluster did not respond on first use, and there is no default.
+        """
         portal = self.portal
-        if not self._core.is_open:
-            portal.run(self._core.open())
-        return self._core.current
+        if not self._wrapped.is_open:
+            portal.run(self._wrapped.open())
+        return self._wrapped.current
 
     @property
     def is_loaded(self) -> bool:
-        """As `AsyncConfig.is_loaded`."""
-        return self.current is not None and self._core.is_loaded
+        """Whether the settings have been read from the cluster. False while only the default applies."""
+        return self.current is not None and self._wrapped.is_loaded
 
     def on_change(self, callback: OnChange) -> OnChange:
-        """As `AsyncConfig.on_change`."""
-        assert self.current is not None
-        return self._core.on_change(callback)
+        """Register a callback that runs after every change. This can be used as a decorator.
 
-    set = waits(AsyncConfig.set)
-    update = waits(AsyncConfig.update)
+        Args:
+            callback: Called with all settings in the client's background thread. It must not block.
+
+        Returns:
+            `callback`, unchanged.
+
+        Raises:
+            TypeError: `callback` is a coroutine function.
+        """
+        assert self.current is not None
+        return self._wrapped.on_change(callback)
+
+    set = blocking(AsyncConfig.set)
+    update = blocking(AsyncConfig.update)

@@ -1,63 +1,95 @@
-"""A number that many clients add to.
+"""A distributed counter that many clients can increment concurrently.
 
-    served = client.counter("pages").add(1)
+Guarantees:
 
-Promises:
-- Every `add` counts exactly once, although answers get lost, and returns what the number was right after it.
-- Adds that one client makes at the same time go together in one change, so a busy program costs little.  Clients take
-  turns: one counter takes a change in about the time of two messages, whatever that adds.
-- The number is a key of its own, `quorate/counters/NAME`, and can be read and set there as text.
+- Every `add` that returns is counted exactly once, even if responses are lost, and returns the value immediately after
+  its own increment.
+- Concurrent adds from one client are batched into one write. Writes from different clients are serialized, and each
+  takes about one round trip regardless of its batch size.
+- The value is stored as decimal text in the key `quorate/counters/NAME`, where it can be read and set directly.
 
-Not promised: that an `add` which raises OutcomeUnknown was done, or was not.
+Not guaranteed: an `add` that raises `OutcomeUnknown` may or may not have been counted.
 """
 
 from __future__ import annotations
 
 from operator import index
 
-from quorate.client.concurrency.sync_wrapper import Face, waits
-from quorate.client.recipes.wait_queue import key_of
-from quorate.client.shared.cas_loop import Cell
-from quorate.client.shared.context import Core
-from quorate.client.shared.values import key_text
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.recipes.wait_queue import recipe_key
+from quorate.client.shared.cas_loop import CasLoop
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.values import decode_key
 from quorate.wire.etcd.messages import RangeRequest
 
 
 class AsyncCounter:
-    """Made by `client.counter`.  It begins with 0."""
+    """A distributed integer counter with exactly-once increments, for asyncio code.
 
-    def __init__(self, core: Core, name: str) -> None:
-        self._core = core
-        self._key = key_of("counters", name)
+    Create it with `AsyncClient.counter`. Its initial value is 0. See `quorate.client.recipes.counter` for the
+    guarantees.
+
+    Example:
+        ```python
+        served = await client.counter("pages").add(1)
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str) -> None:
+        self._context = context
+        self._key = recipe_key("counters", name)
 
     async def add(self, amount: int = 1) -> int:
-        """The new value; `amount` may be negative.  Raises TypeError, Refused, OutcomeUnknown.
+        """Add to the counter atomically.
 
-        Raises ValueError where somebody has put something else than a number there.
+        Args:
+            amount: The integer to add, which may be negative.
+
+        Returns:
+            The new value.
+
+        Raises:
+            TypeError: `amount` is not an integer.
+            ValueError: The counter's key holds a value that is not an integer.
+            Refused: The counter was not changed.
+            OutcomeUnknown: No response arrived in time, so the amount may have been added.
         """
-        amount = index(amount)  # here, since an error in `step` is one of all who add at the same time
+        amount = index(amount)  # check it here, because an error in `increment` would fail the whole batch
 
-        def step(value: bytes) -> tuple[bytes, int]:
-            total = self._number(value) + amount
+        def increment(value: bytes) -> tuple[bytes, int]:
+            total = self._parse(value) + amount
             return b"%d" % total, total
 
-        return await self._core.shared(Cell, self._key).change(step)
+        return await self._context.get_shared(CasLoop, self._key).apply(increment)
 
     async def value(self) -> int:
-        """Raises Refused, OutcomeUnknown, and ValueError as `add`."""
-        found = (await self._core.etcd.read(self._core.etcd.range, RangeRequest(key=self._key))).kvs
-        return self._number(found[0].value) if found else 0
+        """Return the current value.
 
-    def _number(self, value: bytes) -> int:
-        """Raises ValueError."""
+        Raises:
+            ValueError: The counter's key holds a value that is not an integer.
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        items = (await self._context.etcd.read(self._context.etcd.range, RangeRequest(key=self._key))).kvs
+        return self._parse(items[0].value) if items else 0
+
+    def _parse(self, value: bytes) -> int:
+        """Parse a stored value, treating an empty one as 0. Raises `ValueError` if it is not an integer."""
         try:
             return int(value or 0)
         except ValueError:
-            raise ValueError(f"{key_text(self._key)}: expected a number, not {value[:80]!r}") from None
+            raise ValueError(f"{decode_key(self._key)}: expected a number, not {value[:80]!r}") from None
 
 
-class Counter(Face[AsyncCounter]):
-    """Made by `client.counter`."""
+class Counter(SyncWrapper[AsyncCounter]):
+    """A distributed integer counter with exactly-once increments, for blocking code.
 
-    add = waits(AsyncCounter.add)
-    value = waits(AsyncCounter.value)
+    Create it with `Client.counter`. Its initial value is 0. See `quorate.client.recipes.counter` for the guarantees.
+
+    Example:
+        ```python
+        served = client.counter("pages").add(1)
+        ```
+    """
+
+    add = blocking(AsyncCounter.add)
+    value = blocking(AsyncCounter.value)

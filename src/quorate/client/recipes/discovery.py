@@ -1,23 +1,17 @@
-"""Who serves, with health by lease: a registry of services and their instances.
+"""Service discovery: a registry of service instances that uses leases to detect failures.
 
-    with client.register("api", address="10.0.0.7:8000", zone="a"):    # as long as this process serves
-        serve()
+Guarantees:
 
-    with client.service("api") as api:                                 # whoever calls it
-        for request in requests:
-            send(request, api.pick().address)
+- An instance is listed while its `register` block runs and its process can reach the cluster. It is removed `ttl`
+  seconds after its last keep-alive.
+- After a lost connection or session, an instance registers again automatically, with the same ID and details.
+- An open view of a service caches all instances and keeps them up to date. While the cluster is unreachable, it keeps
+  the last known list.
 
-Promises:
-- An instance is in the registry while its `register` block runs and its process reaches the cluster.  `ttl` seconds
-  after it was last heard it is gone.
-- It registers again by itself after a lost connection or session, with the same id and details.
-- An open view of a service holds all its instances in memory and keeps them up to date.  While the cluster cannot be
-  reached it holds the last that it knew.
+Not guaranteed: a listed instance may not respond. It may have stopped within the last `ttl` seconds, or be unreachable
+from the caller.
 
-Not promised: that an instance which is listed answers.  It may have stopped within the last `ttl` seconds, or its port
-may be out of reach from here.
-
-Layout: a key for each instance, which holds `{"address": ..., ...}` as JSON.  Any client of etcd can read and write it.
+Each instance is one key with the JSON value `{"address": ..., ...}`, which any etcd client can read and write.
 """
 
 from __future__ import annotations
@@ -31,14 +25,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 from quorate.client.concurrency.handoff import Handoff, Release, current_statement, tracked_exit
-from quorate.client.concurrency.sync_wrapper import Face, calls, follows, waits
-from quorate.client.concurrency.task_group import plain
-from quorate.client.recipes.lock_base import RELEASE_LIMIT_S
-from quorate.client.recipes.wait_queue import Claim, line_of
-from quorate.client.shared.context import Core
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_iterator, passthrough
+from quorate.client.concurrency.task_group import require_sync_callback
+from quorate.client.recipes.lock_base import RELEASE_TIMEOUT_S
+from quorate.client.recipes.wait_queue import Claim, recipe_prefix
+from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
-from quorate.client.shared.prefix_cache import Keys, follow, follow_until
-from quorate.client.shared.values import end_of_prefix, key_text, value_bytes
+from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
+from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
 from quorate.errors import ClientClosed, NotAcquired, QuorateError, Refused
 from quorate.wire.etcd.messages import RangeRequest
 
@@ -48,64 +42,93 @@ RETRY_DELAY_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One process that serves."""
+    """One registered instance of a service.
+
+    Attributes:
+        address: The address that the instance registered.
+    """
 
     id: str
-    """Its own as long as it is registered, also after a lost session."""
+    """Identifies the registration. It stays the same when the instance registers again after a lost session."""
     address: str
     details: Mapping[str, Any] = field(hash=False)
-    """What else it said when it registered."""
+    """The additional metadata that the instance registered."""
 
 
 class AsyncRegistration:
-    """Made by `client.register`."""
+    """Keeps this process listed as an instance of a service, for asyncio code.
 
-    def __init__(self, core: Core, service: str, address: str, details: Mapping[str, Any], ttl: float) -> None:
-        self._core = core
-        self._line = line_of("services", service)
+    Create it with `AsyncClient.register`. See `quorate.client.recipes.discovery` for the guarantees.
+
+    Example:
+        ```python
+        async with client.register("api", address="10.0.0.7:8000", zone="a"):
+            await serve()
+        ```
+    """
+
+    def __init__(
+        self, context: ClientContext, service: str, address: str, details: Mapping[str, Any], ttl: float
+    ) -> None:
+        self._context = context
+        self._prefix = recipe_prefix("services", service)
         self._value = {"address": address, **details}
         self._ttl_s = ttl
         self._claim: Claim | None = None
-        self._staying: asyncio.Task[None] | None = None
-        self._writing = asyncio.Lock()
-        self.id = f"{core.random.randrange(0, 1 << 64):016x}"
-        """Of this instance."""
-        self._key = self._line + self.id.encode()
+        self._maintenance_task: asyncio.Task[None] | None = None
+        self._write_lock = asyncio.Lock()
+        self.id = f"{context.random.randrange(0, 1 << 64):016x}"
+        """The ID of this instance, as it appears in `Instance.id`."""
+        self._key = self._prefix + self.id.encode()
 
     async def open(self) -> None:
-        """Register.  Raises Refused, OutcomeUnknown."""
-        if self._staying is not None:
+        """Register the instance and keep it registered. Does nothing if the registration is already open.
+
+        Raises:
+            Refused: The instance was not registered.
+            OutcomeUnknown: The response was lost. The client removes the instance in the background.
+        """
+        if self._maintenance_task is not None:
             return
         try:
-            await self._enter()
+            await self._write_key()
         except Refused:
             raise
         except BaseException:
-            # Whoever gives up is not in the registry, although the key may be written by now, or in a moment.
+            # The key may have been written, or may still be. Remove it, because the caller considers itself
+            # unregistered.
             if self._claim is not None:
-                self._claim.session.run(self._claim.leave())
+                self._claim.session.spawn(self._claim.withdraw())
             raise
-        self._staying = self._core.tasks.run(self._stay())
+        self._maintenance_task = self._context.tasks.spawn(self._maintain())
 
     async def update(self, /, **details: Any) -> None:
-        """Change details, and keep the others: `update(state="draining")`.  Raises Refused, OutcomeUnknown."""
+        """Change some details of the instance and keep the others, for example `update(state="draining")`.
+
+        Args:
+            **details: The new JSON-serializable values.
+
+        Raises:
+            Refused: The registry was not changed.
+            OutcomeUnknown: The response was lost, so the registry may have been changed.
+        """
         self._value |= details
-        if self._staying is not None:
-            await self._enter()
+        if self._maintenance_task is not None:
+            await self._write_key()
 
     async def close(self) -> None:
-        """Be gone from the registry.  No effect the second time."""
-        if self._staying is None or self._claim is None:
+        """Remove the instance from the registry. Closing a closed registration does nothing."""
+        if self._maintenance_task is None or self._claim is None:
             return
-        self._staying.cancel()
-        await asyncio.wait([self._staying])
-        self._staying = None
-        await asyncio.wait([self._claim.session.run(self._claim.leave())], timeout=RELEASE_LIMIT_S)
+        self._maintenance_task.cancel()
+        await asyncio.wait([self._maintenance_task])
+        self._maintenance_task = None
+        await asyncio.wait([self._claim.session.spawn(self._claim.withdraw())], timeout=RELEASE_TIMEOUT_S)
 
     def make_releaser(self) -> Release:
         """Return a function that closes the current registration, unless that was closed meanwhile."""
-        staying = self._staying
-        return lambda: self._staying is staying and self._core.tasks.run(self.close())
+        task = self._maintenance_task
+        return lambda: self._maintenance_task is task and self._context.tasks.spawn(self.close())
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -114,51 +137,60 @@ class AsyncRegistration:
     async def __aexit__(self, *exc: object) -> None:
         await self.close()
 
-    async def _enter(self) -> None:
-        """Write the key, in whatever session is live."""
-        async with self._writing:
+    async def _write_key(self) -> None:
+        """Write the instance's key, opening a new session if necessary."""
+        async with self._write_lock:
             while True:
-                session = await self._core.sessions.live(self._ttl_s)
-                self._claim = Claim(self._core.etcd, session, self._key, self._line, 1)
+                session = await self._context.sessions.get_shared(self._ttl_s)
+                self._claim = Claim(self._context.etcd, session, self._key, self._prefix, 1)
                 try:
-                    await self._claim.enter(value_bytes(self._value))
+                    await self._claim.enqueue(encode_value(self._value))
                 except SessionEnded:
                     await asyncio.sleep(RETRY_DELAY_S)
                 else:
                     return
 
-    async def _stay(self) -> None:
-        """Write the key again whenever it is gone: its session was lost, or somebody has deleted it."""
+    async def _maintain(self) -> None:
+        """Rewrite the key whenever it disappears, because its session ended or another client deleted it."""
         while True:
             try:
-                async with aclosing(follow(self._core.etcd, self._key)) as states:
+                async with aclosing(watch_prefix(self._context.etcd, self._key)) as states:
                     async for keys in states:
                         if not keys:
-                            LOG.info("%s: registering again", key_text(self._key))
-                            await self._enter()
+                            LOG.info("%s: registering again", decode_key(self._key))
+                            await self._write_key()
             except ClientClosed:
                 return
             except QuorateError as error:
-                LOG.warning("%s: not registered: %s", key_text(self._key), error)
+                LOG.warning("%s: cannot register: %s", decode_key(self._key), error)
                 await asyncio.sleep(RETRY_DELAY_S)
 
 
-class Registration(Face[AsyncRegistration]):
-    """Made by `client.register`."""
+class Registration(SyncWrapper[AsyncRegistration]):
+    """Keeps this process listed as an instance of a service, for blocking code.
+
+    Create it with `Client.register`. See `quorate.client.recipes.discovery` for the guarantees.
+
+    Example:
+        ```python
+        with client.register("api", address="10.0.0.7:8000", zone="a"):
+            serve()
+        ```
+    """
 
     survives_fork = False
 
-    open = waits(AsyncRegistration.open)
-    update = waits(AsyncRegistration.update)
-    close = waits(AsyncRegistration.close)
+    open = blocking(AsyncRegistration.open)
+    update = blocking(AsyncRegistration.update)
+    close = blocking(AsyncRegistration.close)
 
     @property
     def id(self) -> str:
-        """Of this instance."""
-        return self._core.id
+        """The ID of this instance, as it appears in `Instance.id`."""
+        return self._wrapped.id
 
     def __enter__(self) -> Self:
-        Handoff(self.portal, current_statement(self)).run(self._core.open, lambda _: self._core.make_releaser())
+        Handoff(self.portal, current_statement(self)).run(self._wrapped.open, lambda _: self._wrapped.make_releaser())
         return self
 
     @tracked_exit
@@ -167,23 +199,40 @@ class Registration(Face[AsyncRegistration]):
 
 
 class AsyncService:
-    """Made by `client.service`.  In an `async with` block it holds the instances in memory."""
+    """A view of the registered instances of a service, for asyncio code.
 
-    def __init__(self, core: Core, name: str) -> None:
-        self._core = core
+    Create it with `AsyncClient.service`. While it is open, it caches the instances and keeps them up to date.
+    Otherwise, each call reads from the cluster.
+
+    Example:
+        ```python
+        async with client.service("api") as api:
+            instance = await api.pick()
+            await send(request, instance.address)
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str) -> None:
+        self._context = context
         self._name = name
-        self._line = line_of("services", name)
+        self._prefix = recipe_prefix("services", name)
         self._callbacks: list[Callable[[list[Instance]], object]] = []
-        self._following: asyncio.Task[None] | None = None
+        self._watch_task: asyncio.Task[None] | None = None
         self.cached_instances: list[Instance] | None = None
-        """All instances while this is open.  Each change puts another list in its place."""
+        """The instances while the view is open, otherwise `None`. A change replaces the list instead of modifying
+        it.
+        """
 
     async def open(self) -> None:
-        """Fetch all instances, and keep them up to date.  Raises Refused, OutcomeUnknown."""
-        if self._following is None:
+        """Fetch the instances and start to keep them up to date. Does nothing if the view is already open.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        if self._watch_task is None:
             changes = self.changes()
             self.cached_instances = await anext(changes)
-            self._following = self._core.tasks.run(self._follow(changes))
+            self._watch_task = self._context.tasks.spawn(self._follow(changes))
 
     async def _follow(self, changes: AsyncGenerator[list[Instance], None]) -> None:
         async with aclosing(changes):
@@ -192,10 +241,10 @@ class AsyncService:
                     asyncio.get_running_loop().call_soon(callback, self.cached_instances)
 
     async def close(self) -> None:
-        """No effect the second time."""
-        if self._following is not None:
-            self._following.cancel()
-            self._following = self.cached_instances = None
+        """Stop following changes and discard the cache. Closing a closed view does nothing."""
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            self._watch_task = self.cached_instances = None
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -205,73 +254,108 @@ class AsyncService:
         await self.close()
 
     def on_change(self, callback: Callable[[list[Instance]], object]) -> None:
-        """While this is open, call it with all instances after each change.
+        """Register a callback that runs after each change while the view is open.
 
-        It is called in the client's thread, and must not block.
+        Args:
+            callback: Called with all instances on the client's event loop. It must not block.
+
+        Raises:
+            TypeError: `callback` is a coroutine function.
         """
-        self._callbacks.append(plain(callback))
+        self._callbacks.append(require_sync_callback(callback))
 
     async def instances(self) -> list[Instance]:
-        """All that are there: at once while this is open, else asked of the server.  Raises Refused, OutcomeUnknown."""
+        """Return all instances in the order of their IDs, from the cache if the view is open.
+
+        Raises:
+            Unavailable: The view is not open, and the cluster did not respond within the timeout.
+        """
         if self.cached_instances is not None:
             return [*self.cached_instances]
-        answer = await self._core.etcd.read(
-            self._core.etcd.range, RangeRequest(key=self._line, range_end=end_of_prefix(self._line))
+        response = await self._context.etcd.read(
+            self._context.etcd.range, RangeRequest(key=self._prefix, range_end=prefix_range_end(self._prefix))
         )
-        return self._instances({item.key: item for item in answer.kvs})
+        return self._parse_instances({item.key: item for item in response.kvs})
 
     async def pick(self, timeout: float = 0) -> Instance:
-        """Any instance, by chance.  If there is none, wait for one, `timeout` seconds at most.
+        """Return a random instance.
 
-        Raises NotAcquired after that, and Unavailable if the cluster does not answer.
+        Args:
+            timeout: Seconds to wait for an instance if there is none. 0 checks once.
+
+        Raises:
+            NotAcquired: The service still had no instance after the timeout.
+            Unavailable: The cluster did not respond.
         """
-        there = self.cached_instances
-        if not there:
+        instances = self.cached_instances
+        if not instances:
             try:
-                keys = await follow_until(
-                    self._core.etcd, self._line, lambda keys: bool(self._instances(keys)), timeout
+                keys = await wait_for_prefix(
+                    self._context.etcd, self._prefix, lambda keys: bool(self._parse_instances(keys)), timeout
                 )
             except TimeoutError:
                 raise NotAcquired(f"service {self._name!r} has no instance") from None
-            there = self._instances(keys)
-        return there[self._core.random.randrange(0, len(there))]
+            instances = self._parse_instances(keys)
+        return instances[self._context.random.randrange(0, len(instances))]
 
     async def changes(self) -> AsyncGenerator[list[Instance], None]:
-        """All instances, now and after each change.  Raises Refused, OutcomeUnknown."""
-        last: list[Instance] | None = None
-        async with aclosing(follow(self._core.etcd, self._line)) as states:
+        """Iterate over the states of the service, starting with the current one.
+
+        Yields:
+            The list of all instances, initially and after each change.
+
+        Raises:
+            Unavailable: The cluster did not respond to the initial read.
+        """
+        previous: list[Instance] | None = None
+        async with aclosing(watch_prefix(self._context.etcd, self._prefix)) as states:
             async for keys in states:
-                instances = self._instances(keys)
-                if instances != last:
-                    last = instances
+                instances = self._parse_instances(keys)
+                if instances != previous:
+                    previous = instances
                     yield instances
 
-    def _instances(self, keys: Keys) -> list[Instance]:
-        """In the order of their ids.  What others wrote and is no instance is passed over."""
-        found = []
+    def _parse_instances(self, keys: Keys) -> list[Instance]:
+        """Return the instances in the order of their IDs, skipping keys whose value is not a valid registration."""
+        instances = []
         for key in sorted(keys):
             try:
                 details = json.loads(keys[key].value)
-                found.append(Instance(key_text(key.removeprefix(self._line)), details.pop("address"), details))
+                instances.append(Instance(decode_key(key.removeprefix(self._prefix)), details.pop("address"), details))
             except (ValueError, AttributeError, KeyError, TypeError):
-                LOG.warning("%s: expected JSON with an address, not %.80r", key_text(key), keys[key].value)
-        return found
+                LOG.warning("%s: expected JSON with an address, not %.80r", decode_key(key), keys[key].value)
+        return instances
 
 
-class Service(Face[AsyncService]):
-    """Made by `client.service`.  In a `with` block it holds the instances in memory."""
+class Service(SyncWrapper[AsyncService]):
+    """A view of the registered instances of a service, for blocking code.
 
-    open = waits(AsyncService.open)
-    close = waits(AsyncService.close)
-    on_change = calls(AsyncService.on_change)
-    pick = waits(AsyncService.pick)
-    changes = follows(AsyncService.changes)
-    _ask = waits(AsyncService.instances)
+    Create it with `Client.service`. While it is open, it caches the instances and keeps them up to date. Otherwise,
+    each call reads from the cluster.
+
+    Example:
+        ```python
+        with client.service("api") as api:
+            for request in requests:
+                send(request, api.pick().address)
+        ```
+    """
+
+    open = blocking(AsyncService.open)
+    close = blocking(AsyncService.close)
+    on_change = passthrough(AsyncService.on_change)
+    pick = blocking(AsyncService.pick)
+    changes = blocking_iterator(AsyncService.changes)
+    _fetch_instances = blocking(AsyncService.instances)
 
     def instances(self) -> list[Instance]:
-        """As `AsyncService.instances`."""
-        known = self._core.cached_instances if self._portal.is_own else None
-        return self._ask() if known is None else [*known]
+        """Return all instances in the order of their IDs, from the cache if the view is open.
+
+        Raises:
+            Unavailable: The view is not open, and the cluster did not respond within the timeout.
+        """
+        cached = self._wrapped.cached_instances if self._portal.is_current_process else None
+        return self._fetch_instances() if cached is None else [*cached]
 
     def __enter__(self) -> Self:
         self.open()

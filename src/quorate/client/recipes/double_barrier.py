@@ -1,20 +1,17 @@
-"""Participants who begin together and end together, round after round.
+"""A double barrier, whose participants start each round together and finish it together.
 
-    barrier = client.double_barrier("round", count=5, timeout=60)
-    for step in simulation:
-        with barrier:          # begins when five are there, ends when all have ended it
-            compute(step)
+Guarantees:
 
-Promises:
-- `enter` returns once `count` participants want to enter.  All of them are in the same round.
-- `leave` returns once all participants of the round have left or died.  A dead one is waited for `ttl` seconds at most.
-- A participant that comes too late enters the next round, which begins when this one is over.
-- `token` is the same for all in a round, and grows from round to round.
+- `enter` returns once `count` participants are waiting to enter. They all join the same round.
+- `leave` returns once all participants of the round have left or died. A dead participant delays the others by at most
+  `ttl` seconds.
+- A participant that arrives late joins the next round, which starts after the current one has ended.
+- `token` is the same for all participants of a round, and increases from one round to the next.
 
-Not promised: that nobody dies while the others enter.  A participant that died or gave up in the last `ttl` seconds may
-have been counted.  If participants disagree on `count`, the lowest decides.
+Not guaranteed: a participant that died or gave up in the last `ttl` seconds may still be counted when a round starts.
+If the participants disagree on `count`, the lowest value applies.
 
-Layout: a claim for each participant, and the key `round`, which names those of the present round.
+Each participant writes a claim, and the key `round` lists the claims of the current round.
 """
 
 from __future__ import annotations
@@ -23,58 +20,62 @@ import json
 from contextlib import aclosing, suppress
 from typing import Final
 
-from quorate.client.concurrency.sync_wrapper import waits
+from quorate.client.concurrency.sync_wrapper import blocking
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
-from quorate.client.recipes.wait_queue import Claim, line_of, oldest_first
-from quorate.client.shared.context import Core
+from quorate.client.recipes.wait_queue import Claim, range_oldest_first, recipe_prefix
+from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
-from quorate.client.shared.prefix_cache import Keys, follow, follow_until
+from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.session import Session
-from quorate.client.shared.values import key_text, value_bytes
+from quorate.client.shared.values import decode_key, encode_value
 from quorate.errors import NotAcquired
 from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
-ROUND: Final = b"round"
+ROUND_KEY: Final = b"round"
 
 
 class Participant(Claim):
-    """Its claim is granted when it is in a round."""
+    """A claim on a double barrier, which is granted when it becomes a member of a round."""
 
-    def __init__(self, etcd: EtcdClient, session: Session, key: bytes, line: bytes, count: int) -> None:
-        super().__init__(etcd, session, key, line, count)
-        self._line = line
+    def __init__(self, etcd: EtcdClient, session: Session, key: bytes, prefix: bytes, count: int) -> None:
+        super().__init__(etcd, session, key, prefix, count)
+        self._prefix = prefix
         self._count = count
         self._members: frozenset[bytes] = frozenset()
-        """Claims of all in its round, also of those who have left.  No claim is made twice."""
+        """The claim keys of all members of the round, including those that have left. Claim keys are never reused."""
 
-    async def enter(self, value: bytes) -> bool:
-        await super().enter(value)
-        with suppress(EtcdClientError):  # `wait` asks again
-            answer = await self._etcd.range(oldest_first(self._line, with_values=True))
-            return await self._is_in({item.key: item for item in answer.kvs})
+    async def enqueue(self, value: bytes) -> bool:
+        await super().enqueue(value)
+        with suppress(EtcdClientError):  # `wait` checks again
+            response = await self._etcd.range(range_oldest_first(self._prefix, with_values=True))
+            return await self._try_join_round({item.key: item for item in response.kvs})
         return False
 
     async def _check(self, *, wait: bool) -> bool:
-        async with aclosing(follow(self._etcd, self._line)) as states:
+        async with aclosing(watch_prefix(self._etcd, self._prefix)) as states:
             async for keys in states:
-                if await self._is_in(keys):
+                if await self._try_join_round(keys):
                     return True
                 if not wait:
                     break
         return False
 
-    async def _is_in(self, keys: Keys) -> bool:
-        """Whether it is in a round; it begins one where that can be done.  Raises SessionEnded."""
-        last = keys.get(self._line + ROUND)
-        members = members_of(last, self._line)
-        if last and self.key in members:
-            self.token, self._members = last.mod_revision, members
+    async def _try_join_round(self, keys: Keys) -> bool:
+        """Return whether this claim is in a round, starting a new one if possible.
+
+        Raises:
+            SessionEnded: The claim no longer exists.
+        """
+        current_round = keys.get(self._prefix + ROUND_KEY)
+        members = round_members(current_round, self._prefix)
+        if current_round and self.key in members:
+            self.token, self._members = current_round.mod_revision, members
             return True
         if self.key not in keys:
-            raise SessionEnded("the claim is gone")
-        waiting = [keys[key] for key in keys if key not in members and key != self._line + ROUND]
+            raise SessionEnded("the claim was deleted")
+        waiting = [keys[key] for key in keys if key not in members and key != self._prefix + ROUND_KEY]
         chosen = sorted(waiting, key=lambda claim: claim.create_revision)[: self._count]
         if (
             not members.isdisjoint(keys)
@@ -82,64 +83,88 @@ class Participant(Claim):
             or keys[self.key].create_revision > chosen[-1].create_revision
         ):
             return False
-        return await self._begin(chosen, last.mod_revision if last else 0)
+        return await self._start_round(chosen, current_round.mod_revision if current_round else 0)
 
-    async def _begin(self, chosen: list[KeyValue], last: int) -> bool:
-        """All who are chosen try it.  One succeeds, and the others see themselves in the round then."""
-        owners = {key_text(claim.key.removeprefix(self._line)): key_text(claim.value) for claim in chosen}
-        put = PutRequest(key=self._line + ROUND, value=value_bytes(owners))
-        request = TxnRequest(compare=[self._is_round(last)], success=[RequestOp(request_put=put)])
-        answer = await self._etcd.txn(request)
-        if answer.succeeded:
-            self.token, self._members = answer.header.revision, frozenset(claim.key for claim in chosen)
-        return answer.succeeded
+    async def _start_round(self, chosen: list[KeyValue], round_revision: int) -> bool:
+        """Try to start a round. All chosen participants try; one succeeds, and the others then see the new round."""
+        owners = {decode_key(claim.key.removeprefix(self._prefix)): decode_key(claim.value) for claim in chosen}
+        put = PutRequest(key=self._prefix + ROUND_KEY, value=encode_value(owners))
+        request = TxnRequest(compare=[self._compare_round(round_revision)], success=[RequestOp(request_put=put)])
+        response = await self._etcd.txn(request)
+        if response.succeeded:
+            self.token, self._members = response.header.revision, frozenset(claim.key for claim in chosen)
+        return response.succeeded
 
-    def _is_round(self, revision: int) -> Compare:
-        return Compare(key=self._line + ROUND, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
+    def _compare_round(self, revision: int) -> Compare:
+        return Compare(key=self._prefix + ROUND_KEY, target=Compare.MOD, result=Compare.EQUAL, mod_revision=revision)
 
     async def wait_for_others(self, timeout_s: float | None) -> None:
-        """Until all of its round have left.  Raises TimeoutError, Refused, OutcomeUnknown."""
-        await follow_until(self._etcd, self._line, self._members.isdisjoint, timeout_s)
-        delete = DeleteRangeRequest(key=self._line + ROUND)
-        with suppress(EtcdClientError):  # the next round does without
+        """Wait until all members of the round have left, and then delete the round's key.
+
+        Raises:
+            TimeoutError: Some members had not left after the timeout.
+            Unavailable: The cluster did not respond.
+        """
+        await wait_for_prefix(self._etcd, self._prefix, self._members.isdisjoint, timeout_s)
+        delete = DeleteRangeRequest(key=self._prefix + ROUND_KEY)
+        with suppress(EtcdClientError):  # the next round does not depend on this cleanup
             await self._etcd.txn(
-                TxnRequest(compare=[self._is_round(self.token)], success=[RequestOp(request_delete_range=delete)])
+                TxnRequest(compare=[self._compare_round(self.token)], success=[RequestOp(request_delete_range=delete)])
             )
 
 
-def members_of(round_: KeyValue | None, line: bytes) -> frozenset[bytes]:
-    """Claims of all who entered it."""
-    return frozenset(line + name.encode() for name in json.loads(round_.value)) if round_ else frozenset()
+def round_members(round_item: KeyValue | None, prefix: bytes) -> frozenset[bytes]:
+    """Return the claim keys that the round's key lists, or an empty set if there is no round."""
+    return frozenset(prefix + name.encode() for name in json.loads(round_item.value)) if round_item else frozenset()
 
 
 class AsyncDoubleBarrier(AsyncBaseLock):
-    """Made by `client.double_barrier`.  Its `async with` block begins and ends together with those of the others.
+    """A barrier that makes a fixed number of clients enter and leave a block together, for asyncio code.
 
-    An error ends the block at once, and the others do not wait for it.
+    Create it with `AsyncClient.double_barrier`. If the block raises an exception, this participant leaves without
+    waiting for the others. See `quorate.client.recipes.double_barrier` for the guarantees.
+
+    Example:
+        ```python
+        barrier = client.double_barrier("round", count=5, timeout=60)
+        for step in simulation:
+            async with barrier:
+                await compute(step)
+        ```
     """
 
-    def __init__(self, core: Core, name: str, count: int, ttl: float, timeout: float | None) -> None:
+    def __init__(self, context: ClientContext, name: str, count: int, ttl: float, timeout: float | None) -> None:
         if count < 1:
             raise ValueError(f"double barrier {name!r}: expected a count of at least 1, not {count}")
-        super().__init__(core, f"a place in double barrier {name!r}", line_of("double-barriers", name), ttl, timeout)
+        super().__init__(
+            context, f"a slot in double barrier {name!r}", recipe_prefix("double-barriers", name), ttl, timeout
+        )
         self._name = name
         self._count = count
 
     def _new_claim(self, session: Session, name: bytes) -> Participant:
-        return Participant(self._core.etcd, session, self._line + name, self._line, self._count)
+        return Participant(self._context.etcd, session, self._prefix + name, self._prefix, self._count)
 
-    def _divide(self, line: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
-        members = members_of(next((item for item in line if item.key == self._line + ROUND), None), self._line)
-        claims = [item for item in line if item.key != self._line + ROUND]
+    def _split_holders(self, queue: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
+        members = round_members(
+            next((item for item in queue if item.key == self._prefix + ROUND_KEY), None), self._prefix
+        )
+        claims = [item for item in queue if item.key != self._prefix + ROUND_KEY]
         return [item for item in claims if item.key in members], [item for item in claims if item.key not in members]
 
     enter = AsyncBaseLock.acquire
 
     async def leave(self, timeout: float | None = None) -> None:
-        """Leave the round, and wait until the others have, `timeout` seconds at most (by default as for entering).
+        """Leave the round, and wait until the other participants have left it too.
 
-        Raises NotAcquired after the time limit: this participant has left then.  Raises LockLost where the others may
-        have left earlier, RuntimeError outside a round, and Refused or OutcomeUnknown where the cluster is not reached.
+        Args:
+            timeout: Seconds to wait. `None` uses the timeout with which the barrier was created.
+
+        Raises:
+            NotAcquired: Other participants had not left after the timeout. This participant has left anyway.
+            LockLost: This participant was dropped from the round, so the others may have left without waiting for it.
+            RuntimeError: This participant is not in a round.
+            Unavailable: The cluster did not respond.
         """
         participant = self._claim
         await self.release()
@@ -160,10 +185,33 @@ class AsyncDoubleBarrier(AsyncBaseLock):
 
 
 class DoubleBarrier(BaseLock[AsyncDoubleBarrier]):
-    """Made by `client.double_barrier`.  Its `with` block begins and ends together with those of the others."""
+    """A barrier that makes a fixed number of clients enter and leave a block together, for blocking code.
 
-    leave = waits(AsyncDoubleBarrier.leave)
+    Create it with `Client.double_barrier`. If the block raises an exception, this participant leaves without waiting
+    for the others. See `quorate.client.recipes.double_barrier` for the guarantees.
+
+    Example:
+        ```python
+        barrier = client.double_barrier("round", count=5, timeout=60)
+        for step in simulation:
+            with barrier:
+                compute(step)
+        ```
+    """
+
+    leave = blocking(AsyncDoubleBarrier.leave)
 
     def enter(self, timeout: float | None = None) -> int:
-        """As `acquire`."""
+        """Block until enough participants have arrived to start a round. This is the same as `acquire`.
+
+        Args:
+            timeout: Seconds to wait. `None` uses the timeout with which the barrier was created.
+
+        Returns:
+            The round's token.
+
+        Raises:
+            NotAcquired: No round with this participant had started after the timeout.
+            Unavailable: The cluster did not respond.
+        """
         return self.acquire(timeout)

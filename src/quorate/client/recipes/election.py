@@ -1,24 +1,19 @@
-"""A leader among clients, and others who want to know who leads.
+"""Leader election among clients, with support for observers that only follow the result.
 
-    with client.election("scheduler", value="10.0.0.7:8000") as term:   # waits until this client leads
-        lead(term)                                                      # LeadershipLost ends the block
-    for leader in client.election("scheduler").observe():               # does not stand
-        print("now led by", leader.value)
+Guarantees:
 
-Leave the block to resign.
+- From the cluster's point of view, at most one client is the leader. Candidates become leader in FIFO order.
+- A leader that cannot renew its session reports the loss, through `held` and `LeadershipLost`, before another client
+  can become leader.
+- The fencing `token` identifies the term, and increases from one leader to the next.
+- Observers see every leader once and in order, even across reconnections. If they were disconnected for so long that
+  the history was compacted, they continue with the current leader.
 
-Promises:
-- At most one client leads, as far as the servers know.  Whoever stands first leads first.
-- A leader whose session cannot be renewed says that the leadership is lost (`held`, LeadershipLost) before another one
-  can have it.
-- `token` numbers the terms: it grows from leader to leader.
-- Observers are told of every leader once, in order, also over lost connections.  Only where they were cut off for so
-  long that the server no longer keeps what happened, they go on with the present leader.
+Not guaranteed: a paused leader may act again before it notices the loss. Its requests should therefore carry `token`,
+and their recipients should reject a token that is lower than the highest one they have seen.
 
-Not promised: that a leader which stands still notices the loss before it acts again.  So its orders carry `token`, and
-whoever takes them refuses one lower than the newest that it has seen.
-
-The layout is that of Go's `concurrency.Election`: `etcdctl elect quorate/elections/NAME` stands and observes, too.
+The key layout matches Go's `concurrency.Election`, so `etcdctl elect quorate/elections/NAME` can campaign and observe
+too.
 """
 
 from __future__ import annotations
@@ -26,60 +21,99 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
-from quorate.client.concurrency.sync_wrapper import follows, waits
+from quorate.client.concurrency.sync_wrapper import blocking, blocking_iterator
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
-from quorate.client.recipes.wait_queue import line_of, oldest_first
-from quorate.client.shared.context import Core
-from quorate.client.shared.prefix_cache import follow
-from quorate.client.shared.values import Value, key_text, value_bytes
+from quorate.client.recipes.wait_queue import range_oldest_first, recipe_prefix
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.prefix_cache import watch_prefix
+from quorate.client.shared.values import Value, decode_key, encode_value
 from quorate.errors import LeadershipLost
 from quorate.wire.etcd.messages import KeyValue
 
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads, in one term."""
+    """The leader of an election during one term."""
 
     token: int
-    """Of the term: greater than those of all earlier ones."""
+    """The term's fencing token, which is greater than those of all earlier terms."""
     value: str
-    """What the leader said when it stood, for example its address; by default its client's name."""
+    """The value that the leader campaigned with, such as its address. Defaults to its client's name."""
 
     @classmethod
     def from_key_value(cls, claim: KeyValue) -> Leader:
-        return cls(claim.create_revision, key_text(claim.value))
+        """Create a `Leader` from the winning claim's key."""
+        return cls(claim.create_revision, decode_key(claim.value))
 
 
 class AsyncElection(AsyncBaseLock):
-    """Made by `client.election`.  In its `async with` block this client leads."""
+    """A leader election among clients, for asyncio code.
+
+    Create it with `AsyncClient.election`. Entering the block waits until this client is the leader, and leaving it
+    resigns. If the leadership is lost, the task in the block is cancelled and the block raises `LeadershipLost`. See
+    `quorate.client.recipes.election` for the guarantees.
+
+    Example:
+        ```python
+        async with client.election("scheduler", value="10.0.0.7:8000") as term:
+            await lead(term.token)
+        ```
+    """
 
     lost_error_type = LeadershipLost
 
-    def __init__(self, core: Core, name: str, value: Value, ttl: float, timeout: float | None) -> None:
-        claim = b"" if value is None else value_bytes(value)
-        super().__init__(core, f"leadership {name!r}", line_of("elections", name), ttl, timeout, value=claim)
+    def __init__(self, context: ClientContext, name: str, value: Value, ttl: float, timeout: float | None) -> None:
+        claim_value = b"" if value is None else encode_value(value)
+        super().__init__(
+            context, f"leadership {name!r}", recipe_prefix("elections", name), ttl, timeout, value=claim_value
+        )
 
     async def leader(self) -> Leader | None:
-        """Who leads now, if anybody does.  Raises Refused, OutcomeUnknown."""
-        answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, 1, with_values=True))
-        return Leader.from_key_value(answer.kvs[0]) if answer.kvs else None
+        """Return the current leader, or `None` if there is no candidate.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        response = await self._context.etcd.read(
+            self._context.etcd.range, range_oldest_first(self._prefix, 1, with_values=True)
+        )
+        return Leader.from_key_value(response.kvs[0]) if response.kvs else None
 
     async def observe(self) -> AsyncGenerator[Leader, None]:
-        """The present leader and each later one, without standing.
+        """Iterate over the leaders without campaigning.
 
-        A leader comes again if it changes its value, which Go's elections can do.  Raises Refused.
+        Yields:
+            The current leader and each later one. A leader is repeated if it changes its value, which Go's election
+            clients can do.
+
+        Raises:
+            Unavailable: The cluster did not respond to the initial read.
         """
-        last: Leader | None = None
-        async for candidates in follow(self._core.etcd, self._line):
+        previous: Leader | None = None
+        async for candidates in watch_prefix(self._context.etcd, self._prefix):
             if candidates:
                 leader = Leader.from_key_value(min(candidates.values(), key=lambda claim: claim.create_revision))
-                if leader != last:
-                    last = leader
+                if leader != previous:
+                    previous = leader
                     yield leader
 
 
 class Election(BaseLock[AsyncElection]):
-    """Made by `client.election`.  In its `with` block this client leads."""
+    """A leader election among clients, for blocking code.
 
-    leader = waits(AsyncElection.leader)
-    observe = follows(AsyncElection.observe)
+    Create it with `Client.election`. Entering the block waits until this client is the leader, and leaving it resigns.
+    If the leadership is lost, client calls in the block and the end of the block raise `LeadershipLost`. See
+    `quorate.client.recipes.election` for the guarantees.
+
+    Example:
+        ```python
+        with client.election("scheduler", value="10.0.0.7:8000") as term:
+            lead(term.token)
+
+        for leader in client.election("scheduler").observe():
+            print("the leader is now", leader.value)
+        ```
+    """
+
+    leader = blocking(AsyncElection.leader)
+    observe = blocking_iterator(AsyncElection.observe)

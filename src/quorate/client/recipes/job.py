@@ -1,14 +1,16 @@
-"""The jobs of a queue, and how they move.
+"""The jobs of a queue: their storage format, and the handles through which workers complete them.
 
-A job is one key from when it is put until it is done, and each step moves it in one transaction:
+A job is a single key from when it is added until it is done. Each state change moves the key in one transaction:
 
-    quorate/queues/NAME/waiting/RANK/ID               who takes a job takes the first one
-    quorate/queues/NAME/later/TIME/RANK/ID            delayed until then, in milliseconds since 1970
-    quorate/queues/NAME/taken/LEASE/NUMBER/RANK/ID    somebody is at it, for as long as that session lives
-    quorate/queues/NAME/dead/RANK/ID                  given up
+```text
+quorate/queues/NAME/waiting/RANK/ID              ready; workers take the first key
+quorate/queues/NAME/later/TIME/RANK/ID           delayed until TIME, in Unix milliseconds
+quorate/queues/NAME/taken/LEASE/NUMBER/RANK/ID   held by a worker while its session lives
+quorate/queues/NAME/dead/RANK/ID                 a dead letter
+```
 
-RANK sorts by priority, ID by the order in which jobs were put.  Both stay the same, so a job that comes back gets its
-old place.  The value is JSON.
+RANK sorts by priority and ID by insertion order. Neither ever changes, so a job that returns to the queue regains its
+original position. The value is JSON.
 """
 
 from __future__ import annotations
@@ -23,35 +25,37 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, Self
 
-from quorate.client.concurrency.cancel_scope import Interruptible
+from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.concurrency.handoff import Handoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
-from quorate.client.concurrency.sync_wrapper import Face, waits
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.recipes.wait_queue import REFUSED_DELAY_S, line_of
+from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
-from quorate.client.shared.values import key_text
+from quorate.client.shared.values import decode_key
 from quorate.errors import ClientClosed, LockLost, QuorateError
 from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 LOG: Final = logging.getLogger("quorate.client.queue")
-ERROR_CHARACTERS: Final = 500
+MAX_ERROR_LENGTH: Final = 500
 WATCH_DELAY_S: Final = 0.1
-"""A job's key is watched only after this time, so short jobs cost no watch.  A deleted job has no second worker."""
+"""A job's key is watched only after this delay, so short jobs need no watch. This is safe because a deleted job is not
+delivered to another worker.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
-    """The value of a job's key."""
+class JobRecord:
+    """The stored value of a job's key: the payload, the attempt count and the last error."""
 
     value: Any
     attempts: int = 0
-    """How often it was taken."""
+    """How many times the job has been taken."""
     error: str = ""
     """Why the last attempt failed."""
 
     def encode(self) -> bytes:
-        """Raises TypeError for what is neither bytes nor JSON."""
+        """Encode the record as JSON. Raises `TypeError` if the payload is neither bytes nor JSON-serializable."""
         is_bytes = isinstance(self.value, bytes | bytearray | memoryview)
         record: dict[str, Any] = {"base64": b64encode(self.value).decode()} if is_bytes else {"value": self.value}
         if self.attempts:
@@ -61,12 +65,12 @@ class Record:
         # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
         return json.dumps(record, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
 
-    def taken(self) -> Record:
+    def with_next_attempt(self) -> JobRecord:
         return replace(self, attempts=self.attempts + 1)
 
     @classmethod
-    def decode(cls, data: bytes) -> Record:
-        """What somebody else put there in another form is a value of bytes."""
+    def decode(cls, data: bytes) -> JobRecord:
+        """Decode a stored value. Data in any other format is treated as a payload of raw bytes."""
         try:
             record = json.loads(data)
             value = b64decode(record["base64"]) if "base64" in record else record["value"]
@@ -82,266 +86,311 @@ def _describe(error: BaseException) -> str:
     except Exception:
         message = "<exception str() failed>"
     text = f"{type(error).__name__}: {message}" if message else type(error).__name__
-    return text[:ERROR_CHARACTERS].encode(errors="backslashreplace").decode()
+    return text[:MAX_ERROR_LENGTH].encode(errors="backslashreplace").decode()
 
 
-def place_of(job: KeyValue) -> bytes:
-    """RANK/ID."""
+def job_id_of(job: KeyValue) -> bytes:
+    """Return the job's ID, which is the `RANK/ID` suffix of its key."""
     return b"/".join(job.key.rsplit(b"/", 2)[1:])
 
 
-def move(job: KeyValue, key: bytes, record: Record, otherwise: list[RequestOp] | None = None) -> RequestOp:
-    """To another key, if it is still where it was."""
-    change = TxnRequest(
-        compare=[is_there(job)],
-        success=[delete(job), RequestOp(request_put=PutRequest(key=key, value=record.encode()))],
-        failure=otherwise or [],
+def move_job_op(job: KeyValue, key: bytes, record: JobRecord, on_failure: list[RequestOp] | None = None) -> RequestOp:
+    """Return an operation that moves a job to `key` if it is unchanged, and otherwise executes `on_failure`."""
+    operation = TxnRequest(
+        compare=[compare_unchanged(job)],
+        success=[delete_job_op(job), RequestOp(request_put=PutRequest(key=key, value=record.encode()))],
+        failure=on_failure or [],
     )
-    return RequestOp(request_txn=change)
+    return RequestOp(request_txn=operation)
 
 
-def is_there(job: KeyValue) -> Compare:
+def compare_unchanged(job: KeyValue) -> Compare:
     return Compare(key=job.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=job.mod_revision)
 
 
-def delete(job: KeyValue) -> RequestOp:
+def delete_job_op(job: KeyValue) -> RequestOp:
     return RequestOp(request_delete_range=DeleteRangeRequest(key=job.key))
 
 
-class Rules:
-    """What a consumer does with jobs that fail, and where the keys are."""
+class QueuePolicy:
+    """The key layout and retry policy of one job queue."""
 
-    def __init__(self, name: str, attempts: int, retry_after_s: float, wall_clock: Callable[[], float]) -> None:
+    def __init__(self, name: str, max_attempts: int, retry_after_s: float, wall_clock: Callable[[], float]) -> None:
         self.name = name
-        self.root = line_of("queues", name)
-        self._attempts = attempts
+        self.root = recipe_prefix("queues", name)
+        self._max_attempts = max_attempts
         self._retry_after_s = retry_after_s
         self._wall_clock = wall_clock
 
     def now_ms(self) -> int:
         return int(self._wall_clock() * 1000)
 
-    def waiting(self, place: bytes, delay_s: float = 0.0) -> bytes:
-        """The key of a job that is to be taken, at once or later."""
+    def waiting_key(self, job_id: bytes, delay_s: float = 0.0) -> bytes:
+        """Return the key for a job that becomes ready after `delay_s` seconds."""
         if delay_s <= 0:
-            return self.root + b"waiting/" + place
-        return self.root + b"later/%015d/" % (self.now_ms() + int(delay_s * 1000)) + place
+            return self.root + b"waiting/" + job_id
+        return self.root + b"later/%015d/" % (self.now_ms() + int(delay_s * 1000)) + job_id
 
-    def dead(self, place: bytes) -> bytes:
-        return self.root + b"dead/" + place
+    def dead_key(self, job_id: bytes) -> bytes:
+        return self.root + b"dead/" + job_id
 
-    def failed(self, job: KeyValue, error: str) -> RequestOp:
-        """It is tried again, or given up."""
-        record = replace(Record.decode(job.value), error=error[:ERROR_CHARACTERS])
-        if record.attempts >= self._attempts:
-            return move(job, self.dead(place_of(job)), record)
-        return move(job, self.waiting(place_of(job), self._retry_after_s), record)
+    def fail_job_op(self, job: KeyValue, error: str) -> RequestOp:
+        """Return an operation that requeues a failed job, or makes it a dead letter if it has no attempts left."""
+        record = replace(JobRecord.decode(job.value), error=error[:MAX_ERROR_LENGTH])
+        if record.attempts >= self._max_attempts:
+            return move_job_op(job, self.dead_key(job_id_of(job)), record)
+        return move_job_op(job, self.waiting_key(job_id_of(job), self._retry_after_s), record)
 
 
 class AsyncJob:
-    """One job of a queue, taken by this client: use it in a `with` block.
+    """A job that this client has taken from a queue, for asyncio code.
 
-    The job is done when the block ends normally.  If the block raises, the attempt counts as failed, and the job is
-    retried or becomes a dead letter.  That includes cancellation and `SystemExit`, because the job itself may cause
-    them every time.  Only `KeyboardInterrupt` returns the job without counting the attempt, as `requeue` does.
+    Process it in an `async with` block. The job is done when the block ends normally. If the block raises, the attempt
+    counts as failed, and the job is retried or becomes a dead letter. That includes cancellation and `SystemExit`,
+    because the job itself may cause them every time. Only `KeyboardInterrupt` returns the job without counting the
+    attempt, as `requeue` does.
+
+    If the job is lost, the task in the block is cancelled and the block raises `LockLost`.
+
+    Example:
+        ```python
+        async with client.queue("jobs").get() as job:
+            await resize(job.value)
+        ```
     """
 
-    def __init__(self, rules: Rules, session: Session, item: KeyValue) -> None:
-        self._rules = rules
+    def __init__(self, policy: QueuePolicy, session: Session, item: KeyValue) -> None:
+        self._policy = policy
         self._session = session
         self._item = item
-        self._record = Record.decode(item.value)
-        self._is_over = False
-        self._left = False
-        self._forget: Callable[[], object] = lambda: None
-        self._block = Interruptible(self.lost_error)
-        self.in_block: Callable[[], None] = self._block.interrupt
-        """Called when it is lost: ends what the block is doing."""
+        self._record = JobRecord.decode(item.value)
+        self._is_finished = False
+        self._is_committed = False
+        self._unsubscribe: Callable[[], object] = lambda: None
+        self._cancel_scope = CancelScope(self.lost_error)
+        self.interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
+        """Aborts the running `with` block when the job is lost."""
         self._is_deleted = False
         self._stop_watching = session.on_deleted(item.key, item.mod_revision, self._on_deleted, WATCH_DELAY_S)
 
     @property
     def value(self) -> Any:
-        """As it was put: bytes, text, or what JSON makes of it."""
+        """The payload that was passed to `put`: bytes, text or a decoded JSON value."""
         return self._record.value
 
     @property
     def id(self) -> str:
-        """What `put` returned: the same for each attempt."""
-        return key_text(place_of(self._item))
+        """The ID that `put` returned. It is the same for every attempt."""
+        return decode_key(job_id_of(self._item))
 
     @property
     def attempt(self) -> int:
-        """1 for the first."""
+        """The number of this attempt, starting at 1."""
         return self._record.attempts
 
     @property
     def token(self) -> int:
-        """Fencing token: greater than those of all earlier attempts."""
+        """The fencing token, which is greater than those of all earlier attempts."""
         return self._item.create_revision
 
     @property
     def held(self) -> bool:
-        """Whether certainly nobody else has it, by this machine's clock as it is now."""
-        return not self._is_over and not self._is_deleted and self._session.is_live
+        """Whether this client still holds the job and its lease is guaranteed not to have expired, by the local
+        clock.
+        """
+        return not self._is_finished and not self._is_deleted and self._session.is_live
 
     @property
     def is_lost(self) -> bool:
-        return not self._is_over and not self.held
+        """Whether this client lost the job before finishing it."""
+        return not self._is_finished and not self.held
 
     def _on_deleted(self) -> None:
         self._is_deleted = True
-        self.in_block()
+        self.interrupt_block()
 
     def lost_error(self) -> LockLost:
-        return LockLost(f"job {self.id} of queue {self._rules.name!r} was lost: another client may do it now")
+        """Return the exception that reports the loss of this job."""
+        return LockLost(f"job {self.id} of queue {self._policy.name!r} was lost: another client may process it now")
 
-    # --- the end -----------------------------------------------------------------------------
+    # --- completion ------------------------------------------------------------------------------------
 
     async def done(self) -> None:
-        """It leaves the queue.  The end of the `with` block does this, too.
+        """Mark the job as done and remove it from the queue. The end of the `with` block calls this automatically.
 
-        It waits as long as the servers refuse that, but no longer than the job is held.  Raises LockLost.
+        If the cluster rejects the change, the client keeps retrying for as long as it holds the job.
+
+        Raises:
+            LockLost: This client no longer holds the job.
         """
-        await self._leave(delete(self._item))
+        await self._finish(delete_job_op(self._item))
 
     async def requeue(self, delay: float = 0.0) -> None:
-        """Have it done later, or by somebody else.  This attempt does not count.
+        """Return the job to the queue without counting this attempt.
 
-        It waits, and raises, as `done` does.
+        If the cluster rejects the change, the client keeps retrying for as long as it holds the job.
+
+        Args:
+            delay: Seconds before a worker can take the job again.
+
+        Raises:
+            LockLost: This client no longer holds the job.
         """
         record = replace(self._record, attempts=self._record.attempts - 1)
-        await self._leave(move(self._item, self._rules.waiting(place_of(self._item), delay), record))
+        await self._finish(move_job_op(self._item, self._policy.waiting_key(job_id_of(self._item), delay), record))
 
-    async def _leave(self, change: RequestOp) -> None:
+    async def _finish(self, operation: RequestOp) -> None:
         if not self.held:
             raise self.lost_error()
-        self._is_over = True
+        self._is_finished = True
         self._stop_watching()
 
-        async def leave() -> None:
+        async def commit_with_retries() -> None:
             while True:
                 try:
-                    commit = await self._session.once.commit([change], [is_there(self._item)])
-                    self._left = commit.done
+                    commit = await self._session.exactly_once.commit([operation], [compare_unchanged(self._item)])
+                    self._is_committed = commit.succeeded
                     return
                 except ClientClosed:
                     return
                 except EtcdClientError as error:
-                    # A full disk is made room on some day.  Till then nobody could have the job: this session lives.
-                    LOG.warning("job %s of queue %r cannot leave it yet: %s", self.id, self._rules.name, error)
-                await asyncio.sleep(REFUSED_DELAY_S)
+                    # Keep retrying. A full disk may be freed later, and no other worker can take the job while this
+                    # session lives.
+                    LOG.warning("cannot finish job %s of queue %r yet: %s", self.id, self._policy.name, error)
+                await asyncio.sleep(REJECTED_RETRY_DELAY_S)
 
-        # In a task, so that whoever is cancelled now has still given it up.
-        task = self._session.run(leave())
+        # Use a task, so that the job is released even if the caller is cancelled.
+        task = self._session.spawn(commit_with_retries())
         await asyncio.wait([task])
-        if not self._left:
+        if not self._is_committed:
             raise self.lost_error() from (None if task.cancelled() else task.exception())
 
     def make_releaser(self, error: BaseException | None = None) -> Release:
-        """Return a function that gives the job back unless it has ended.  With an `error`, the attempt has failed."""
+        """Return a function that requeues the job if it is still held. With an `error`, the attempt counts as
+        failed.
+        """
 
         async def give_back() -> None:
             await (self.requeue() if error is None else self.end_block(error))
 
-        return lambda: self.held and self._session.run(give_back())
+        return lambda: self.held and self._session.spawn(give_back())
 
     async def __aenter__(self) -> Self:
         self.begin_block()
-        self._block.__enter__()
+        self._cancel_scope.__enter__()
         return self
 
     def begin_block(self) -> None:
-        """Raises LockLost."""
+        """Prepare to interrupt the `with` block if the session ends. Raises `LockLost` if the job is no longer held."""
         if not self.held:
             raise self.lost_error()
-        self._forget = self._session.on_end(self.in_block)
+        self._unsubscribe = self._session.on_end(self.interrupt_block)
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            self._block.__exit__(kind, error, where)
+            self._cancel_scope.__exit__(exc_type, error, traceback)
         finally:
             await self.end_block(error)
 
     async def end_block(self, error: BaseException | None) -> None:
-        """Raises LockLost, unless the block failed with an error of its own."""
-        self._forget()
-        if self._is_over:
+        """Complete, fail or requeue the job at the end of a `with` block, depending on the block's exception.
+
+        Raises:
+            LockLost: The job was lost. This is not raised if the block has its own `error`.
+        """
+        self._unsubscribe()
+        if self._is_finished:
             return
         if error is None:
             await self.done()
             return
-        # If it cannot be given back now, it comes back with the end of the session.
+        # If this fails, the job returns to the queue when the session ends.
         with suppress(QuorateError):
             if isinstance(error, KeyboardInterrupt):
                 await self.requeue()
             else:
-                await self._leave(self._rules.failed(self._item, _describe(error)))
+                await self._finish(self._policy.fail_job_op(self._item, _describe(error)))
 
 
-class Job(Face[AsyncJob]):
-    """`AsyncJob` for blocking callers."""
+class Job(SyncWrapper[AsyncJob]):
+    """A job that this client has taken from a queue, for blocking code.
 
-    def __init__(self, core: AsyncJob, portal: Portal, queue: object) -> None:
-        super().__init__(core, portal)
-        self._queue = queue  # a client that nobody refers to closes itself
+    Process it in a `with` block. The job is done when the block ends normally. If the block raises, the attempt counts
+    as failed, and the job is retried or becomes a dead letter. Only `KeyboardInterrupt` returns the job without
+    counting the attempt, as `requeue` does.
 
-    done = waits(AsyncJob.done)
-    requeue = waits(AsyncJob.requeue)
+    If the job is lost, client calls in the block and the end of the block raise `LockLost`.
+
+    Example:
+        ```python
+        with client.queue("jobs").get() as job:
+            resize(job.value)
+        ```
+    """
+
+    def __init__(self, wrapped: AsyncJob, portal: Portal, queue: object) -> None:
+        super().__init__(wrapped, portal)
+        self._queue = queue  # keeps the client from being garbage collected, which would close it
+
+    done = blocking(AsyncJob.done)
+    requeue = blocking(AsyncJob.requeue)
 
     @property
     def value(self) -> Any:
-        """As `AsyncJob.value`."""
-        return self._core.value
+        """The payload that was passed to `put`: bytes, text or a decoded JSON value."""
+        return self._wrapped.value
 
     @property
     def id(self) -> str:
-        """As `AsyncJob.id`."""
-        return self._core.id
+        """The ID that `put` returned. It is the same for every attempt."""
+        return self._wrapped.id
 
     @property
     def attempt(self) -> int:
-        """As `AsyncJob.attempt`."""
-        return self._core.attempt
+        """The number of this attempt, starting at 1."""
+        return self._wrapped.attempt
 
     @property
     def token(self) -> int:
-        """As `AsyncJob.token`."""
-        return self._core.token
+        """The fencing token, which is greater than those of all earlier attempts."""
+        return self._wrapped.token
 
     @property
     def held(self) -> bool:
-        """As `AsyncJob.held`.  False in a child process: it is the parent's."""
-        return self._portal.is_own and self._core.held
+        """Whether this client still holds the job and its lease is guaranteed not to have expired, by the local clock.
+
+        This is false in a forked child, because the job stays with the parent.
+        """
+        return self._portal.is_current_process and self._wrapped.held
 
     def __enter__(self) -> Self:
-        portal, core = self._portal, self._core
-        give_back = core.make_releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
+        portal, job = self._portal, self._wrapped
+        give_back = job.make_releaser(InterruptedError("the `with` block was interrupted while it began or ended"))
 
         def release() -> None:
-            portal.release(core)
+            portal.remove_guard(job)
             give_back()
 
         try:
             if (statement := current_statement(self)) is not None:
                 Handoff(portal, statement).supervise(release)
-            core.in_block = portal.guard(core)
-            core.begin_block()
+            job.interrupt_block = portal.add_guard(job)
+            job.begin_block()
         except BaseException:
-            portal.release(core)
+            portal.remove_guard(job)
             portal.call_soon(give_back)
             raise
         return self
 
     @tracked_exit
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._portal.release(self._core)
+        self._portal.remove_guard(self._wrapped)
         try:
-            self._portal.finish(self._core.end_block(error))
-        except ClientClosed:  # the job comes back with the end of the session
+            self._portal.run_cleanup(self._wrapped.end_block(error))
+        except ClientClosed:  # the job returns to the queue when the session ends
             if error is None:
                 raise

@@ -1,4 +1,7 @@
-"""How jobs get into a queue, to a worker, and back: see `recipes.job` for where they are meanwhile."""
+"""The producer and consumer sides of a job queue: batched puts and takes, and recovery of orphaned jobs.
+
+See `quorate.client.recipes.job` for the key layout.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,12 @@ from itertools import accumulate
 from typing import Final, NamedTuple, TypeAlias
 
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.recipes.job import AsyncJob, Record, Rules, move, place_of
-from quorate.client.shared.batcher import Together
-from quorate.client.shared.context import Core
+from quorate.client.recipes.job import AsyncJob, JobRecord, QueuePolicy, job_id_of, move_job_op
+from quorate.client.shared.batcher import Batcher
+from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
-from quorate.client.shared.session import SESSIONS
-from quorate.client.shared.values import end_of_prefix, key_text
+from quorate.client.shared.session import SESSIONS_PREFIX
+from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.errors import Refused, Unavailable
 from quorate.wire.etcd.messages import (
     Compare,
@@ -27,178 +30,197 @@ from quorate.wire.etcd.messages import (
 )
 
 LOG: Final = logging.getLogger("quorate.client.queue")
-CHANGE_BYTES: Final = 1 << 20
-"""Of jobs in one transaction; etcd takes requests of up to 1.5 MiB."""
+MAX_TXN_BYTES: Final = 1 << 20
+"""The maximum size of the jobs in one transaction. etcd accepts requests of up to 1.5 MiB."""
 JOB_OVERHEAD_BYTES: Final = 16 << 10
-"""Charged for each: so a transaction has fewer than a hundred, and etcd takes 128 operations."""
-TAKEN_TOGETHER: Final = 16
-MAX_CHOICE: Final = 16
+"""Added to each job's size, which keeps a transaction well below etcd's limit of 128 operations."""
+TAKE_BATCH_SIZE: Final = 16
+MAX_CANDIDATES: Final = 16
 RETRY_DELAY_S: Final = 0.1
-LOOK_INTERVAL_S: Final = 1.0
-"""So often somebody looks for jobs whose workers are gone."""
+POLL_INTERVAL_S: Final = 1.0
+"""How often a queue is checked for jobs whose workers have died."""
 
-Found: TypeAlias = AsyncJob | int
-"""A job, or a revision as of which none was waiting."""
+TakeResult: TypeAlias = AsyncJob | int
+"""A job, or the revision at which the queue was found empty."""
 
 
-class Draft(NamedTuple):
-    """A job that is to be put."""
+class NewJob(NamedTuple):
+    """A job that has not been written yet: its key prefix, priority rank and encoded value."""
 
     prefix: bytes
     rank: bytes
     value: bytes
 
 
-class Intake:
-    """Puts jobs into one queue, those of one client together."""
+class Producer:
+    """Adds jobs to one queue, batching the concurrent puts of a client into one transaction."""
 
-    def __init__(self, core: Core, root: bytes) -> None:
-        self._core = core
+    def __init__(self, context: ClientContext, root: bytes) -> None:
+        self._context = context
         self._root = root
-        self._puts: Together[Draft, bytes] = Together(
-            core.tasks, self._put, CHANGE_BYTES, weight=lambda draft: len(draft.value) + JOB_OVERHEAD_BYTES
+        self._batcher: Batcher[NewJob, bytes] = Batcher(
+            context.tasks, self._put_batch, MAX_TXN_BYTES, weight=lambda job: len(job.value) + JOB_OVERHEAD_BYTES
         )
 
-    async def put(self, draft: Draft) -> bytes:
-        """The job's place.  Raises Refused, OutcomeUnknown."""
-        return await self._puts.call(draft)
+    async def put(self, job: NewJob) -> bytes:
+        """Add a job and return its ID. Raises `Refused` or `OutcomeUnknown`."""
+        return await self._batcher.submit(job)
 
-    async def _put(self, drafts: Sequence[Draft]) -> Sequence[bytes]:
-        # Whoever puts a job after these were put reads a greater revision.
-        now = await self._revision()
-        batch = self._core.random.randrange(0, 1 << 32)
-        places = [b"%s/%015d-%08x-%02d" % (draft.rank, now, batch, number) for number, draft in enumerate(drafts)]
-        await self._core.commit(
-            RequestOp(request_put=PutRequest(key=draft.prefix + place, value=draft.value))
-            for place, draft in zip(places, drafts, strict=True)
+    async def _put_batch(self, jobs: Sequence[NewJob]) -> Sequence[bytes]:
+        # A put that starts after this one has completed reads a higher revision, so IDs sort in insertion order.
+        revision = await self._read_revision()
+        batch_id = self._context.random.randrange(0, 1 << 32)
+        job_ids = [b"%s/%015d-%08x-%02d" % (job.rank, revision, batch_id, number) for number, job in enumerate(jobs)]
+        await self._context.commit(
+            RequestOp(request_put=PutRequest(key=job.prefix + job_id, value=job.value))
+            for job_id, job in zip(job_ids, jobs, strict=True)
         )
-        return places
+        return job_ids
 
-    async def _revision(self) -> int:
-        """The newest one of the store.  Raises Refused where no server says it as long as a call may take."""
+    async def _read_revision(self) -> int:
+        """Return the store's current revision. Raises `Refused` if it cannot be read within the client's timeout."""
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + self._core.settings.timeout_s
+        deadline_s = loop.time() + self._context.settings.timeout_s
         while True:
             try:
-                return (await self._core.etcd.range(RangeRequest(key=self._root))).header.revision
+                return (await self._context.etcd.range(RangeRequest(key=self._root))).header.revision
             except EtcdClientError as error:
-                if not error.is_transient or loop.time() >= until_s:
-                    kind = Unavailable if error.is_transient else Refused
-                    raise kind(f"no job was put: {error}") from error
+                if not error.is_transient or loop.time() >= deadline_s:
+                    error_type = Unavailable if error.is_transient else Refused
+                    raise error_type(f"the job was not added: {error}") from error
             await asyncio.sleep(RETRY_DELAY_S)
 
 
-class Supply:
-    """Takes jobs from one queue, those of one consumer together."""
+class Consumer:
+    """Takes jobs from one queue in batches, promotes delayed jobs and recovers the jobs of dead workers."""
 
-    def __init__(self, core: Core, rules: Rules, ttl_s: float) -> None:
-        self._core = core
-        self._rules = rules
+    def __init__(self, context: ClientContext, policy: QueuePolicy, ttl_s: float) -> None:
+        self._context = context
+        self._policy = policy
         self._ttl_s = ttl_s
-        self._waiting = rules.waiting(b"")
-        self._later = rules.root + b"later/"
-        self._taken = rules.root + b"taken/"
-        self._takes: Together[bool, Found] = Together(core.tasks, self._take, TAKEN_TOGETHER, unwanted=self._return)
-        self._choice = 1
-        """Out of how many jobs one is taken: more, the more rivals there are."""
+        self._waiting_prefix = policy.waiting_key(b"")
+        self._delayed_prefix = policy.root + b"later/"
+        self._taken_prefix = policy.root + b"taken/"
+        self._batcher: Batcher[bool, TakeResult] = Batcher(
+            context.tasks, self._take_batch, TAKE_BATCH_SIZE, on_abandoned=self._requeue_abandoned
+        )
+        self._candidate_count = 1
+        """How many jobs each take may choose from. It grows with the contention from other consumers."""
         self._next_due_ms = 0
-        """When the first delayed job is due; 0: there is none."""
-        self._workers = 1
-        self._recovered_s = 0.0
+        """When the earliest delayed job is due, in Unix milliseconds, or 0 if there is none."""
+        self._worker_count = 1
+        self._last_recovery_s = 0.0
 
-    async def take(self, *, first_in_line: bool = False) -> Found:
-        """The first job, however long it takes to reach the cluster.  Raises Refused for what will not pass by itself.
+    async def take(self, *, is_first_waiter: bool = False) -> TakeResult:
+        """Take the first ready job, or return the revision at which there was none.
 
-        Whoever is first in line also looks after the jobs of workers that are gone.
+        Transient errors are retried indefinitely, and other errors raise `Refused`. The first waiter of an empty queue
+        checks for orphaned jobs more often than other consumers.
         """
-        return await self._takes.call(first_in_line)
+        return await self._batcher.submit(is_first_waiter)
 
-    def _return(self, found: Found) -> None:
-        """Who wanted it was cancelled."""
-        if isinstance(found, AsyncJob):
-            self._core.tasks.run(found.requeue())
+    def _requeue_abandoned(self, result: TakeResult) -> None:
+        """Requeue a job whose caller was cancelled before it received the job."""
+        if isinstance(result, AsyncJob):
+            self._context.tasks.spawn(result.requeue())
 
-    async def _take(self, calls: Sequence[bool]) -> Sequence[Found]:
+    async def _take_batch(self, first_waiter_flags: Sequence[bool]) -> Sequence[TakeResult]:
         while True:
             try:
-                await self._recover(1 if any(calls) else self._workers)
-                found = await self._take_first(len(calls))
+                await self._recover_orphans(1 if any(first_waiter_flags) else self._worker_count)
+                results = await self._try_take(len(first_waiter_flags))
             except SessionEnded:
-                continue  # what was taken, if anything, comes back with the end of that session
+                continue  # any jobs that were taken are recovered as orphans of that session
             except EtcdClientError as error:
                 if not error.is_transient:
                     raise
-                LOG.info("queue %r stands still: %s", self._rules.name, error)
+                LOG.info("cannot take jobs from queue %r, retrying: %s", self._policy.name, error)
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
-                if found:
-                    return found
+                if results:
+                    return results
 
-    async def _take_first(self, wanted: int) -> Sequence[Found]:
-        """Nothing, where rivals were faster."""
-        jobs, revision = await self._look(wanted + self._choice - 1)
-        taken = await self._take_some_of(jobs, wanted) if jobs else []
+    async def _try_take(self, count: int) -> Sequence[TakeResult]:
+        """Return `count` results, or an empty list if other consumers took all candidates first."""
+        jobs, revision = await self._peek(count + self._candidate_count - 1)
+        taken = await self._claim_jobs(jobs, count) if jobs else []
         if jobs and not taken:
-            self._choice = min(self._choice * 2, MAX_CHOICE)
+            self._candidate_count = min(self._candidate_count * 2, MAX_CANDIDATES)
             return []
         if taken:
-            was_first = taken[0].id == key_text(place_of(jobs[0]))
-            self._choice = max(self._choice - 1, 1) if was_first else min(self._choice + 1, MAX_CHOICE)
-        return [*taken, *[revision] * (wanted - len(taken))]
+            was_first = taken[0].id == decode_key(job_id_of(jobs[0]))
+            self._candidate_count = (
+                max(self._candidate_count - 1, 1) if was_first else min(self._candidate_count + 1, MAX_CANDIDATES)
+            )
+        return [*taken, *[revision] * (count - len(taken))]
 
-    async def _look(self, limit: int) -> tuple[list[KeyValue], int]:
-        """The first jobs that wait, and the revision as of which they do."""
-        first = RangeRequest(key=self._waiting, range_end=end_of_prefix(self._waiting), limit=limit)
-        delayed = RangeRequest(key=self._later, range_end=end_of_prefix(self._later), limit=1, keys_only=True)
-        look = TxnRequest(success=[RequestOp(request_range=first), RequestOp(request_range=delayed)])
+    async def _peek(self, limit: int) -> tuple[list[KeyValue], int]:
+        """Return up to `limit` ready jobs and the revision of the read, after promoting delayed jobs that are due."""
+        read_waiting = RangeRequest(
+            key=self._waiting_prefix, range_end=prefix_range_end(self._waiting_prefix), limit=limit
+        )
+        read_delayed = RangeRequest(
+            key=self._delayed_prefix, range_end=prefix_range_end(self._delayed_prefix), limit=1, keys_only=True
+        )
+        request = TxnRequest(success=[RequestOp(request_range=read_waiting), RequestOp(request_range=read_delayed)])
         for may_be_due in True, False:
-            answer = await self._core.etcd.txn(look)
-            jobs, later = (response.response_range.kvs for response in answer.responses)
-            self._next_due_ms = int(later[0].key.removeprefix(self._later).split(b"/")[0]) if later else 0
-            if not (may_be_due and later and self._next_due_ms <= self._rules.now_ms()):
+            response = await self._context.etcd.txn(request)
+            jobs, delayed_jobs = (response.response_range.kvs for response in response.responses)
+            self._next_due_ms = (
+                int(delayed_jobs[0].key.removeprefix(self._delayed_prefix).split(b"/")[0]) if delayed_jobs else 0
+            )
+            if not (may_be_due and delayed_jobs and self._next_due_ms <= self._policy.now_ms()):
                 break
             await self._move_due()
-        return _fitting(jobs), answer.header.revision
+        return _limit_to_txn_size(jobs), response.header.revision
 
     async def _move_due(self) -> None:
-        """Some delayed jobs to those that wait."""
-        until = self._later + b"%015d/" % (self._rules.now_ms() + 1)
-        due = (await self._core.etcd.range(RangeRequest(key=self._later, range_end=until, limit=TAKEN_TOGETHER))).kvs
-        moves = [move(job, self._waiting + place_of(job), Record.decode(job.value)) for job in _fitting(due)]
-        await self._core.etcd.txn(TxnRequest(success=moves))
+        """Move one batch of due jobs from the delayed state to the waiting state."""
+        range_end = self._delayed_prefix + b"%015d/" % (self._policy.now_ms() + 1)
+        due = (
+            await self._context.etcd.range(
+                RangeRequest(key=self._delayed_prefix, range_end=range_end, limit=TAKE_BATCH_SIZE)
+            )
+        ).kvs
+        moves = [
+            move_job_op(job, self._waiting_prefix + job_id_of(job), JobRecord.decode(job.value))
+            for job in _limit_to_txn_size(due)
+        ]
+        await self._context.etcd.txn(TxnRequest(success=moves))
 
-    async def _take_some_of(self, jobs: list[KeyValue], wanted: int) -> list[AsyncJob]:
-        """Up to so many; none, where rivals were faster with all.  Raises SessionEnded."""
-        session = await self._core.sessions.live(self._ttl_s)
-        mine = self._taken + b"%x/%d/" % (session.lease, self._core.next_number())
+    async def _claim_jobs(self, jobs: list[KeyValue], count: int) -> list[AsyncJob]:
+        """Take up to `count` of `jobs`, skipping those that other consumers took first. Raises `SessionEnded`."""
+        session = await self._context.sessions.get_shared(self._ttl_s)
+        own_prefix = self._taken_prefix + b"%x/%d/" % (session.lease, self._context.next_sequence())
         takes = []
-        for first in range(min(wanted, len(jobs))):
-            # The first job that is still there.  Each has a choice of its own, so that no two take the same.
+        for offset in range(min(count, len(jobs))):
+            # Nested transactions take the first candidate that still exists. Each take has its own candidates, so no
+            # two take the same job.
             take: list[RequestOp] = []
-            for job in reversed(jobs[first::wanted]):
-                record = Record.decode(job.value)
-                take = [move(job, mine + place_of(job), record.taken(), otherwise=take)]
+            for job in reversed(jobs[offset::count]):
+                record = JobRecord.decode(job.value)
+                take = [move_job_op(job, own_prefix + job_id_of(job), record.with_next_attempt(), on_failure=take)]
             takes += take
-        read = RangeRequest(key=mine, range_end=end_of_prefix(mine))
-        commit = await session.once.commit([*takes, RequestOp(request_range=read)])
-        while not commit.responses:  # it was done, and the answer was lost
-            commit = await session.once.commit([RequestOp(request_range=read)])
-        return [AsyncJob(self._rules, session, job) for job in commit.responses[-1].response_range.kvs]
+        read = RangeRequest(key=own_prefix, range_end=prefix_range_end(own_prefix))
+        commit = await session.exactly_once.commit([*takes, RequestOp(request_range=read)])
+        while not commit.responses:  # the commit succeeded, but its response was lost
+            commit = await session.exactly_once.commit([RequestOp(request_range=read)])
+        return [AsyncJob(self._policy, session, job) for job in commit.responses[-1].response_range.kvs]
 
-    # --- where there is no job ---------------------------------------------------------------
+    # --- waiting and recovery --------------------------------------------------------------------------
 
-    async def news(self, revision: int) -> None:
-        """Until a job was put after `revision`, or is due; at most as long as who is first in line may be idle."""
-        put = WatchCreateRequest(
-            key=self._waiting,
-            range_end=end_of_prefix(self._waiting),
+    async def wait_for_job(self, revision: int) -> None:
+        """Wait until a job is added after `revision` or a delayed job is due, but at most `POLL_INTERVAL_S`."""
+        request = WatchCreateRequest(
+            key=self._waiting_prefix,
+            range_end=prefix_range_end(self._waiting_prefix),
             start_revision=revision + 1,
             filters=[WatchCreateRequest.NODELETE],
         )
-        due_s = (self._next_due_ms - self._rules.now_ms()) / 1000 if self._next_due_ms else LOOK_INTERVAL_S
-        watch = self._core.etcd.watch(put)
+        due_s = (self._next_due_ms - self._policy.now_ms()) / 1000 if self._next_due_ms else POLL_INTERVAL_S
+        watch = self._context.etcd.watch(request)
         try:
-            async with asyncio.timeout(min(max(due_s, 0), LOOK_INTERVAL_S)):
+            async with asyncio.timeout(min(max(due_s, 0), POLL_INTERVAL_S)):
                 async for response in watch:
                     if response.events:
                         return
@@ -207,39 +229,44 @@ class Supply:
         finally:
             watch.cancel()
 
-    async def _recover(self, consumers: int) -> None:
-        """Put back the jobs of workers whose sessions have ended.  So many consumers share this work."""
-        now_s = asyncio.get_running_loop().time()
-        if now_s - self._recovered_s < consumers * LOOK_INTERVAL_S:
-            return
-        self._recovered_s = now_s
-        everything = RangeRequest(key=self._taken, range_end=end_of_prefix(self._taken), keys_only=True)
-        keys = (await self._core.etcd.range(everything)).kvs
-        leases = [*dict.fromkeys(job.key.removeprefix(self._taken).split(b"/")[0] for job in keys)]
-        self._workers = max(len(leases), 1)
-        for first in range(0, len(leases), TAKEN_TOGETHER):
-            looks = [self._jobs_of_ended(lease) for lease in leases[first : first + TAKEN_TOGETHER]]
-            answer = await self._core.etcd.txn(TxnRequest(success=looks))
-            ended = [response.response_txn for response in answer.responses if response.response_txn.succeeded]
-            for job in (job for txn in ended for job in txn.responses[0].response_range.kvs):
-                back = self._rules.failed(job, "its worker disappeared")
-                await self._core.etcd.txn(TxnRequest(success=[back]))
+    async def _recover_orphans(self, consumers: int) -> None:
+        """Requeue the jobs of workers whose sessions have ended, counting their attempts as failed.
 
-    def _jobs_of_ended(self, lease: bytes) -> RequestOp:
-        """Nothing, if the session lives: it has keys then."""
-        session, taken = SESSIONS + lease + b"/", self._taken + lease + b"/"
-        ended = Compare(
-            key=session,
-            range_end=end_of_prefix(session),
+        The interval between checks is multiplied by `consumers`, because that many consumers share the work.
+        """
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:
+            return
+        self._last_recovery_s = now_s
+        read_taken = RangeRequest(
+            key=self._taken_prefix, range_end=prefix_range_end(self._taken_prefix), keys_only=True
+        )
+        keys = (await self._context.etcd.range(read_taken)).kvs
+        leases = [*dict.fromkeys(job.key.removeprefix(self._taken_prefix).split(b"/")[0] for job in keys)]
+        self._worker_count = max(len(leases), 1)
+        for offset in range(0, len(leases), TAKE_BATCH_SIZE):
+            reads = [self._read_orphans_op(lease) for lease in leases[offset : offset + TAKE_BATCH_SIZE]]
+            response = await self._context.etcd.txn(TxnRequest(success=reads))
+            orphan_reads = [response.response_txn for response in response.responses if response.response_txn.succeeded]
+            for job in (job for txn in orphan_reads for job in txn.responses[0].response_range.kvs):
+                fail_op = self._policy.fail_job_op(job, "its worker disappeared")
+                await self._context.etcd.txn(TxnRequest(success=[fail_op]))
+
+    def _read_orphans_op(self, lease: bytes) -> RequestOp:
+        """Return an operation that reads a session's jobs only if it has ended. A live session always has keys."""
+        session_prefix, taken_prefix = SESSIONS_PREFIX + lease + b"/", self._taken_prefix + lease + b"/"
+        has_ended = Compare(
+            key=session_prefix,
+            range_end=prefix_range_end(session_prefix),
             target=Compare.CREATE,
             result=Compare.EQUAL,
             create_revision=0,
         )
-        jobs = RangeRequest(key=taken, range_end=end_of_prefix(taken))
-        return RequestOp(request_txn=TxnRequest(compare=[ended], success=[RequestOp(request_range=jobs)]))
+        jobs = RangeRequest(key=taken_prefix, range_end=prefix_range_end(taken_prefix))
+        return RequestOp(request_txn=TxnRequest(compare=[has_ended], success=[RequestOp(request_range=jobs)]))
 
 
-def _fitting(jobs: list[KeyValue]) -> list[KeyValue]:
-    """The first ones, as many as can be moved in one transaction."""
+def _limit_to_txn_size(jobs: list[KeyValue]) -> list[KeyValue]:
+    """Return the longest prefix of `jobs` that one transaction can move."""
     sizes = accumulate(len(job.value) + JOB_OVERHEAD_BYTES for job in jobs)
-    return [job for job, size in zip(jobs, sizes, strict=True) if size <= CHANGE_BYTES]
+    return [job for job, size in zip(jobs, sizes, strict=True) if size <= MAX_TXN_BYTES]

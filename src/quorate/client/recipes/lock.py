@@ -1,27 +1,50 @@
-"""A lock with a waiting queue and a fencing token.
+"""A fair distributed lock with fencing tokens.
 
-Promises:
-- At most one client holds the lock, as far as the servers know.  They grant it in the order in which clients asked.
-- A client whose session cannot be renewed says that the lock is lost (`held`, LockLost) before another one can get it.
-- `token` grows from holder to holder.
+Guarantees:
 
-Not promised: that a process which stands still (a long garbage collection, a suspended machine) notices the loss before
-it writes again.  So let whoever stores the data refuse a token lower than the newest that it has seen.
+- From the cluster's point of view, at most one client holds the lock. Waiters acquire it in FIFO order.
+- A client that cannot renew its session reports the loss, through `held` and `LockLost`, before another client can
+  acquire the lock.
+- The fencing `token` increases from one holder to the next.
+
+Not guaranteed: a process that is paused, for example by a long garbage collection or a suspended machine, may write
+again before it notices the loss. The storage system should therefore reject a token that is lower than the highest one
+it has seen.
 """
 
 from __future__ import annotations
 
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
-from quorate.client.recipes.wait_queue import line_of
-from quorate.client.shared.context import Core
+from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.shared.context import ClientContext
 
 
 class AsyncLock(AsyncBaseLock):
-    """Made by `client.lock`."""
+    """A fair distributed mutex with fencing tokens, for asyncio code.
 
-    def __init__(self, core: Core, name: str, ttl: float, timeout: float | None) -> None:
-        super().__init__(core, f"lock {name!r}", line_of("locks", name), ttl, timeout)
+    Create it with `AsyncClient.lock`. It is not reentrant. If the lock is lost, the task in the block is cancelled and
+    the block raises `LockLost`. See `quorate.client.recipes.lock` for the guarantees.
+
+    Example:
+        ```python
+        async with client.lock("printer", timeout=30) as lock:
+            await print_page(token=lock.token)
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str, ttl: float, timeout: float | None) -> None:
+        super().__init__(context, f"lock {name!r}", recipe_prefix("locks", name), ttl, timeout)
 
 
 class Lock(BaseLock[AsyncLock]):
-    """Made by `client.lock`."""
+    """A fair distributed mutex with fencing tokens, for blocking code.
+
+    Create it with `Client.lock`. It is not reentrant. If the lock is lost, client calls in the block and the end of the
+    block raise `LockLost`. See `quorate.client.recipes.lock` for the guarantees.
+
+    Example:
+        ```python
+        with client.lock("printer", timeout=30) as lock:
+            print_page(token=lock.token)
+        ```
+    """

@@ -1,9 +1,11 @@
-"""Something that one client holds for a while, and can lose: the base of locks, permits and leaderships.
+"""Acquisition, release and loss detection, shared by locks, semaphore permits and elections.
 
-It is lost when its key is deleted, or when the client's session ends because the lease expired or was revoked.
-Then `held` is false at once, callbacks are called, the task in the `async with` block is cancelled, and the block
-raises LockLost.  A process that stands still notices nothing of that.  So what it writes must carry `token`, and
-whoever stores it must refuse a token lower than one that it has seen.
+A lock is lost when its key is deleted, or when the client's session ends because the lease expired or was revoked.
+`held` then becomes false immediately, the `on_lost` callbacks run, the task in the `async with` block is cancelled, and
+the block raises `LockLost`.
+
+A paused process notices none of this. Its writes must therefore carry the fencing `token`, and the storage system must
+reject a token that is lower than one it has already seen.
 """
 
 from __future__ import annotations
@@ -14,188 +16,223 @@ from functools import partial
 from types import TracebackType
 from typing import ClassVar, Final, Self, TypeVar
 
-from quorate.client.concurrency.cancel_scope import Interruptible
-from quorate.client.concurrency.handoff import Handoff, Release, Statement, current_statement, tracked_exit
-from quorate.client.concurrency.sync_wrapper import Face, calls, waits
-from quorate.client.concurrency.task_group import plain
-from quorate.client.recipes.wait_queue import Claim, Contender, oldest_first, revoke_claim
-from quorate.client.shared.context import Core
+from quorate.client.concurrency.cancel_scope import CancelScope
+from quorate.client.concurrency.handoff import Handoff, Release, WithStatement, current_statement, tracked_exit
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
+from quorate.client.concurrency.task_group import require_sync_callback
+from quorate.client.recipes.wait_queue import Claim, Contender, range_oldest_first, revoke_claim
+from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import Session
-from quorate.client.shared.values import key_text
-from quorate.client.shared.wait_timeout import wait_limit
+from quorate.client.shared.values import decode_key
+from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.errors import ClientClosed, LockLost, NotAcquired, Refused
 from quorate.wire.etcd.messages import KeyValue
 
-RELEASE_LIMIT_S: Final = 2.0
-"""Then the claim is given up behind the caller's back."""
+RELEASE_TIMEOUT_S: Final = 2.0
+"""How long a release waits for the cluster. After that, the release continues in the background."""
 
 
 class AsyncBaseLock:
-    """One claim at a time: to acquire it again while it is held is to wait for the release, as with `asyncio.Lock`."""
+    """Base class of the asynchronous locks, permits and elections, which are acquired through a wait queue.
+
+    One object holds at most one claim and is not reentrant. As with `asyncio.Lock`, acquiring it while it is held waits
+    for the release.
+
+    If the lock is lost inside an `async with` block, the block's task is cancelled and the block raises `LockLost`.
+    """
 
     lost_error_type: ClassVar[type[LockLost]] = LockLost
 
     def __init__(
         self,
-        core: Core,
-        what: str,
-        line: bytes,
+        context: ClientContext,
+        description: str,
+        prefix: bytes,
         ttl: float,
         timeout: float | None,
         *,
         capacity: int = 1,
-        mark: bytes = b"",
-        rivals: bytes = b"",
+        claim_tag: bytes = b"",
+        conflict_tag: bytes = b"",
         value: bytes = b"",
     ) -> None:
-        """Claims begin with `line` + `mark`, and wait for older ones with `line` + `rivals`."""
-        self._core = core
-        self._what = what
-        self._line = line
+        """Claim keys start with `prefix + claim_tag`, and wait for older keys that start with
+        `prefix + conflict_tag`.
+        """
+        self._context = context
+        self._description = description
+        self._prefix = prefix
         self._ttl_s = ttl
         self._timeout_s = timeout
         self._capacity = capacity
-        self._mark = mark
-        self._rivals = rivals
-        self._value = value or core.owner
-        self._turn = asyncio.Lock()
+        self._claim_tag = claim_tag
+        self._conflict_tag = conflict_tag
+        self._value = value or context.owner
+        self._local_lock = asyncio.Lock()
         self._claim: Claim | None = None
         self._subscriptions: list[Callable[[], object]] = []
         """Each cancels one notification about the loss of the claim."""
-        self._block = Interruptible(self.lost_error)
-        self.in_block: Callable[[], None] = self._block.interrupt
-        """Called when this is lost, before `on_lost`'s callbacks: it ends what the block is doing."""
+        self._cancel_scope = CancelScope(self.lost_error)
+        self.interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
+        """Aborts the running `with` block when the lock is lost. It is called before the `on_lost` callbacks."""
         self._callbacks: list[Callable[[], object]] = []
 
-    # --- what can be asked at any time, from any thread ----------------------------------------
+    # --- state, readable from any thread -----------------------------------------------------------------
 
     @property
     def held(self) -> bool:
-        """Whether it is certainly still ours, by this machine's clock as it is now."""
+        """Whether this client holds the lock and its lease is guaranteed not to have expired, by the local clock."""
         claim = self._claim
         return claim is not None and claim.is_live
 
     @property
     def remaining(self) -> float:
-        """Seconds for which it is certainly ours even if no server is heard again; 0 where it is not held."""
+        """Seconds for which the lease stays valid even if no server responds again, or 0 if the lock is not held."""
         claim = self._claim
         return 0.0 if claim is None or claim.is_lost else claim.session.remaining_s
 
     @property
     def is_lost(self) -> bool:
-        """Whether it was acquired, not released, and is no longer held."""
+        """Whether the lock was acquired and then lost without being released."""
         claim = self._claim
         return claim is not None and not claim.is_live
 
     @property
     def token(self) -> int:
-        """Fencing token: greater than those of all earlier holders.  Raises RuntimeError where nothing is held."""
+        """The fencing token, which increases in the order in which clients joined the wait queue.
+
+        Raises:
+            RuntimeError: The lock is not acquired.
+        """
         if self._claim is None:
-            raise RuntimeError(f"{self._what} is not acquired")
+            raise RuntimeError(f"{self._description} is not acquired")
         return self._claim.token
 
     def lock_key(self) -> bytes:
-        """The key that is there while this is held.  Raises RuntimeError where nothing is held."""
+        """Return the key that exists in the cluster while the lock is held.
+
+        Raises:
+            RuntimeError: The lock is not acquired.
+        """
         if self._claim is None:
-            raise RuntimeError(f"{self._what} is not acquired")
+            raise RuntimeError(f"{self._description} is not acquired")
         return self._claim.key
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """Call it when this is lost, in the client's thread; it must not block."""
-        self._callbacks.append(plain(callback))
+        """Register a callback that runs whenever the lock is lost.
+
+        Args:
+            callback: Called without arguments on the client's event loop. It must not block.
+
+        Raises:
+            TypeError: `callback` is a coroutine function.
+        """
+        self._callbacks.append(require_sync_callback(callback))
 
     # --- acquire and release -----------------------------------------------------------------
 
     async def acquire(self, timeout: float | None = None) -> int:
-        """Wait until it is ours, `timeout` seconds at most (without it, as long as was said when this was made).
+        """Wait until the lock is acquired.
+
+        Args:
+            timeout: Seconds to wait; 0 tries once. `None` uses the timeout with which the lock was created.
 
         Returns:
             The fencing token.
 
         Raises:
-            NotAcquired: The cluster confirmed that other clients still held it after the timeout.  0 tries once.
-            Unavailable: The cluster did not answer.  This is raised at most 2 seconds after the timeout.
+            NotAcquired: The cluster confirmed that other clients still held the lock after the timeout.
+            Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
         """
         if isinstance(timeout, bool):
             raise TypeError(
-                "acquire() takes a time limit in seconds: 0 means now or not at all, None as long as it takes"
+                "acquire() takes a timeout in seconds, not a bool: pass 0 to try once, or None for the default timeout"
             )
-        with self._core.observer.acquire(self._what):
+        with self._context.observer.observe_acquire(self._description):
             return await self._acquire_within(self._timeout_s if timeout is None else timeout)
 
     async def _acquire_within(self, timeout_s: float | None) -> int:
         try:
-            async with wait_limit(timeout_s, f"acquire {self._what}", self._core.etcd.connection_error) as deadline_s:
+            async with wait_deadline(
+                timeout_s, f"acquire {self._description}", self._context.etcd.connection_error
+            ) as deadline_s:
                 return await self._acquire(deadline_s)
         except TimeoutError:
-            when = f"within {timeout_s:g} s" if timeout_s else "at once"
-            raise NotAcquired(f"{self._what} was not to be had {when}") from None
+            time_limit = f"within {timeout_s:g} s" if timeout_s else "immediately"
+            raise NotAcquired(f"{self._description} could not be acquired {time_limit}") from None
 
     async def _acquire(self, deadline_s: float | None) -> int:
-        """Raises TimeoutError if others still hold it after the deadline."""
+        """Acquire the lock, or raise `TimeoutError` if other clients still hold it after the deadline."""
         try:
             async with asyncio.timeout_at(deadline_s):
-                await self._turn.acquire()
+                await self._local_lock.acquire()
         except TimeoutError:
             if not self.held:
-                await self._places()  # the other user of this object may be waiting for the cluster, not for a holder
+                # Raises Unavailable if the other user of this object is stuck on an outage.
+                await self._read_contenders()
             raise
         try:
-            claim = await self._granted(deadline_s)
+            claim = await self._wait_for_grant(deadline_s)
         except BaseException:
-            self._turn.release()
+            self._local_lock.release()
             raise
         self._claim = claim
-        lose = partial(self._lose, claim)
+        on_lost = partial(self._on_claim_lost, claim)
         session = claim.session
-        self._subscriptions = [session.on_end(lose), session.on_deleted(claim.key, claim.seen_revision, lose)]
+        self._subscriptions = [session.on_end(on_lost), session.on_deleted(claim.key, claim.seen_revision, on_lost)]
         return claim.token
 
-    async def _granted(self, deadline_s: float | None) -> Claim:
+    async def _wait_for_grant(self, deadline_s: float | None) -> Claim:
+        """Enqueue a claim and wait until it is granted, starting over if the session ends."""
         while True:
-            session = await self._core.sessions.live(self._ttl_s)
-            claim = self._new_claim(session, b"%x.%d" % (session.lease, self._core.next_number()))
-            waiting = Interruptible(lambda: SessionEnded("the session has ended"))
-            forget = session.on_end(waiting.interrupt)
+            session = await self._context.sessions.get_shared(self._ttl_s)
+            claim = self._new_claim(session, b"%x.%d" % (session.lease, self._context.next_sequence()))
+            cancel_scope = CancelScope(lambda: SessionEnded("the session has ended"))
+            unsubscribe = session.on_end(cancel_scope.interrupt)
             try:
-                with waiting:
-                    if not await claim.enter(self._value) and not await claim.wait(deadline_s):
+                with cancel_scope:
+                    if not await claim.enqueue(self._value) and not await claim.wait(deadline_s):
                         raise TimeoutError
                 return claim
             except SessionEnded:
                 session.remove_claim(claim.key)
-                continue  # with a new claim, at the end of the line
+                continue  # rejoin at the back of the queue with a new claim
             except BaseException as error:
-                # A claim that was refused is not there, and its deletion would be refused again and again.
+                # A rejected claim was never written, and attempts to delete it could be rejected forever.
                 if claim.token or not isinstance(error, Refused):
-                    session.run(claim.leave())
+                    session.spawn(claim.withdraw())
                 else:
                     session.remove_claim(claim.key)
                 raise
             finally:
-                forget()
+                unsubscribe()
 
     def _new_claim(self, session: Session, name: bytes) -> Claim:
-        """No claim ever had this `name`."""
-        key = self._line + self._mark + name
-        return Claim(self._core.etcd, session, key, self._line + self._rivals, self._capacity)
+        """Create a claim for `name`, which has never been used before."""
+        key = self._prefix + self._claim_tag + name
+        return Claim(self._context.etcd, session, key, self._prefix + self._conflict_tag, self._capacity)
 
     async def release(self) -> None:
-        """Let the next one have it.  Raises LockLost where it was lost, RuntimeError where it is not acquired.
+        """Release the lock, so that the next waiter can acquire it.
 
-        A `with` block may do this early, unless others use the same object: its end would release what they hold then.
+        A `with` block may call this to release early, unless the object is shared. In that case, the end of the block
+        would release another user's acquisition.
+
+        Raises:
+            LockLost: The lock had already been lost.
+            RuntimeError: The lock is not acquired.
         """
         if self._claim is None:
-            raise RuntimeError(f"{self._what} is not acquired")
-        if not await self._leave():
+            raise RuntimeError(f"{self._description} is not acquired")
+        if not await self._release_claim():
             raise self.lost_error()
 
-    async def _leave(self) -> bool:
+    async def _release_claim(self) -> bool:
         """Release the claim, and return whether it was held until now."""
         claim, was_held = self._claim, self.held
         assert claim is not None
-        await asyncio.wait([self._start_release(claim)], timeout=RELEASE_LIMIT_S)
+        await asyncio.wait([self._start_release(claim)], timeout=RELEASE_TIMEOUT_S)
         return was_held and not claim.is_lost
 
     def _start_release(self, claim: Claim) -> asyncio.Task[None]:
@@ -204,8 +241,8 @@ class AsyncBaseLock:
         for cancel in self._subscriptions:
             cancel()
         self._subscriptions = []
-        self._turn.release()
-        return claim.session.run(claim.leave())
+        self._local_lock.release()
+        return claim.session.spawn(claim.withdraw())
 
     def make_releaser(self, before: Callable[[], object] = lambda: None) -> Release:
         """Return a function that calls `before` and releases the current claim, unless that was released meanwhile."""
@@ -218,129 +255,183 @@ class AsyncBaseLock:
 
         return release
 
-    # --- losing it ---------------------------------------------------------------------------
+    # --- loss ------------------------------------------------------------------------------------------
 
     def lost_error(self) -> LockLost:
-        return self.lost_error_type(f"{self._what} was lost: another client may have it now")
+        """Return the exception that reports the loss of this lock."""
+        return self.lost_error_type(f"{self._description} was lost: another client may hold it now")
 
-    def _lose(self, claim: Claim) -> None:
+    def _on_claim_lost(self, claim: Claim) -> None:
         if claim.is_lost:
             return  # a revoked lease both ends the session and deletes the key
         claim.is_lost = True
-        self._core.observer.lost()
-        self.in_block()
+        self._context.observer.record_loss()
+        self.interrupt_block()
         for callback in self._callbacks:
             asyncio.get_running_loop().call_soon(callback)
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        self._block.__enter__()
+        self._cancel_scope.__enter__()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            self._block.__exit__(kind, error, where)
+            self._cancel_scope.__exit__(exc_type, error, traceback)
         finally:
-            await self.end_block(failed=kind is not None)
+            await self.end_block(failed=exc_type is not None)
 
     async def end_block(self, *, failed: bool) -> None:
-        """Release it, if the block has not.  Raises LockLost, unless the block `failed` with an error of its own."""
-        if self._claim is not None and not await self._leave() and not failed:
+        """Release the lock at the end of a `with` block, unless the block has already released it.
+
+        Raises:
+            LockLost: The lock was lost. This is not raised if the block `failed`, so that its own exception propagates.
+        """
+        if self._claim is not None and not await self._release_claim() and not failed:
             raise self.lost_error()
 
-    # --- who else ----------------------------------------------------------------------------
+    # --- other clients ---------------------------------------------------------------------------------
 
     async def holders(self) -> list[Contender]:
-        """Who has it now.  Raises Refused, OutcomeUnknown."""
-        return (await self._places())[0]
+        """Return the clients that currently hold the lock.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        return (await self._read_contenders())[0]
 
     async def waiters(self) -> list[Contender]:
-        """Who waits for it, the next one first.  Raises Refused, OutcomeUnknown."""
-        return (await self._places())[1]
+        """Return the clients that are waiting for the lock, in the order in which they will acquire it.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        return (await self._read_contenders())[1]
 
     async def force_release(self, token: int) -> bool:
-        """Take it away from the holder that has this fencing token, whichever client that is.
+        """Take the lock away from the holder that has a given fencing token, whichever client that is.
 
-        The holder is notified as if its session had ended, but keeps its other locks.  The next waiter acquires it
-        without waiting for the holder to stop.  A holder that uses etcd's own recipe loses its whole lease, because it
+        The holder is notified as if its session had ended, but keeps its other locks. The next waiter acquires the lock
+        without waiting for the holder to stop. A holder that uses etcd's own recipe loses its whole lease, because it
         would not notice anything else.
 
         Args:
             token: The `token` of an entry of `holders()`.
 
         Returns:
-            False if no current holder has this token.  Nothing is changed then.
+            Whether the lock was released. If no current holder has this token, nothing is changed.
 
         Raises:
-            Unavailable: The cluster did not answer, and nothing was changed.
-            OutcomeUnknown: The response was lost.  Calling this again with the same token is safe.
+            Unavailable: The cluster did not respond, and nothing was changed.
+            OutcomeUnknown: The response was lost. Calling this again with the same token is safe.
         """
-        answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, with_values=True))
-        claim = next((claim for claim in self._divide(answer.kvs)[0] if claim.create_revision == token), None)
-        return claim is not None and await revoke_claim(self._core.etcd, claim)
+        response = await self._context.etcd.read(
+            self._context.etcd.range, range_oldest_first(self._prefix, with_values=True)
+        )
+        claim = next((claim for claim in self._split_holders(response.kvs)[0] if claim.create_revision == token), None)
+        return claim is not None and await revoke_claim(self._context.etcd, claim)
 
-    async def _places(self) -> tuple[list[Contender], list[Contender]]:
-        answer = await self._core.etcd.read(self._core.etcd.range, oldest_first(self._line, with_values=True))
-        holders, waiting = self._divide(answer.kvs)
-        return [place_of(claim) for claim in holders], [place_of(claim) for claim in waiting]
+    async def _read_contenders(self) -> tuple[list[Contender], list[Contender]]:
+        response = await self._context.etcd.read(
+            self._context.etcd.range, range_oldest_first(self._prefix, with_values=True)
+        )
+        holders, waiters = self._split_holders(response.kvs)
+        return [_to_contender(claim) for claim in holders], [_to_contender(claim) for claim in waiters]
 
-    def _divide(self, line: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
-        """Of a line, oldest first, those who have what they want, and those who wait."""
-        return line[: self._capacity], line[self._capacity :]
+    def _split_holders(self, queue: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
+        """Split the claims, which are ordered oldest first, into holders and waiters."""
+        return queue[: self._capacity], queue[self._capacity :]
 
 
-def place_of(claim: KeyValue) -> Contender:
-    return Contender(claim.create_revision, key_text(claim.value))
+def _to_contender(claim: KeyValue) -> Contender:
+    return Contender(claim.create_revision, decode_key(claim.value))
 
 
 H = TypeVar("H", bound=AsyncBaseLock)
 
 
-class BaseLock(Face[H]):
-    """The blocking face.
+class BaseLock(SyncWrapper[H]):
+    """Base class of the blocking locks, permits and elections, which are acquired through a wait queue.
 
-    If it is lost in a `with` block, `held` says so at once.  The call that the block waits for raises LockLost, and so
-    do its further calls and its end.
+    If the lock is lost inside a `with` block, `held` becomes false immediately. The client call that the block is
+    waiting for raises `LockLost`, as do its later client calls and the end of the block. Other code in the block is not
+    interrupted.
     """
 
-    holders = waits(AsyncBaseLock.holders)
-    waiters = waits(AsyncBaseLock.waiters)
-    force_release = waits(AsyncBaseLock.force_release)
+    holders = blocking(AsyncBaseLock.holders)
+    waiters = blocking(AsyncBaseLock.waiters)
+    force_release = blocking(AsyncBaseLock.force_release)
 
     @property
     def held(self) -> bool:
-        """As `AsyncBaseLock.held`.  False in a child process: it is the parent's."""
-        return self._portal.is_own and self._core.held
+        """Whether this client holds the lock and its lease is guaranteed not to have expired, by the local clock.
+
+        This is false in a forked child, because the lock stays with the parent.
+        """
+        return self._portal.is_current_process and self._wrapped.held
 
     @property
     def remaining(self) -> float:
-        """As `AsyncBaseLock.remaining`.  0 in a child process."""
-        return self._core.remaining if self._portal.is_own else 0.0
+        """Seconds for which the lease stays valid even if no server responds again.
+
+        This is 0 if the lock is not held, and in a forked child.
+        """
+        return self._wrapped.remaining if self._portal.is_current_process else 0.0
 
     @property
     def token(self) -> int:
-        """As `AsyncBaseLock.token`."""
-        return self._core.token
+        """The fencing token, which increases in the order in which clients joined the wait queue.
 
-    lock_key = calls(AsyncBaseLock.lock_key)
-    lost_error = calls(AsyncBaseLock.lost_error)
+        Raises:
+            RuntimeError: The lock is not acquired.
+        """
+        return self._wrapped.token
+
+    lock_key = passthrough(AsyncBaseLock.lock_key)
+    lost_error = passthrough(AsyncBaseLock.lost_error)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """As `AsyncBaseLock.on_lost`."""
-        self._core.on_lost(callback)
+        """Register a callback that runs whenever the lock is lost.
+
+        Args:
+            callback: Called without arguments in the client's background thread. It must not block or call the client.
+
+        Raises:
+            TypeError: `callback` is a coroutine function.
+        """
+        self._wrapped.on_lost(callback)
 
     def acquire(self, timeout: float | None = None) -> int:
-        """As `AsyncBaseLock.acquire`.  If a signal handler raises during the call, nothing stays acquired."""
-        portal, core = self.portal, self._core
-        return Handoff(portal).run(partial(core.acquire, timeout), lambda _: core.make_releaser())
+        """Block until the lock is acquired. If a signal handler raises during the call, nothing stays acquired.
+
+        Args:
+            timeout: Seconds to wait; 0 tries once. `None` uses the timeout with which the lock was created.
+
+        Returns:
+            The fencing token.
+
+        Raises:
+            NotAcquired: The cluster confirmed that other clients still held the lock after the timeout.
+            Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
+        """
+        portal, lock = self.portal, self._wrapped
+        return Handoff(portal).run(partial(lock.acquire, timeout), lambda _: lock.make_releaser())
 
     def release(self) -> None:
-        """As `AsyncBaseLock.release`."""
-        portal, release = self.portal, self._core.make_releaser()
+        """Release the lock, so that the next waiter can acquire it.
+
+        A `with` block may call this to release early, unless the object is shared. In that case, the end of the block
+        would release another user's acquisition.
+
+        Raises:
+            LockLost: The lock had already been lost.
+            RuntimeError: The lock is not acquired.
+        """
+        portal, release = self.portal, self._wrapped.make_releaser()
         try:
-            portal.finish(self._core.release())
+            portal.run_cleanup(self._wrapped.release())
         except BaseException:
             portal.call_soon(release)  # a signal handler may have raised before the call was submitted
             raise
@@ -348,27 +439,29 @@ class BaseLock(Face[H]):
     def __enter__(self) -> Self:
         return self.enter_block(current_statement(self))
 
-    def enter_block(self, statement: Statement | None) -> Self:
-        """Acquire it for a `with` statement.  It is released when that ends, even if `__exit__` is interrupted."""
-        portal, core = self.portal, self._core
+    def enter_block(self, statement: WithStatement | None) -> Self:
+        """Acquire the lock for a `with` statement. It is released when that ends, even if `__exit__` is interrupted."""
+        portal, lock = self.portal, self._wrapped
 
-        def guard(_: int) -> None:
-            core.in_block = portal.guard(core)
+        def add_guard(_: int) -> None:
+            lock.interrupt_block = portal.add_guard(lock)
 
-        Handoff(portal, statement).run(core.acquire, lambda _: core.make_releaser(partial(portal.release, core)), guard)
+        Handoff(portal, statement).run(
+            lock.acquire, lambda _: lock.make_releaser(partial(portal.remove_guard, lock)), add_guard
+        )
         return self
 
     @tracked_exit
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         portal = self.portal
-        release = self._core.make_releaser(partial(portal.release, self._core))
+        release = self._wrapped.make_releaser(partial(portal.remove_guard, self._wrapped))
         try:
-            portal.release(self._core)
-            portal.finish(self._core.end_block(failed=kind is not None))
-        except ClientClosed:  # which has released it
-            if kind is None:
+            portal.remove_guard(self._wrapped)
+            portal.run_cleanup(self._wrapped.end_block(failed=exc_type is not None))
+        except ClientClosed:  # closing the client has released the lock
+            if exc_type is None:
                 raise
         except BaseException:
             portal.call_soon(release)  # `ExitStack` calls this method without a statement that could be supervised

@@ -1,19 +1,20 @@
-"""How often something may happen: so many times in so many seconds, for all clients together.
+"""A distributed sliding-window rate limiter, whose limit applies to all clients together.
 
-    if not client.limiter(f"login:{user}", limit=5, per=60).hit():
-        raise TooManyRequests
+Guarantees:
 
-Promises:
-- Never more than `limit` hits in any `per` seconds, however many clients ask at once and although answers get lost.
-  A hit is forgotten up to five percent late.
-- A refusal that a client can tell from what it saw in the last two seconds costs the cluster nothing.  So an attack
-  does not reach it, and whoever deletes the key sets the name free.
-- Each name and window has its own count in one small key, `quorate/limits/NAME/PER`, which expires when it is unused.
-  So "5 per second" and "100 per hour" can use the same name.  Limiters that differ only in `limit` share a count.
+- At most `limit` hits are accepted in any `per` seconds, even with concurrent clients and lost responses. A hit may be
+  counted for up to five percent longer than `per`.
+- If a state that the client saw in the last two seconds already implies a rejection, the client rejects the hit
+  locally. An attack therefore does not reach the cluster, and deleting the key still resets the limit within two
+  seconds.
+- Each combination of name and window has its own count in one small key, `quorate/limits/NAME/PER`, which expires when
+  it is unused. So "5 per second" and "100 per hour" can use the same name. Limiters that differ only in `limit` share a
+  count.
 
-**Clocks.**  Clients tell the age of a hit by their wall clocks, which should agree to a small part of `per`.  One that
-is ahead forgets hits too early, by as much as it is ahead, and its own hits count longer for the others.  One that is
-behind refuses too long.  However wrong a clock is, `2 * per` seconds without an accepted hit make a name free again.
+**Clocks.** Clients compute the age of a hit from their wall clocks, which should agree to within a small fraction of
+`per`. A client whose clock is ahead expires hits early by that amount, and its own hits count longer for other clients.
+A client whose clock is behind rejects for too long. Regardless of clock errors, the key's lease resets the count after
+about `2 * per` seconds without an accepted hit.
 """
 
 from __future__ import annotations
@@ -25,126 +26,167 @@ from dataclasses import dataclass
 from math import ceil, inf
 from typing import Final
 
-from quorate.client.concurrency.sync_wrapper import Face, waits
-from quorate.client.recipes.wait_queue import line_of
-from quorate.client.shared.cas_loop import Cell
-from quorate.client.shared.context import SESSION_TTL_S, Core
-from quorate.client.shared.exactly_once import Commit, SessionEnded
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.shared.cas_loop import CasLoop
+from quorate.client.shared.context import SESSION_TTL_S, ClientContext
+from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.errors import OutcomeUnknown
 from quorate.wire.etcd.messages import Compare, LeaseGrantRequest, PutRequest, RequestOp
 
-SLICES: Final = 20
-"""Hits are counted by slices of `per`, and forgotten by slices."""
-LEASE_RESERVE_S: Final = 5
-BELIEF_S: Final = 2.0
-"""So long a client refuses without asking the cluster: somebody may have deleted the key meanwhile."""
+BUCKETS_PER_WINDOW: Final = 20
+"""The window is divided into this many buckets. The hits in one bucket expire together."""
+LEASE_MARGIN_S: Final = 5
+CACHE_TTL_S: Final = 2.0
+"""How long a client rejects hits from its cached state. It is limited because the key may have been deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class RateLimitResult:
-    """True where it was accepted."""
+    """The result of a hit on a rate limiter. It is truthy if the hit was accepted.
+
+    Attributes:
+        accepted: Whether the hit was within the limit.
+    """
 
     accepted: bool
     remaining: int
-    """How many more would be accepted now."""
+    """How many more hits would be accepted now."""
     retry_after: float
-    """Seconds until the next one can be accepted; 0 where that is now."""
+    """Seconds until the next hit can be accepted, or 0 if that is possible now."""
 
     def __bool__(self) -> bool:
         return self.accepted
 
 
-class _Expiry:
-    """Leases that nobody keeps alive.  All keys that a client writes within `per` seconds share one."""
+class _ExpiryLeases:
+    """Provides the leases that expire unused limiter keys. They are never renewed.
 
-    def __init__(self, core: Core, per: bytes) -> None:
-        self._core = core
-        self._per_s = int(per)
+    All keys that a client writes within one window share a lease.
+    """
+
+    def __init__(self, context: ClientContext, window: bytes) -> None:
+        self._context = context
+        self._window_s = int(window)
         self._lease = 0
         self._use_until_s = 0.0
 
-    async def lease(self) -> int:
-        """It lasts for `per` seconds at least."""
+    async def get_lease(self) -> int:
+        """Return a lease that lasts for at least one more window."""
         now_s = asyncio.get_running_loop().time()
         if not self._lease or now_s >= self._use_until_s:
-            request = LeaseGrantRequest(TTL=2 * self._per_s + LEASE_RESERVE_S)
-            self._lease = (await self._core.etcd.lease_grant(request)).ID
-            self._use_until_s = now_s + self._per_s
+            request = LeaseGrantRequest(TTL=2 * self._window_s + LEASE_MARGIN_S)
+            self._lease = (await self._context.etcd.lease_grant(request)).ID
+            self._use_until_s = now_s + self._window_s
         return self._lease
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         self._lease = 0
 
 
-class _Hits(Cell):
-    """It disappears when it was not written for a while."""
+class _HitCounts(CasLoop):
+    """The key that stores a limiter's hit counts. It expires if it is not written for a while."""
 
-    per_s = 1
-    """For so long at least it must stay."""
+    window_s = 1
+    """The minimum time for which the key must survive after a write."""
 
-    async def commit(self, puts: Sequence[PutRequest], condition: Compare, otherwise: RequestOp) -> Commit:
-        expiry = self.core.shared(_Expiry, b"%d" % self.per_s)
-        until_s = asyncio.get_running_loop().time() + self.core.settings.timeout_s
+    async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
+        leases = self.context.get_shared(_ExpiryLeases, b"%d" % self.window_s)
+        deadline_s = asyncio.get_running_loop().time() + self.context.settings.timeout_s
         while True:
-            session = await self.core.sessions.live(SESSION_TTL_S)
-            lease = await expiry.lease()
+            session = await self.context.sessions.get_shared(SESSION_TTL_S)
+            lease = await leases.get_lease()
             changes = [RequestOp(request_put=put.replaced(lease=lease)) for put in puts]
             try:
-                return await session.once.commit(changes, [condition], [otherwise], until_s)
+                return await session.exactly_once.commit(changes, [condition], [on_failure], deadline_s)
             except SessionEnded as error:
-                # It may also be the other lease that the server does not know.
-                expiry.forget()
+                # The missing lease may be the expiry lease instead of the session's.
+                leases.invalidate()
                 if isinstance(error.__cause__, OutcomeUnknown):
                     raise error.__cause__ from None
 
 
 class AsyncLimiter:
-    """Made by `client.limiter`."""
+    """A sliding-window rate limiter that is shared by all clients of a cluster, for asyncio code.
 
-    def __init__(self, core: Core, name: str, limit: int, per: float) -> None:
+    Create it with `AsyncClient.limiter`. See `quorate.client.recipes.rate_limiter` for the guarantees.
+
+    Example:
+        ```python
+        if not await client.limiter(f"login:{user}", limit=5, per=60).hit():
+            raise TooManyRequests
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str, limit: int, per: float) -> None:
         if limit < 1 or not 0 < per < inf:
             raise ValueError(f"limiter {name!r}: expected a limit of at least 1, and more than 0 seconds")
-        self._core = core
-        self._key = line_of("limits", name) + repr(float(per)).removesuffix(".0").encode()
+        self._context = context
+        self._key = recipe_prefix("limits", name) + repr(float(per)).removesuffix(".0").encode()
         self._limit = limit
-        self._per_s = per
+        self._window_s = per
 
     async def hit(self) -> RateLimitResult:
-        """Count one more, unless that is too many.  Raises Refused, OutcomeUnknown."""
-        hits = self._core.shared(_Hits, self._key)
-        hits.per_s = ceil(self._per_s)
-        _, seen = self._count(hits.value)
-        # What others did since can only have made it more.  But a hit from the future may have disappeared.
-        is_fresh = asyncio.get_running_loop().time() < hits.seen_s + BELIEF_S
-        is_certain = not seen and is_fresh and seen.retry_after <= self._per_s * (1 + 1 / SLICES)
-        return seen if is_certain else await hits.change(self._count)
+        """Record one hit if the limit allows it. A rejected hit is not counted.
 
-    def _count(self, value: bytes) -> tuple[bytes, RateLimitResult]:
-        """The value is a list of [end of a slice in seconds since 1970, hits in it], oldest first."""
-        now_s = self._core.settings.wall_clock()
-        slices = [(end_s, hits) for end_s, hits in json.loads(value or b"[]") if end_s + self._per_s > now_s]
-        left = self._limit - sum(hits for _, hits in slices)
-        if left <= 0:
-            return value, RateLimitResult(False, 0, self._wait_s(slices, left) - now_s)
-        length_s = self._per_s / SLICES
-        end_s = ceil(now_s / length_s) * length_s
-        if slices and slices[-1][0] >= end_s:
-            slices[-1] = (slices[-1][0], slices[-1][1] + 1)
+        Returns:
+            A result that is truthy if the hit was accepted.
+
+        Raises:
+            Refused: The cluster could not process the hit, so it was not counted.
+            OutcomeUnknown: No response arrived in time, so the hit may have been counted.
+        """
+        hits = self._context.get_shared(_HitCounts, self._key)
+        hits.window_s = ceil(self._window_s)
+        _, cached_result = self._record_hit(hits.value)
+        # Other clients can only have added hits, so a cached rejection is still valid. The exception is a hit with a
+        # future timestamp, whose key may have expired.
+        is_fresh = asyncio.get_running_loop().time() < hits.refreshed_at_s + CACHE_TTL_S
+        can_reject_locally = (
+            not cached_result
+            and is_fresh
+            and cached_result.retry_after <= self._window_s * (1 + 1 / BUCKETS_PER_WINDOW)
+        )
+        return cached_result if can_reject_locally else await hits.apply(self._record_hit)
+
+    def _record_hit(self, value: bytes) -> tuple[bytes, RateLimitResult]:
+        """Return the new stored value and the result of one hit.
+
+        The value is a JSON list of `[bucket end in Unix seconds, hits]` pairs, oldest first.
+        """
+        now_s = self._context.settings.wall_clock()
+        buckets = [(end_s, hits) for end_s, hits in json.loads(value or b"[]") if end_s + self._window_s > now_s]
+        remaining = self._limit - sum(hits for _, hits in buckets)
+        if remaining <= 0:
+            return value, RateLimitResult(False, 0, self._next_allowed_s(buckets, remaining) - now_s)
+        bucket_s = self._window_s / BUCKETS_PER_WINDOW
+        end_s = ceil(now_s / bucket_s) * bucket_s
+        if buckets and buckets[-1][0] >= end_s:
+            buckets[-1] = (buckets[-1][0], buckets[-1][1] + 1)
         else:
-            slices.append((end_s, 1))
-        retry_after_s = 0.0 if left > 1 else slices[0][0] + self._per_s - now_s
-        return json.dumps(slices, separators=(",", ":")).encode(), RateLimitResult(True, left - 1, retry_after_s)
+            buckets.append((end_s, 1))
+        retry_after_s = 0.0 if remaining > 1 else buckets[0][0] + self._window_s - now_s
+        return json.dumps(buckets, separators=(",", ":")).encode(), RateLimitResult(True, remaining - 1, retry_after_s)
 
-    def _wait_s(self, slices: Sequence[tuple[float, int]], left: int) -> float:
-        """When enough old hits are forgotten for one more, in seconds since 1970."""
-        for end_s, hits in slices:
-            left += hits
-            if left > 0:
-                return end_s + self._per_s
+    def _next_allowed_s(self, buckets: Sequence[tuple[float, int]], remaining: int) -> float:
+        """Return the Unix time at which enough hits have expired to accept another one."""
+        for end_s, hits in buckets:
+            remaining += hits
+            if remaining > 0:
+                return end_s + self._window_s
         raise AssertionError("a limit is at least 1")
 
 
-class Limiter(Face[AsyncLimiter]):
-    """Made by `client.limiter`."""
+class Limiter(SyncWrapper[AsyncLimiter]):
+    """A sliding-window rate limiter that is shared by all clients of a cluster, for blocking code.
 
-    hit = waits(AsyncLimiter.hit)
+    Create it with `Client.limiter`. See `quorate.client.recipes.rate_limiter` for the guarantees.
+
+    Example:
+        ```python
+        if not client.limiter(f"login:{user}", limit=5, per=60).hit():
+            raise TooManyRequests
+        ```
+    """
+
+    hit = blocking(AsyncLimiter.hit)

@@ -1,19 +1,14 @@
-"""A lock that many may hold to read, or one to write.
+"""A fair distributed read-write lock, which admits either many readers or one writer.
 
-    table = client.rwlock("table")
-    with table.read():
-        look_at_it()
-    with table.write() as lock:
-        change_it(token=lock.token)
+Guarantees:
 
-Promises:
-- While a client holds it for writing, no other holds it, as far as the servers know.
-- It is granted in the order in which clients asked.  Who wants to read waits for all who wanted to write before, so
-  neither readers nor writers starve.
-- A client whose session cannot be renewed says that its lock is lost (`held`, LockLost) before another one can get it.
-- `token` grows from writer to writer, and is greater for whoever comes later.
+- From the cluster's point of view, no other client holds the lock while a writer holds it.
+- The lock is granted in FIFO order. A reader waits for all earlier writers, so neither readers nor writers starve.
+- A client that cannot renew its session reports the loss, through `held` and `LockLost`, before a conflicting client
+  can acquire the lock.
+- The fencing `token` increases in request order, and therefore from one writer to the next.
 
-Not promised: a way from reading to writing.  Who holds it for reading and waits to write waits for itself.
+Upgrading is not supported: a client that holds a read lock and waits for the write lock deadlocks.
 """
 
 from __future__ import annotations
@@ -21,52 +16,84 @@ from __future__ import annotations
 from itertools import takewhile
 from typing import Final
 
-from quorate.client.concurrency.sync_wrapper import Face, makes
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, wrapping
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
-from quorate.client.recipes.wait_queue import line_of
-from quorate.client.shared.context import Core
+from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.shared.context import ClientContext
 from quorate.wire.etcd.messages import KeyValue
 
-READ: Final = b"read."
-WRITE: Final = b"write."
+READ_TAG: Final = b"read."
+WRITE_TAG: Final = b"write."
 
 
 class AsyncRWLockHandle(AsyncBaseLock):
-    """One side of a read-write lock, made by its `read` or `write`."""
+    """The read or write side of an `AsyncReadWriteLock`, which is acquired and released like a lock."""
 
-    def _divide(self, line: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
-        readers = list(takewhile(lambda claim: claim.key.startswith(self._line + READ), line))
-        return readers or line[:1], line[len(readers) or 1 :]
+    def _split_holders(self, queue: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
+        readers = list(takewhile(lambda claim: claim.key.startswith(self._prefix + READ_TAG), queue))
+        return readers or queue[:1], queue[len(readers) or 1 :]
 
 
 class RWLockHandle(BaseLock[AsyncRWLockHandle]):
-    """One side of a read-write lock, made by its `read` or `write`."""
+    """The read or write side of a `ReadWriteLock`, which is acquired and released like a lock."""
 
 
 class AsyncReadWriteLock:
-    """Made by `client.rwlock`."""
+    """A fair distributed lock for many readers or one writer, for asyncio code.
 
-    def __init__(self, core: Core, name: str, ttl: float, timeout: float | None) -> None:
-        self._core = core
+    Create it with `AsyncClient.rwlock`. See `quorate.client.recipes.rwlock` for the guarantees.
+
+    Example:
+        ```python
+        table = client.rwlock("table")
+        async with table.read():
+            await query()
+        async with table.write() as lock:
+            await update(token=lock.token)
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str, ttl: float, timeout: float | None) -> None:
+        self._context = context
         self._name = name
         self._ttl_s = ttl
         self._timeout_s = timeout
 
     def read(self) -> AsyncRWLockHandle:
-        """To be held by any number of readers at a time, each with an object of its own."""
-        return self._side("reading", READ, rivals=WRITE)
+        """Return a new, unacquired handle for shared access. Each concurrent reader needs its own handle."""
+        return self._new_handle("reading", READ_TAG, conflict_tag=WRITE_TAG)
 
     def write(self) -> AsyncRWLockHandle:
-        """To be held by one writer, and no reader."""
-        return self._side("writing", WRITE, rivals=b"")
+        """Return a new, unacquired handle for exclusive access."""
+        return self._new_handle("writing", WRITE_TAG, conflict_tag=b"")
 
-    def _side(self, purpose: str, mark: bytes, rivals: bytes) -> AsyncRWLockHandle:
-        what, line = f"lock {self._name!r} for {purpose}", line_of("rwlocks", self._name)
-        return AsyncRWLockHandle(self._core, what, line, self._ttl_s, self._timeout_s, mark=mark, rivals=rivals)
+    def _new_handle(self, purpose: str, claim_tag: bytes, conflict_tag: bytes) -> AsyncRWLockHandle:
+        description, prefix = f"lock {self._name!r} for {purpose}", recipe_prefix("rwlocks", self._name)
+        return AsyncRWLockHandle(
+            self._context,
+            description,
+            prefix,
+            self._ttl_s,
+            self._timeout_s,
+            claim_tag=claim_tag,
+            conflict_tag=conflict_tag,
+        )
 
 
-class ReadWriteLock(Face[AsyncReadWriteLock]):
-    """Made by `client.rwlock`."""
+class ReadWriteLock(SyncWrapper[AsyncReadWriteLock]):
+    """A fair distributed lock for many readers or one writer, for blocking code.
 
-    read = makes(RWLockHandle, AsyncReadWriteLock.read)
-    write = makes(RWLockHandle, AsyncReadWriteLock.write)
+    Create it with `Client.rwlock`. See `quorate.client.recipes.rwlock` for the guarantees.
+
+    Example:
+        ```python
+        table = client.rwlock("table")
+        with table.read():
+            query()
+        with table.write() as lock:
+            update(token=lock.token)
+        ```
+    """
+
+    read = wrapping(RWLockHandle, AsyncReadWriteLock.read)
+    write = wrapping(RWLockHandle, AsyncReadWriteLock.write)

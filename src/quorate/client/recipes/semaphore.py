@@ -1,16 +1,15 @@
-"""Permits for at most so many at a time.
+"""A fair distributed semaphore, which limits the number of concurrent holders.
 
-    with client.semaphore("gpu", limit=3, timeout=60):
-        train()
+Guarantees:
 
-Promises:
-- A client gets a permit once fewer than `limit` others are before it, in the order in which they asked.
-- A client whose session cannot be renewed says that its permit is lost (`held`, LockLost) before another can get it.
-- `token` is greater for whoever comes later.
-- Clients may disagree on the limit: each goes by its own.  So never more than the highest limit are inside, and a new
-  limit can be rolled out client by client.
+- A client gets a permit once fewer than `limit` earlier clients hold or wait for one.
+- A client that cannot renew its session reports the loss, through `held` and `LockLost`, before another client can get
+  its permit.
+- The fencing `token` increases in request order.
+- Each client applies its own `limit`. The number of holders never exceeds the highest limit in use, so a new limit can
+  be rolled out one client at a time.
 
-Not promised: that a process which stands still notices the loss of its permit before it goes on.
+Not guaranteed: a paused process may continue before it notices that it has lost its permit.
 """
 
 from __future__ import annotations
@@ -21,112 +20,145 @@ from types import TracebackType
 from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
-from quorate.client.concurrency.handoff import Statement, current_statement, tracked_exit
+from quorate.client.concurrency.handoff import WithStatement, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
-from quorate.client.concurrency.sync_wrapper import Face, makes, waits
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
-from quorate.client.recipes.wait_queue import Contender, line_of
-from quorate.client.shared.context import Core
+from quorate.client.recipes.wait_queue import Contender, recipe_prefix
+from quorate.client.shared.context import ClientContext
 
 
 class AsyncPermit(AsyncBaseLock):
-    """Made by a semaphore."""
+    """One permit of an `AsyncSemaphore`, which is acquired and released like a lock."""
 
 
 class Permit(BaseLock[AsyncPermit]):
-    """Made by a semaphore."""
+    """One permit of a `Semaphore`, which is acquired and released like a lock."""
 
 
 H = TypeVar("H", AsyncPermit, Permit)
 
 
-class _Blocks(Generic[H]):
-    """The permits of `with` blocks, by the task or thread that is in them."""
+class _PermitStacks(Generic[H]):
+    """Tracks the permits of open `with` blocks, in one stack for each task or thread."""
 
     def __init__(self) -> None:
         self._permits: dict[object, list[H]] = {}
-        self._changing = threading.Lock()
+        self._lock = threading.Lock()
 
-    def add(self, who: object, permit: H) -> H:
-        with self._changing:
-            self._permits.setdefault(who, []).append(permit)
+    def push(self, owner: object, permit: H) -> H:
+        with self._lock:
+            self._permits.setdefault(owner, []).append(permit)
         return permit
 
-    def take(self, who: object) -> H:
-        with self._changing:
-            if who not in self._permits:
-                # A generator may end its block in another task or thread.  Only the number of permits counts then.
-                who = next(reversed(self._permits))
-            permit = self._permits[who].pop()
-            if not self._permits[who]:
-                del self._permits[who]
+    def pop(self, owner: object) -> H:
+        with self._lock:
+            if owner not in self._permits:
+                # A generator may end its block in another task or thread. Only the number of permits matters in that
+                # case.
+                owner = next(reversed(self._permits))
+            permit = self._permits[owner].pop()
+            if not self._permits[owner]:
+                del self._permits[owner]
             return permit
 
 
 class AsyncSemaphore:
-    """Made by `client.semaphore`.  Each `async with` block holds a permit of its own, so tasks may share this."""
+    """A fair distributed counting semaphore, for asyncio code.
 
-    def __init__(self, core: Core, name: str, limit: int, ttl: float, timeout: float | None) -> None:
+    Create it with `AsyncClient.semaphore`. Each `async with` block holds its own permit, so tasks can share one object.
+    See `quorate.client.recipes.semaphore` for the guarantees.
+
+    Example:
+        ```python
+        async with client.semaphore("gpu", limit=3, timeout=60):
+            await train()
+        ```
+    """
+
+    def __init__(self, context: ClientContext, name: str, limit: int, ttl: float, timeout: float | None) -> None:
         if limit < 1:
             raise ValueError(f"semaphore {name!r}: expected a limit of at least 1, not {limit}")
-        self._core = core
+        self._context = context
         self._name = name
         self._limit = limit
         self._ttl_s = ttl
         self._timeout_s = timeout
-        self._blocks: _Blocks[AsyncPermit] = _Blocks()
+        self._permit_stacks: _PermitStacks[AsyncPermit] = _PermitStacks()
 
     def permit(self) -> AsyncPermit:
-        """A further permit, not acquired yet."""
-        what, line = f"a permit of semaphore {self._name!r}", line_of("semaphores", self._name)
-        return AsyncPermit(self._core, what, line, self._ttl_s, self._timeout_s, capacity=self._limit)
+        """Return a new, unacquired permit, for use with `acquire` and `release` or as a context manager."""
+        description, prefix = f"a permit of semaphore {self._name!r}", recipe_prefix("semaphores", self._name)
+        return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=self._limit)
 
     async def holders(self) -> list[Contender]:
-        """Who has a permit now, by this client's limit.  Raises Refused, OutcomeUnknown."""
+        """Return the clients that currently hold a permit, according to this client's `limit`.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
         return await self.permit().holders()
 
     async def waiters(self) -> list[Contender]:
-        """Who waits for one, the next one first.  Raises Refused, OutcomeUnknown."""
+        """Return the clients that are waiting for a permit, in the order in which they will get one.
+
+        Raises:
+            Unavailable: The cluster did not respond within the timeout.
+        """
         return await self.permit().waiters()
 
     async def __aenter__(self) -> AsyncPermit:
-        return self._blocks.add(asyncio.current_task(), await self.permit().__aenter__())
+        return self._permit_stacks.push(asyncio.current_task(), await self.permit().__aenter__())
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._blocks.take(asyncio.current_task()).__aexit__(kind, error, where)
+        await self._permit_stacks.pop(asyncio.current_task()).__aexit__(exc_type, error, traceback)
 
 
-class Semaphore(Face[AsyncSemaphore]):
-    """Made by `client.semaphore`.  Each `with` block holds a permit of its own, so threads may share this."""
+class Semaphore(SyncWrapper[AsyncSemaphore]):
+    """A fair distributed counting semaphore, for blocking code.
 
-    permit = makes(Permit, AsyncSemaphore.permit)
-    holders = waits(AsyncSemaphore.holders)
-    waiters = waits(AsyncSemaphore.waiters)
+    Create it with `Client.semaphore`. Each `with` block holds its own permit, so threads can share one object. See
+    `quorate.client.recipes.semaphore` for the guarantees.
 
-    def __init__(self, core: AsyncSemaphore, portal: Portal) -> None:
-        super().__init__(core, portal)
-        self._statements: WeakKeyDictionary[Statement, Permit] = WeakKeyDictionary()
+    Example:
+        ```python
+        with client.semaphore("gpu", limit=3, timeout=60):
+            train()
+        ```
+    """
+
+    permit = wrapping(Permit, AsyncSemaphore.permit)
+    holders = blocking(AsyncSemaphore.holders)
+    waiters = blocking(AsyncSemaphore.waiters)
+
+    def __init__(self, wrapped: AsyncSemaphore, portal: Portal) -> None:
+        super().__init__(wrapped, portal)
+        self._permits_by_statement: WeakKeyDictionary[WithStatement, Permit] = WeakKeyDictionary()
         """A statement must release its own permit, because `Handoff` releases that one when the statement has ended."""
-        self._blocks: _Blocks[Permit] = _Blocks()
+        self._permit_stacks: _PermitStacks[Permit] = _PermitStacks()
         """The permits that were acquired without a `with` statement, for example by `ExitStack`."""
 
     def __enter__(self) -> Permit:
         statement = current_statement(self)
         permit = self.permit().enter_block(statement)
         if statement is None:
-            return self._blocks.add(threading.get_ident(), permit)
-        self._statements[statement] = permit
+            return self._permit_stacks.push(threading.get_ident(), permit)
+        self._permits_by_statement[statement] = permit
         return permit
 
     @tracked_exit
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        where: TracebackType | None,
-        statement: Statement | None = None,
+        traceback: TracebackType | None,
+        statement: WithStatement | None = None,
     ) -> None:
-        permit = self._blocks.take(threading.get_ident()) if statement is None else self._statements.pop(statement)
-        permit.__exit__(kind, error, where)
+        permit = (
+            self._permit_stacks.pop(threading.get_ident())
+            if statement is None
+            else self._permits_by_statement.pop(statement)
+        )
+        permit.__exit__(exc_type, error, traceback)

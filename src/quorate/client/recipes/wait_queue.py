@@ -1,10 +1,11 @@
-"""A line of claims, oldest first: what locks, permits and elections have in common.
+"""The FIFO wait queue on which locks, semaphores and elections are built.
 
-Who wants something puts a *claim* into its line: a key that ends with the client's session.  A claim is granted as soon
-as fewer than `capacity` older ones are there.  The revision at which it was created is its *token*: it grows from one
-holder to the next, so whatever the lock protects can refuse a holder that has been overtaken.
+A client joins the queue by writing a *claim*: a key under the queue's prefix that is attached to the client's session
+lease. A claim is granted once fewer than `capacity` older claims exist. Its create revision is the *fencing token*.
+Tokens increase from one holder to the next, so the protected resource can reject a holder that has been superseded.
 
-The layout is that of etcd's own locks (Go's `concurrency` package, `etcdctl lock`): all of them can stand in one line.
+The key layout matches etcd's own locks (Go's `concurrency` package and `etcdctl lock`), so those clients can share a
+queue with ours.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import ClientClosed, EtcdClientError
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import Session
-from quorate.client.shared.values import end_of_prefix
+from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed
 from quorate.client.shared.watch_recovery import wait_for_deletions
 from quorate.wire.etcd.errors import EtcdError
@@ -34,35 +35,40 @@ from quorate.wire.etcd.messages import (
 )
 
 RETRY_DELAY_S: Final = 0.05
-REFUSED_DELAY_S: Final = 0.5
+REJECTED_RETRY_DELAY_S: Final = 0.5
 
 
-def key_of(kind: str, name: str) -> bytes:
+def recipe_key(kind: str, name: str) -> bytes:
+    """Return the key `quorate/KIND/NAME`, with `%` and `/` escaped in the name."""
     if not isinstance(name, str):
-        raise TypeError(f"{kind}: a name is text, not {name!r}")
+        raise TypeError(f"{kind}: the name must be a string, not {name!r}")
     if not name:
         raise ValueError(f"{kind}: expected a name of at least one character")
     return f"quorate/{kind}/{name.replace('%', '%25').replace('/', '%2F')}".encode()
 
 
-def line_of(kind: str, name: str) -> bytes:
-    """The prefix of a line's claims.  No name is the beginning of another's."""
-    return key_of(kind, name) + b"/"
+def recipe_prefix(kind: str, name: str) -> bytes:
+    """Return the prefix of a recipe's keys. The prefixes of different names never overlap."""
+    return recipe_key(kind, name) + b"/"
 
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """Somebody in a line."""
+    """A client that holds or waits for a lock, permit or leadership.
+
+    Attributes:
+        token: The fencing token of its claim.
+    """
 
     token: int
     owner: str
-    """Who it is: the client's `name`, by default its host and process."""
+    """The client's `name`, by default its host name and process ID. In an election, the candidate's value."""
 
 
-def oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = False) -> RangeRequest:
+def range_oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = False) -> RangeRequest:
     return RangeRequest(
         key=prefix,
-        range_end=end_of_prefix(prefix),
+        range_end=prefix_range_end(prefix),
         limit=limit,
         sort_order=RangeRequest.ASCEND,
         sort_target=RangeRequest.CREATE,
@@ -72,12 +78,14 @@ def oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = False) ->
 
 async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
     """Remove another client's claim in a way that this client notices.  Return False if the claim is already gone."""
-    same = Compare(key=claim.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=claim.create_revision)
+    is_same_claim = Compare(
+        key=claim.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=claim.create_revision
+    )
     if not claim.key.endswith(b"/%x" % claim.lease):
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=claim.key))
-        return (await etcd.txn(TxnRequest(compare=[same], success=[delete]))).succeeded
+        return (await etcd.txn(TxnRequest(compare=[is_same_claim], success=[delete]))).succeeded
     # A holder that uses etcd's own recipe does not watch its key.  It only notices the end of its lease.
-    if not (await etcd.read(etcd.txn, TxnRequest(compare=[same]))).succeeded:
+    if not (await etcd.read(etcd.txn, TxnRequest(compare=[is_same_claim]))).succeeded:
         return False
     try:
         await etcd.lease_revoke(LeaseRevokeRequest(ID=claim.lease))
@@ -89,35 +97,43 @@ async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
 
 
 class Claim:
-    """One's own place in a line.  `enter`, `wait`, and in any case `leave`."""
+    """This client's entry in a wait queue. Call `enqueue`, then `wait`, and always `withdraw` at the end."""
 
-    def __init__(self, etcd: EtcdClient, session: Session, key: bytes, rivals: bytes, capacity: int) -> None:
-        """It is granted while fewer than `capacity` older claims begin with `rivals`."""
+    def __init__(self, etcd: EtcdClient, session: Session, key: bytes, conflict_prefix: bytes, capacity: int) -> None:
+        """The claim is granted once fewer than `capacity` older claims start with `conflict_prefix`."""
         self._etcd = etcd
         self.session = session
         self.key = key
-        self._rivals = rivals
+        self._conflict_prefix = conflict_prefix
         self._capacity = capacity
         self.token = 0
-        """0 until `enter` has returned."""
+        """The fencing token, or 0 until `enqueue` has returned."""
         self.seen_revision = 0
         """The latest revision at which the key is known to have existed."""
         self.is_lost = False
-        """True once the client knows that the key was deleted before `leave`, or that the session has ended."""
+        """True once the client knows that the key was deleted before `withdraw`, or that the session has ended."""
 
     @property
     def is_live(self) -> bool:
         """Whether the claim still exists, as far as this client knows."""
         return not self.is_lost and self.session.is_live
 
-    async def enter(self, value: bytes) -> bool:
-        """Stand in line; whether the claim was granted at once.  Raises SessionEnded, Refused, OutcomeUnknown."""
-        # Counted before the claim is there, all rivals are older.  Every member does this work, so it must be little.
-        rivals = RangeRequest(key=self._rivals, range_end=end_of_prefix(self._rivals), count_only=True)
+    async def enqueue(self, value: bytes) -> bool:
+        """Write the claim, and return whether it is known to be granted immediately.
+
+        Raises:
+            SessionEnded: The session ended.
+            Refused: The claim was not written.
+            OutcomeUnknown: The claim may have been written.
+        """
+        # The count precedes the put, so it includes only older claims. Every member executes it, so it must be cheap.
+        count_conflicts = RangeRequest(
+            key=self._conflict_prefix, range_end=prefix_range_end(self._conflict_prefix), count_only=True
+        )
         self.session.add_claim(self.key)
-        commit = await self.session.once.commit(
+        commit = await self.session.exactly_once.commit(
             [
-                RequestOp(request_range=rivals),
+                RequestOp(request_range=count_conflicts),
                 RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.session.lease)),
             ]
         )
@@ -125,7 +141,7 @@ class Claim:
         return bool(commit.responses) and commit.responses[0].response_range.count < self._capacity
 
     async def wait(self, deadline_s: float | None = None) -> bool:
-        """Wait until the claim is granted.  Return False if a read after the deadline shows that it is not.
+        """Wait until the claim is granted. Return False if a read after the deadline shows that it is not.
 
         Raises:
             SessionEnded: The claim no longer exists.
@@ -149,55 +165,58 @@ class Claim:
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _check(self, *, wait: bool) -> bool:
-        """Return whether the claim is granted.  With `wait`, False is returned only when that may have changed."""
-        # Of several permits, anybody's may come free.  Of one, only who stands right in front matters: so a line of a
-        # thousand does not wake whenever one leaves it.
-        of_one = self._capacity == 1
-        end = end_of_prefix(self._rivals)
-        older = RangeRequest(
-            key=self._rivals,
+        """Return whether the claim is granted. With `wait`, block until it is granted or needs to be checked again."""
+        # With several permits, any older claim may free one. With a single permit, watch only the immediate
+        # predecessor, so that a release does not wake all waiters.
+        is_exclusive = self._capacity == 1
+        end = prefix_range_end(self._conflict_prefix)
+        read_predecessors = RangeRequest(
+            key=self._conflict_prefix,
             range_end=end,
-            limit=1 if of_one else 0,
+            limit=1 if is_exclusive else 0,
             max_create_revision=self.token - 1,
             sort_order=RangeRequest.DESCEND,
             sort_target=RangeRequest.CREATE,
             keys_only=True,
         )
-        in_line = Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
-        answer = await self._etcd.txn(TxnRequest(compare=[in_line], success=[RequestOp(request_range=older)]))
-        if not answer.succeeded:
-            raise SessionEnded("the claim is gone")
-        self.seen_revision = answer.header.revision
-        before = {claim.key for claim in answer.responses[0].response_range.kvs}
-        if len(before) < self._capacity or not wait:
-            return len(before) < self._capacity
+        is_queued = Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
+        response = await self._etcd.txn(
+            TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessors)])
+        )
+        if not response.succeeded:
+            raise SessionEnded("the claim was deleted")
+        self.seen_revision = response.header.revision
+        predecessors = {claim.key for claim in response.responses[0].response_range.kvs}
+        if len(predecessors) < self._capacity or not wait:
+            return len(predecessors) < self._capacity
 
-        def has_room(left: set[bytes]) -> bool:
-            if self.key in left:
-                raise SessionEnded("the claim is gone")
-            before.difference_update(left)
-            return len(before) < self._capacity
+        def has_capacity(deleted_keys: set[bytes]) -> bool:
+            if self.key in deleted_keys:
+                raise SessionEnded("the claim was deleted")
+            predecessors.difference_update(deleted_keys)
+            return len(predecessors) < self._capacity
 
-        key, range_end = (min(before), b"") if of_one else (self._rivals, end)
-        if await wait_for_deletions(self._etcd, key, range_end, answer.header.revision, has_room):
-            return not of_one
+        key, range_end = (min(predecessors), b"") if is_exclusive else (self._conflict_prefix, end)
+        if await wait_for_deletions(self._etcd, key, range_end, response.header.revision, has_capacity):
+            return not is_exclusive
         return False
 
-    async def leave(self) -> None:
-        """Give the place up, however often that takes; it is given up in any case when the session ends."""
+    async def withdraw(self) -> None:
+        """Delete the claim, retrying until that succeeds or the session ends, which also deletes it."""
         is_first_attempt = True
         while self.session.is_live:
             try:
                 if not self.token:
-                    await self.session.once.settle()
-                answer = await self._etcd.delete_range(DeleteRangeRequest(key=self.key))
+                    await self.session.exactly_once.fence_abandoned()
+                response = await self._etcd.delete_range(DeleteRangeRequest(key=self.key))
                 self.session.remove_claim(self.key)
                 # The response can overtake the watch event of another client's deletion.
-                self.is_lost |= is_first_attempt and not answer.deleted and self.session.is_live
+                self.is_lost |= is_first_attempt and not response.deleted and self.session.is_live
                 return
             except ClientClosed:
                 return
             except EtcdClientError as error:
                 is_first_attempt = False
-                # Refused for good?  A full disk is made room on some day, and till then nobody else could have it.
-                await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REFUSED_DELAY_S)
+                # Retry even a non-transient error. A full disk may be freed later, and until the claim is deleted it
+                # blocks all other clients.
+                await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REJECTED_RETRY_DELAY_S)

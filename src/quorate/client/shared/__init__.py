@@ -1,1 +1,1 @@
-"""Configuration, sessions and helpers shared by the key-value API and the recipes."""
+"""Configuration, sessions and helpers that the key-value API and the recipes share. Start with `context`."""

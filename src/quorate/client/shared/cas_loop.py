@@ -1,4 +1,4 @@
-"""One key that many clients change at the same time, each by a function of its value."""
+"""Atomic read-modify-write of a contended key, using a batched compare-and-swap loop."""
 
 from __future__ import annotations
 
@@ -7,50 +7,58 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
-from quorate.client.shared.batcher import Together
-from quorate.client.shared.context import Core
-from quorate.client.shared.exactly_once import Commit
+from quorate.client.shared.batcher import Batcher
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.exactly_once import CommitResult
 from quorate.wire.etcd.messages import Compare, PutRequest, RangeRequest, RequestOp
 
 R = TypeVar("R")
-Step: TypeAlias = Callable[[bytes], tuple[bytes, R]]
-"""From the value to the new one, and what the caller gets.  An empty value: there is no such key."""
-STEPS_TOGETHER: Final = 1000
+Update: TypeAlias = Callable[[bytes], tuple[bytes, R]]
+"""Maps the old value to the new value and the caller's result. An empty value stands for a missing key."""
+UPDATE_BATCH_SIZE: Final = 1000
 CONFLICT_DELAY_MS: Final = 4
-"""After each conflict more, as long as 64 such delays, so that rivals do not meet again and again."""
+"""The maximum random backoff grows by this much with each conflict, up to 64 times, to keep clients from colliding
+again.
+"""
 
 
-class Cell:
-    """Each step is done exactly once, although answers get lost, and on the newest value.
+class CasLoop:
+    """Applies update functions to one key with compare-and-swap, exactly once each even if responses are lost.
 
-    The steps of one client go together in one change, so rivals are clients, not callers.
+    A client's concurrent updates are batched into one write, so only different clients conflict with each other.
     """
 
-    def __init__(self, core: Core, key: bytes) -> None:
-        self.core = core
+    def __init__(self, context: ClientContext, key: bytes) -> None:
+        self.context = context
         self.key = key
         self.value = b""
-        """The newest that was seen here."""
+        """The latest value that this client has seen."""
         self._revision = 0
-        """Of its last change; 0: there was no such key."""
-        self.seen_s = -inf
-        """When a server last said what the value is, by the loop's time."""
-        self._steps: Together[Step[Any], Any] = Together(core.tasks, self._do, STEPS_TOGETHER)
+        """The revision of the value's last change, or 0 if the key did not exist."""
+        self.refreshed_at_s = -inf
+        """The loop time at which a server last confirmed the value."""
+        self._batcher: Batcher[Update[Any], Any] = Batcher(context.tasks, self._apply_batch, UPDATE_BATCH_SIZE)
 
-    async def change(self, step: Step[R]) -> R:
-        """`step` is run again where another client was faster.  Raises Refused, OutcomeUnknown."""
-        return cast(R, await self._steps.call(step))
+    async def apply(self, update: Update[R]) -> R:
+        """Apply `update` to the latest value and return its result. It is called again after each conflict.
 
-    async def _do(self, steps: Sequence[Step[Any]]) -> Sequence[Any]:
+        Raises:
+            Refused: The update was not applied.
+            OutcomeUnknown: The update may have been applied.
+        """
+        return cast(R, await self._batcher.submit(update))
+
+    async def _apply_batch(self, updates: Sequence[Update[Any]]) -> Sequence[Any]:
         conflicts = 0
         while True:
             value, results = self.value, []
             try:
-                for step in steps:
-                    value, result = step(value)
+                for update in updates:
+                    value, result = update(value)
                     results.append(result)
             except Exception:
-                # Somebody else's value, which no step can take.  It is read again the next time: it may be mended then.
+                # Another client wrote a value that the update cannot parse. Drop it from the cache, because it may be
+                # repaired before the next call.
                 self.value, self._revision = b"", 0
                 raise
             commit = await self.commit(
@@ -58,16 +66,16 @@ class Cell:
                 Compare(key=self.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=self._revision),
                 RequestOp(request_range=RangeRequest(key=self.key)),
             )
-            self.seen_s = asyncio.get_running_loop().time()
-            if commit.done:
+            self.refreshed_at_s = asyncio.get_running_loop().time()
+            if commit.succeeded:
                 if value != self.value:
                     self.value, self._revision = value, commit.revision
                 return results
-            found = commit.responses[0].response_range.kvs
-            self.value, self._revision = (found[0].value, found[0].mod_revision) if found else (b"", 0)
-            delay_ms = self.core.random.randrange(0, CONFLICT_DELAY_MS * min(conflicts, 64) + 1)
+            items = commit.responses[0].response_range.kvs
+            self.value, self._revision = (items[0].value, items[0].mod_revision) if items else (b"", 0)
+            delay_ms = self.context.random.randrange(0, CONFLICT_DELAY_MS * min(conflicts, 64) + 1)
             conflicts += 1
             await asyncio.sleep(delay_ms / 1000)
 
-    async def commit(self, puts: Sequence[PutRequest], condition: Compare, otherwise: RequestOp) -> Commit:
-        return await self.core.commit([RequestOp(request_put=put) for put in puts], [condition], [otherwise])
+    async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
+        return await self.context.commit([RequestOp(request_put=put) for put in puts], [condition], [on_failure])

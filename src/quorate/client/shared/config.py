@@ -1,4 +1,4 @@
-"""Where the cluster is, and as whom to speak to it."""
+"""Client options, and their resolution into endpoints, credentials and TLS settings."""
 
 from __future__ import annotations
 
@@ -17,17 +17,19 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT: Final = 2379
 LOCAL_CLUSTER: Final = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381")
-"""Where `quorate up` listens for etcd's clients."""
-ENVIRONMENT: Final = "QUORATE_URL"
-_HELP: Final = 'expected "host:port", several with commas between them, or a URL like "https://user:password@host:port"'
+"""The etcd client addresses of the cluster that `quorate up` starts."""
+ADDRESS_ENV_VAR: Final = "QUORATE_URL"
+_ADDRESS_HINT: Final = (
+    'expected "host:port", several with commas between them, or a URL like "https://user:password@host:port"'
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What `Client(...)` was told, in full."""
+    """The resolved configuration of a client, built from its address, options and environment variables."""
 
     endpoints: tuple[str, ...]
-    """ "host:port" each."""
+    """Each has the form `host:port`."""
     tls: ssl.SSLContext | None = None
     user: str = ""
     password: str = ""
@@ -38,53 +40,64 @@ class Settings:
 
 
 class ClientOptions(TypedDict, total=False):
-    """Further arguments of `Client` and `AsyncClient`."""
+    """Keyword options of `Client` and `AsyncClient`.
+
+    Attributes:
+        user: The name of an etcd user. Credentials in the URL take precedence.
+        password: The user's password.
+    """
 
     ca: str | os.PathLike[str]
-    """PEM file of the authorities that sign servers' certificates; without it, those of this machine."""
+    """Path to a PEM file of the CAs that sign the servers' certificates. Defaults to the system's trust store."""
     cert: str | os.PathLike[str]
-    """PEM file of the client's own certificate."""
+    """Path to a PEM file with the client certificate."""
     key: str | os.PathLike[str]
-    """PEM file of its key, unless that is in `cert`."""
+    """Path to a PEM file with the client's private key, unless `cert` contains it."""
     tls: ssl.SSLContext
-    """In place of the three files."""
+    """A TLS context to use instead of `ca`, `cert` and `key`."""
     user: str
     password: str
     timeout: float
-    """Seconds that a call may take, 10 by default.  Locks and queues have time limits of their own."""
+    """Seconds that a request may take. Defaults to 10. Waiting for a lock or a job has a separate timeout."""
     name: str
-    """What others see who ask who holds a lock.  By default this machine's name and the process's id."""
+    """Identifies this client in lists of lock holders and waiters. Defaults to the host name and process ID."""
     random: RandomSource
-    """For simulated runs, which must repeat: all chance comes from it, the default of `name` too."""
+    """The source of all randomness, for reproducible simulations. It also generates the default `name`."""
     wall_clock: Callable[[], float]
-    """Seconds since 1970, for the few recipes that need a time of day (delayed jobs, rate limits); `time.time`."""
+    """Returns the Unix time in seconds, for delayed jobs and rate limiters. Defaults to `time.time`."""
 
 
 def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -> Settings:
-    """Raises ValueError, TypeError, and OSError where a certificate cannot be read."""
+    """Resolve a client's address and options into `Settings`.
+
+    Raises:
+        ValueError: The address or the timeout is invalid.
+        TypeError: An option is unknown.
+        OSError: A certificate file cannot be read.
+    """
     if unknown := options.keys() - ClientOptions.__annotations__.keys():
         raise TypeError(f"unknown arguments: {', '.join(sorted(unknown))}")
     tls = options.get("tls")
     user, password = options.get("user", ""), options.get("password", "")
     if address is None:
-        address = os.environ.get(ENVIRONMENT) or LOCAL_CLUSTER
+        address = os.environ.get(ADDRESS_ENV_VAR) or LOCAL_CLUSTER
         if not options.keys() & {"tls", "ca", "cert", "key"}:
-            options = {**options, **_files_of_environment()}
+            options = {**options, **_tls_files_from_environment()}
     parts = [part for item in ([address] if isinstance(address, str) else address) for part in item.split(",")]
-    secure = bool(options.keys() & {"tls", "ca", "cert"})
+    use_tls = bool(options.keys() & {"tls", "ca", "cert"})
     endpoints = []
     for part in parts:
         scheme, separator, rest = part.strip().rpartition("://")
         if separator and scheme not in ("http", "https"):
-            raise ValueError(f"address {part!r}: {_HELP}")
-        secure |= scheme == "https"
+            raise ValueError(f"address {part!r}: {_ADDRESS_HINT}")
+        use_tls |= scheme == "https"
         credentials, _, endpoint = rest.rstrip("/").rpartition("@")
         if credentials:
             from urllib.parse import unquote
 
             user, _, password = (unquote(text) for text in credentials.partition(":"))
         endpoints.append(_with_port(endpoint))
-    if secure and tls is None:
+    if use_tls and tls is None:
         tls = tls_context(options)
     random = options.get("random") or SystemRandom()
     name = options.get("name", "")
@@ -92,12 +105,12 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
         name = f"client-{random.randrange(0, 1 << 32):08x}"
     wall_clock = options.get("wall_clock", time.time)
     return Settings(
-        tuple(endpoints), tls, user, password, seconds_of(options.get("timeout", 10.0)), name, random, wall_clock
+        tuple(endpoints), tls, user, password, validate_timeout(options.get("timeout", 10.0)), name, random, wall_clock
     )
 
 
-def _files_of_environment() -> ClientOptions:
-    """The certificates that the command line uses, too."""
+def _tls_files_from_environment() -> ClientOptions:
+    """Return the TLS files that are named by the same environment variables as the command line uses."""
     files: ClientOptions = {}
     if ca := os.environ.get("QUORATE_CA"):
         files["ca"] = ca
@@ -108,20 +121,20 @@ def _files_of_environment() -> ClientOptions:
     return files
 
 
-def seconds_of(timeout: float) -> float:
-    """Raises ValueError, before the first call does with less to say."""
+def validate_timeout(timeout: float) -> float:
+    """Return `timeout`, or raise `ValueError` now instead of letting the first call fail with a less helpful error."""
     if not isinstance(timeout, int | float) or not 0 <= timeout < 1e9:
         raise ValueError(f"timeout={timeout!r}: expected a number of seconds")
     return timeout
 
 
 def _with_port(endpoint: str) -> str:
-    """Raises ValueError."""
+    """Return `host:port`, adding the default port if necessary. Raises `ValueError` for an invalid address."""
     host, colon, port = endpoint.rpartition(":")
     if not colon or endpoint.endswith("]"):
         host, port = endpoint, str(DEFAULT_PORT)
     if not host or not port.isdecimal() or not 0 < int(port) < 65536 or "/" in host:
-        raise ValueError(f"address {endpoint!r}: {_HELP}")
+        raise ValueError(f"address {endpoint!r}: {_ADDRESS_HINT}")
     return f"{host}:{port}"
 
 

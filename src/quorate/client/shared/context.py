@@ -1,4 +1,4 @@
-"""What all parts of one client share: its connection, its sessions, its name."""
+"""The state that all parts of one client share: its connection, sessions, name and background tasks."""
 
 from __future__ import annotations
 
@@ -10,80 +10,95 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 
-from quorate.client.concurrency.task_group import Tasks
+from quorate.client.concurrency.task_group import BackgroundTasks
 from quorate.client.shared.config import Settings
-from quorate.client.shared.exactly_once import Commit, SessionEnded
-from quorate.client.shared.session import Sessions
+from quorate.client.shared.exactly_once import CommitResult, SessionEnded
+from quorate.client.shared.session import SessionPool
 from quorate.client.shared.telemetry import make_client
 from quorate.errors import OutcomeUnknown
 from quorate.wire.etcd.messages import Compare, RequestOp
 
 S = TypeVar("S")
 SESSION_TTL_S: Final = 10.0
-"""Of the session that changes are made in, where the caller has no say."""
-CLOSE_LIMIT_S: Final = 2.0
-"""So long `close` tries to give leases back."""
-SHARED_LIMIT: Final = 10_000
+"""TTL of the session that is used for exactly-once writes when the caller does not choose one."""
+CLOSE_TIMEOUT_S: Final = 2.0
+"""How long `close` tries to revoke the client's leases."""
+MAX_SHARED_OBJECTS: Final = 10_000
 
 
-class Core:
-    """Belongs to the event loop on which it is made."""
+class ClientContext:
+    """The connection, sessions and background tasks of one client, which its recipes share.
+
+    A context must be used on a single event loop.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.random = settings.random
         self.etcd, self.observer = make_client(settings)
         self.owner = (settings.name or f"{socket.gethostname()}:{os.getpid()}").encode()
-        self.sessions = Sessions(self.etcd, self.owner, settings.timeout_s)
-        self.tasks = Tasks()
-        """They end with the client."""
-        self._number = 0
+        self.sessions = SessionPool(self.etcd, self.owner, settings.timeout_s)
+        self.tasks = BackgroundTasks()
+        """Background tasks that are cancelled when the client is closed."""
+        self._sequence = 0
         self._shared: OrderedDict[tuple[object, bytes], Any] = OrderedDict()
 
-    def next_number(self) -> int:
-        """Each only once."""
-        self._number += 1
-        return self._number
+    def next_sequence(self) -> int:
+        """Return a number that is unique within this client."""
+        self._sequence += 1
+        return self._sequence
 
     async def commit(
-        self, changes: Iterable[RequestOp], conditions: Iterable[Compare] = (), otherwise: Iterable[RequestOp] = ()
-    ) -> Commit:
-        """Changes of keys without a lease, done exactly once: see `Once.commit`.  Raises Refused, OutcomeUnknown."""
-        what = ([*changes], [*conditions], [*otherwise])
-        until_s = asyncio.get_running_loop().time() + self.settings.timeout_s
+        self, changes: Iterable[RequestOp], conditions: Iterable[Compare] = (), on_failure: Iterable[RequestOp] = ()
+    ) -> CommitResult:
+        """Commit a transaction exactly once, using a new session if necessary. See `ExactlyOnce.commit`.
+
+        The changes must not depend on the session's lease.
+
+        Raises:
+            Refused: The transaction was not applied.
+            OutcomeUnknown: The transaction may have been applied.
+        """
+        operations = ([*changes], [*conditions], [*on_failure])
+        deadline_s = asyncio.get_running_loop().time() + self.settings.timeout_s
         while True:
-            session = await self.sessions.live(SESSION_TTL_S)
+            session = await self.sessions.get_shared(SESSION_TTL_S)
             try:
-                return await session.once.commit(*what, until_s)
+                return await session.exactly_once.commit(*operations, deadline_s)
             except SessionEnded as error:
                 if isinstance(error.__cause__, OutcomeUnknown):
                     raise error.__cause__ from None
 
-    def shared(self, make: Callable[[Core, bytes], S], key: bytes) -> S:
-        """What `make(core, key)` gave before, so that all who work on one key work together.
+    def get_shared(self, factory: Callable[[ClientContext, bytes], S], key: bytes) -> S:
+        """Return the cached result of `factory(context, key)`, so that all users of one key can batch their work.
 
-        Only those that were used last are kept: nothing may depend on there being only one.
+        The cache evicts the least recently used objects, so correctness must not depend on there being only one object
+        per key.
         """
-        if (make, key) in self._shared:
-            self._shared.move_to_end((make, key))
+        if (factory, key) in self._shared:
+            self._shared.move_to_end((factory, key))
         else:
-            self._shared[make, key] = make(self, key)
-            if len(self._shared) > SHARED_LIMIT:
+            self._shared[factory, key] = factory(self, key)
+            if len(self._shared) > MAX_SHARED_OBJECTS:
                 self._shared.popitem(last=False)
-        return cast(S, self._shared[make, key])
+        return cast(S, self._shared[factory, key])
 
     async def close(self) -> None:
-        """Done to the end, although whoever closes the client in the block of a lock is cancelled: the lock is lost."""
-        closing = asyncio.create_task(self._close())
+        """Cancel the background tasks, revoke the leases and close the connection.
+
+        This completes even if the caller is cancelled. That happens when the client is closed inside a lock's block,
+        because closing it loses the lock.
+        """
+        close_task = asyncio.create_task(self._close())
         try:
-            await asyncio.shield(closing)
+            await asyncio.shield(close_task)
         except asyncio.CancelledError:
-            await asyncio.wait([closing])
+            await asyncio.wait([close_task])
             raise
 
     async def _close(self) -> None:
         self.tasks.cancel()
-        with suppress(TimeoutError):  # without a server, leases end by themselves
-            async with asyncio.timeout(CLOSE_LIMIT_S):
+        with suppress(TimeoutError):  # if no server is reachable, the leases expire on their own
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await self.sessions.close()
         await self.etcd.close()

@@ -1,8 +1,11 @@
-"""Changes that are done exactly once, although answers get lost.
+"""Exactly-once transactions, which can be resent safely when a response is lost.
 
-A transaction whose answer is lost may have been done, or may be done later.  Here it is sent again without harm.  Each
-transaction also writes a *slot*, a key of this client's own, and demands that the slot's version is what it was before.
-So at most one of its copies ever succeeds, and the version says whether one has.
+A transaction whose response was lost may have been applied, or may still be applied later. To make a resend harmless,
+each transaction also writes a *slot*, a key that belongs to this session, and requires the slot's version to be
+unchanged. At most one copy of the transaction can therefore succeed, and the slot's version shows whether one has.
+
+If a resent copy fails because of the caller's own conditions, an earlier copy could still succeed later. The client
+then *fences* the slot by writing an empty value to it, which makes all remaining copies fail.
 """
 
 from __future__ import annotations
@@ -14,170 +17,194 @@ from math import inf
 from typing import Final
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import NotDone, OutcomeUnknown
+from quorate.client.etcd.errors import NotExecuted, OutcomeUnknown
 from quorate.errors import QuorateError
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import Compare, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse
 
 RETRY_DELAY_S: Final = 0.05
-_REFUSED: Final = b""
-"""Value of a slot that was used up because the conditions did not hold."""
+_FENCED: Final = b""
+"""The value of a slot that was written only to make the outstanding copies of a transaction fail."""
 
 
 class SessionEnded(QuorateError):
-    """All that hung on the session is gone, or will be in a moment.
+    """The session has ended, so the keys that are attached to its lease are gone or will be deleted shortly.
 
-    `__cause__` is OutcomeUnknown where a change may have been done: what did not hang on the session stays.
+    `__cause__` is an `OutcomeUnknown` if a transaction may have been applied. Its writes to keys without the lease
+    would remain.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class Commit:
-    """What came of a transaction."""
+class CommitResult:
+    """The outcome of an exactly-once transaction."""
 
-    done: bool
-    """Its conditions held."""
+    succeeded: bool
+    """Whether the conditions held and the changes were applied."""
     revision: int
-    """Of the change where it was done; else the one as of which the conditions did not hold."""
+    """The revision of the commit, or the revision at which the conditions failed."""
     responses: Sequence[ResponseOp] = field(default=())
-    """To the changes, or to `otherwise`.  Empty where it was done and the answer was lost."""
+    """The responses to `changes`, or to `on_failure`. Empty if the commit succeeded but its response was lost."""
 
 
 class _Slot:
-    __slots__ = ("_lease", "_mark", "key", "version")
+    """A key whose version shows whether the transaction that uses it has been applied."""
 
-    def __init__(self, key: bytes, lease: int, mark: bytes) -> None:
+    __slots__ = ("_lease", "_owner", "key", "version")
+
+    def __init__(self, key: bytes, lease: int, owner: bytes) -> None:
         self.key = key
         self.version = 0
-        """How often it was written; 0: never, and there is no such key."""
+        """How many times the key has been written. 0 means that it does not exist yet."""
         self._lease = lease
-        self._mark = mark
+        self._owner = owner
 
-    def is_unused(self) -> Compare:
+    def compare_version(self) -> Compare:
         return Compare(key=self.key, target=Compare.VERSION, result=Compare.EQUAL, version=self.version)
 
-    def use(self, mark: bytes | None = None) -> RequestOp:
-        value = self._mark if mark is None else mark
+    def write_op(self, override: bytes | None = None) -> RequestOp:
+        value = self._owner if override is None else override
         return RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self._lease))
 
-    def read(self) -> RequestOp:
+    def read_op(self) -> RequestOp:
         return RequestOp(request_range=RangeRequest(key=self.key))
 
-    def used_at(self, answer: TxnResponse, doubt: OutcomeUnknown | None) -> int:
-        """Revision at which a copy that was sent earlier has used it; 0 where none has.  Raises SessionEnded."""
-        found = answer.responses[-1].response_range.kvs
-        version = found[0].version if found else 0
+    def committed_revision(self, response: TxnResponse, ambiguous_error: OutcomeUnknown | None) -> int:
+        """Return the revision at which an earlier copy committed, or 0 if none did, and update `version`.
+
+        Raises:
+            SessionEnded: The slot's version has decreased, so its lease is gone.
+        """
+        items = response.responses[-1].response_range.kvs
+        version = items[0].version if items else 0
         if version < self.version:
-            raise SessionEnded("the server has ended the session") from doubt
+            raise SessionEnded("the server has ended the session") from ambiguous_error
         if version == self.version:
             return 0
         self.version = version
-        return 0 if found[0].value == _REFUSED else found[0].mod_revision
+        return 0 if items[0].value == _FENCED else items[0].mod_revision
 
 
-class Once:
-    """Of one session: the slots are keys of its lease, below `prefix`, and hold `mark`."""
+class ExactlyOnce:
+    """Commits the transactions of one session exactly once, even if they have to be resent.
 
-    def __init__(self, etcd: EtcdClient, prefix: bytes, lease: int, mark: bytes, is_live: Callable[[], bool]) -> None:
-        assert mark != _REFUSED
+    Its slots are keys under `prefix` that are attached to the session's lease and have `owner` as their value.
+    """
+
+    def __init__(self, etcd: EtcdClient, prefix: bytes, lease: int, owner: bytes, is_live: Callable[[], bool]) -> None:
+        assert owner != _FENCED
         self._etcd = etcd
         self._prefix = prefix
         self._lease = lease
-        self._mark = mark
+        self._owner = owner
         self._is_live = is_live
-        self._free: list[_Slot] = []
-        self._abandoned: list[_Slot] = []
-        self._settling = asyncio.Lock()
+        self._free_slots: list[_Slot] = []
+        self._abandoned_slots: list[_Slot] = []
+        self._fence_lock = asyncio.Lock()
         self._slots: list[_Slot] = []
 
     async def commit(
         self,
         changes: Iterable[RequestOp] = (),
         conditions: Iterable[Compare] = (),
-        otherwise: Iterable[RequestOp] = (),
-        until_s: float = inf,
-    ) -> Commit:
-        """Do the changes once if all conditions hold, else read `otherwise`.
+        on_failure: Iterable[RequestOp] = (),
+        deadline_s: float = inf,
+    ) -> CommitResult:
+        """Commit a transaction exactly once, resending it until its outcome is known.
 
-        It is tried until the loop's time `until_s`.  Raises SessionEnded, Refused (NotDone), and OutcomeUnknown where
-        it may have been done and no answer came in time.
+        Args:
+            changes: The operations to apply if all conditions hold.
+            conditions: The comparisons that guard the changes.
+            on_failure: The reads to execute if a condition fails.
+            deadline_s: The loop time at which to stop retrying.
+
+        Raises:
+            SessionEnded: The session ended first.
+            NotExecuted: The transaction was not applied.
+            OutcomeUnknown: No response arrived in time, so the transaction may have been applied.
         """
-        slot = self._free.pop() if self._free else self._new_slot()
+        slot = self._free_slots.pop() if self._free_slots else self._new_slot()
         try:
-            commit = await self._commit_by(slot, [*changes], [*conditions], [*otherwise], until_s)
+            commit = await self._commit_with_slot(slot, [*changes], [*conditions], [*on_failure], deadline_s)
         except BaseException as error:
-            # What was refused is settled.
-            (self._free if isinstance(error, NotDone) else self._abandoned).append(slot)
+            # After a definite rejection, no copy is outstanding and the slot can be reused.
+            (self._free_slots if isinstance(error, NotExecuted) else self._abandoned_slots).append(slot)
             raise
-        self._free.append(slot)
+        self._free_slots.append(slot)
         return commit
 
     def versions(self) -> dict[bytes, int]:
         """Return the acknowledged version of each slot key.  The cluster has a lower one only if it lost the write."""
         return {slot.key: slot.version for slot in self._slots}
 
-    async def settle(self) -> None:
-        """Afterwards nothing that was given up can be done any more.  Raises as `commit` does."""
-        # One after the other: what somebody else is settling is not settled yet.
-        async with self._settling:
-            while self._abandoned:
-                await self._use_up(self._abandoned[0], inf)
-                self._free.append(self._abandoned.pop(0))
+    async def fence_abandoned(self) -> None:
+        """Ensure that no abandoned transaction can still be applied. Raises the same exceptions as `commit`."""
+        # The lock makes a second caller wait for the slots that the first one is still fencing.
+        async with self._fence_lock:
+            while self._abandoned_slots:
+                await self._fence(self._abandoned_slots[0], inf)
+                self._free_slots.append(self._abandoned_slots.pop(0))
 
-    async def _commit_by(
+    async def _commit_with_slot(
         self,
         slot: _Slot,
         changes: list[RequestOp],
         conditions: list[Compare],
-        otherwise: list[RequestOp],
-        until_s: float,
-    ) -> Commit:
+        on_failure: list[RequestOp],
+        deadline_s: float,
+    ) -> CommitResult:
         request = TxnRequest(
-            compare=[slot.is_unused(), *conditions],
-            success=[*changes, slot.use()],
-            failure=[*otherwise, slot.read()],
+            compare=[slot.compare_version(), *conditions],
+            success=[*changes, slot.write_op()],
+            failure=[*on_failure, slot.read_op()],
         )
-        answer, doubt = await self._ask(request, until_s)
-        if answer.succeeded:
+        response, ambiguous_error = await self._send_with_retries(request, deadline_s)
+        if response.succeeded:
             slot.version += 1
-            return Commit(True, answer.header.revision, answer.responses[:-1])
-        done_at = slot.used_at(answer, doubt)
-        if not done_at and doubt:
-            # An earlier copy may still be on its way, and find that the conditions hold by then.
-            done_at = await self._use_up(slot, until_s, doubt)
-        return Commit(True, done_at) if done_at else Commit(False, answer.header.revision, answer.responses[:-1])
+            return CommitResult(True, response.header.revision, response.responses[:-1])
+        commit_revision = slot.committed_revision(response, ambiguous_error)
+        if not commit_revision and ambiguous_error:
+            # An earlier copy may still be in flight, and the conditions may hold by the time it arrives.
+            commit_revision = await self._fence(slot, deadline_s, ambiguous_error)
+        return (
+            CommitResult(True, commit_revision)
+            if commit_revision
+            else CommitResult(False, response.header.revision, response.responses[:-1])
+        )
 
     def _new_slot(self) -> _Slot:
-        slot = _Slot(self._prefix + b"%d" % (len(self._slots) + 1), self._lease, self._mark)
+        slot = _Slot(self._prefix + b"%d" % (len(self._slots) + 1), self._lease, self._owner)
         self._slots.append(slot)
         return slot
 
-    async def _use_up(self, slot: _Slot, until_s: float, doubt: OutcomeUnknown | None = None) -> int:
-        """Afterwards no copy can succeed any more.  The revision at which one has, or 0."""
-        request = TxnRequest(compare=[slot.is_unused()], success=[slot.use(_REFUSED)], failure=[slot.read()])
-        answer, doubt = await self._ask(request, until_s, doubt)
-        if not answer.succeeded:
-            return slot.used_at(answer, doubt)
+    async def _fence(self, slot: _Slot, deadline_s: float, ambiguous_error: OutcomeUnknown | None = None) -> int:
+        """Make all outstanding copies fail. Return the revision at which one had already committed, or 0."""
+        request = TxnRequest(
+            compare=[slot.compare_version()], success=[slot.write_op(_FENCED)], failure=[slot.read_op()]
+        )
+        response, ambiguous_error = await self._send_with_retries(request, deadline_s, ambiguous_error)
+        if not response.succeeded:
+            return slot.committed_revision(response, ambiguous_error)
         slot.version += 1
         return 0
 
-    async def _ask(
-        self, request: TxnRequest, until_s: float, doubt: OutcomeUnknown | None = None
+    async def _send_with_retries(
+        self, request: TxnRequest, deadline_s: float, ambiguous_error: OutcomeUnknown | None = None
     ) -> tuple[TxnResponse, OutcomeUnknown | None]:
-        """The first answer to any copy, and the doubt about an earlier one, if there is any."""
+        """Resend `request` until a response arrives. Also return the error of any copy whose outcome is unknown."""
         loop = asyncio.get_running_loop()
         while True:
             if not self._is_live():
-                raise SessionEnded("the session has ended") from doubt
+                raise SessionEnded("the session has ended") from ambiguous_error
             try:
-                return await self._etcd.txn(request), doubt
+                return await self._etcd.txn(request), ambiguous_error
             except OutcomeUnknown as error:
-                doubt = error
-            except NotDone as error:
+                ambiguous_error = error
+            except NotExecuted as error:
                 if error.error is EtcdError.LEASE_NOT_FOUND:
-                    raise SessionEnded("the server has ended the session") from doubt
-                if not error.is_transient or loop.time() >= until_s:
-                    raise doubt or error from error
-            if doubt is not None and loop.time() >= until_s:
-                raise doubt
+                    raise SessionEnded("the server has ended the session") from ambiguous_error
+                if not error.is_transient or loop.time() >= deadline_s:
+                    raise ambiguous_error or error from error
+            if ambiguous_error is not None and loop.time() >= deadline_s:
+                raise ambiguous_error
             await asyncio.sleep(RETRY_DELAY_S)

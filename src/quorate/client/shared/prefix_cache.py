@@ -1,4 +1,4 @@
-"""All keys below a prefix, kept up to date in memory."""
+"""Maintains an in-memory copy of all keys under a prefix, using a read followed by a watch."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import TypeAlias
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.shared.values import end_of_prefix, key_text
-from quorate.client.shared.wait_timeout import has_passed, wait_limit
+from quorate.client.shared.values import decode_key, prefix_range_end
+from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.client.shared.watch_recovery import RETRY_DELAY_S, CheckedWatch, read_with_retries
 from quorate.errors import Compacted
 from quorate.wire.etcd.errors import EtcdError
@@ -20,25 +20,28 @@ from quorate.wire.etcd.messages import Event, KeyValue, RangeRequest, WatchCreat
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 
 
-async def follow(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
-    """What is there now, then again after every change of it: the same mapping, as of one revision each time.
+async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
+    """Yield the keys under `prefix`, initially and after each revision that changes them.
 
-    It survives lost connections without a gap.  After a compaction or a restore from a backup, it continues with the
-    current state.  Raises Refused before the first state, later only ClientClosed.
+    The yielded mapping is updated in place, and always reflects a single revision. No revision is skipped after a lost
+    connection. After a compaction or a restore from a backup, the iteration continues with the current state.
+
+    Raises:
+        Refused: The initial read failed. After that, only `ClientClosed` is raised.
     """
-    end = end_of_prefix(prefix)
-    everything = RangeRequest(key=prefix, range_end=end)
-    answer = await etcd.read(etcd.range, everything)
+    end = prefix_range_end(prefix)
+    read_all = RangeRequest(key=prefix, range_end=end)
+    snapshot = await etcd.read(etcd.range, read_all)
     while True:
-        keys = {item.key: item for item in answer.kvs}
-        revision, connections = answer.header.revision, etcd.connections
+        keys = {item.key: item for item in snapshot.kvs}
+        revision, connections = snapshot.header.revision, etcd.connections
         yield keys
         request = WatchCreateRequest(key=prefix, range_end=end, start_revision=revision + 1, progress_notify=True)
-        watch = CheckedWatch(etcd, request, answer.header)
+        watch = CheckedWatch(etcd, request, snapshot.header)
         try:
             async for response in watch:
                 is_resumed = response.created and not response.canceled and etcd.connections != connections
-                if is_resumed and await _has_diverged(etcd, everything.replaced(revision=revision), keys):
+                if is_resumed and await _has_diverged(etcd, read_all.replaced(revision=revision), keys):
                     break
                 for _, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
                     for event in events:
@@ -50,14 +53,14 @@ async def follow(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, None]:
                 if response.events:
                     revision = response.events[-1].kv.mod_revision
                 elif response.canceled:
-                    await asyncio.sleep(RETRY_DELAY_S)  # the server refuses the watch, so poll
+                    await asyncio.sleep(RETRY_DELAY_S)  # the server rejected the watch, so poll instead
                 elif not response.created:
                     revision = max(revision, response.header.revision)  # a progress notification
         except Compacted:
             pass
         finally:
             watch.cancel()
-        answer = await read_with_retries(etcd, everything)
+        snapshot = await read_with_retries(etcd, read_all)
 
 
 async def _has_diverged(etcd: EtcdClient, request: RangeRequest, keys: Keys) -> bool:
@@ -67,33 +70,35 @@ async def _has_diverged(etcd: EtcdClient, request: RangeRequest, keys: Keys) -> 
     """
     while True:
         try:
-            found = (await etcd.range(request)).kvs
+            items = (await etcd.range(request)).kvs
         except EtcdClientError as error:
             if not error.is_transient:
                 return error.error is not EtcdError.COMPACTED  # the watch itself reports a gap that compaction left
             await asyncio.sleep(RETRY_DELAY_S)
         else:
-            return {item.key: (item.mod_revision, item.value) for item in found} != {
+            return {item.key: (item.mod_revision, item.value) for item in items} != {
                 key: (item.mod_revision, item.value) for key, item in keys.items()
             }
 
 
-async def follow_until(etcd: EtcdClient, prefix: bytes, test: Callable[[Keys], bool], timeout_s: float | None) -> Keys:
-    """Return the first state that passes the test.  With a timeout of 0, only the current state is tested.
+async def wait_for_prefix(
+    etcd: EtcdClient, prefix: bytes, predicate: Callable[[Keys], bool], timeout_s: float | None
+) -> Keys:
+    """Return the first state of the keys that satisfies `predicate`. A timeout of 0 tests only the current state.
 
     Raises:
-        TimeoutError: The state still failed the test when it was read after the timeout.
-        Unavailable: The cluster did not answer.
+        TimeoutError: The predicate was still false when the keys were read after the timeout.
+        Unavailable: The cluster did not respond.
     """
-    async with wait_limit(timeout_s, f"read {key_text(prefix)}", etcd.connection_error) as deadline_s:
+    async with wait_deadline(timeout_s, f"read {decode_key(prefix)}", etcd.connection_error) as deadline_s:
         if not has_passed(deadline_s):
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline_s), aclosing(follow(etcd, prefix)) as states:
+                async with asyncio.timeout_at(deadline_s), aclosing(watch_prefix(etcd, prefix)) as states:
                     async for keys in states:
-                        if test(keys):
+                        if predicate(keys):
                             return keys
-        answer = await etcd.read(etcd.range, RangeRequest(key=prefix, range_end=end_of_prefix(prefix)))
-    keys = {item.key: item for item in answer.kvs}
-    if not test(keys):
+        snapshot = await etcd.read(etcd.range, RangeRequest(key=prefix, range_end=prefix_range_end(prefix)))
+    keys = {item.key: item for item in snapshot.kvs}
+    if not predicate(keys):
         raise TimeoutError
     return keys

@@ -1,9 +1,11 @@
-"""A session: a lease that is kept alive, and everything that hangs on it.
+"""Client sessions: leases that are kept alive in the background and own a client's locks and jobs.
 
-The client never believes longer than the server that a session lives.  Every answer to a keep-alive prolongs it by the
-lease's time to live, counted from when the keep-alive was *sent*, and shortened by what two clocks may differ.  When
-that time has run out, the session is over here, and a moment later there.  It also ends as soon as the server says so:
-the session's own keys are watched, and go with the lease.
+A session always expires on the client before it expires on the server. Each keep-alive response extends it by the
+lease's TTL, counted from when the keep-alive was *sent* and reduced by a margin for clock drift. A client that cannot
+reach the cluster therefore stops relying on its locks before other clients can acquire them.
+
+A session also ends as soon as the server revokes its lease. The client detects that by watching the session's own keys,
+which are deleted with the lease.
 """
 
 from __future__ import annotations
@@ -15,11 +17,11 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from quorate.client.concurrency.task_group import Tasks
+from quorate.client.concurrency.task_group import BackgroundTasks
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import ClientClosed, EtcdClientError, NotDone, OutcomeUnknown, Unavailable
-from quorate.client.shared.exactly_once import Once, SessionEnded
-from quorate.client.shared.values import end_of_prefix
+from quorate.client.etcd.errors import ClientClosed, EtcdClientError, NotExecuted, OutcomeUnknown, Unavailable
+from quorate.client.shared.exactly_once import ExactlyOnce, SessionEnded
+from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.watch_recovery import read_with_retries, wait_for_deletions
 from quorate.wire.etcd.messages import (
     DeleteRangeRequest,
@@ -30,19 +32,19 @@ from quorate.wire.etcd.messages import (
 )
 
 CLOCK_MARGIN: Final = 0.05
-"""Of the time to live: two clocks may each run two percent wrong."""
-RENEWALS_PER_LIFE: Final = 3
+"""The fraction of the TTL that is reserved for clock drift. It allows each of two clocks to drift by two percent."""
+RENEWALS_PER_TTL: Final = 3
 RETRY_DELAY_S: Final = 0.05
-SESSIONS: Final = b"quorate/sessions/"
+SESSIONS_PREFIX: Final = b"quorate/sessions/"
 _BY_LEASE: Final[WeakValueDictionary[int, Session]] = WeakValueDictionary()
-"""The sessions of this process, for `mark_expired` only.  Servers draw lease IDs at random, so they do not collide."""
+"""The sessions of this process, for `mark_expired` only. Servers choose lease IDs at random, so they do not collide."""
 
 
 def mark_expired(leases: Iterable[int]) -> None:
-    """Make `is_live` false at once for the sessions of this process that use these expired leases.  Thread-safe.
+    """Make `is_live` false immediately for this process's sessions that use these expired leases. Thread-safe.
 
-    `Server.expire_sessions` calls this so that tests are deterministic.  It cannot wait for the clients' watches,
-    because its caller may be blocking a client's event loop.  The watches still end the sessions and run the callbacks.
+    `Server.expire_sessions` calls this so that tests are deterministic. It cannot wait for the clients' watches,
+    because its caller may be blocking a client's event loop. The watches still end the sessions and run the callbacks.
     """
     for lease in leases:
         if (session := _BY_LEASE.get(lease)) is not None:
@@ -50,47 +52,57 @@ def mark_expired(leases: Iterable[int]) -> None:
 
 
 class Session:
-    """Made by `open_session`.  It lives until `close`, or until the server is not heard for too long."""
+    """A lease that is renewed in the background and notifies its users when it ends.
 
-    def __init__(self, etcd: EtcdClient, lease: int, ttl_s: float, lives_until_s: float, owner: bytes) -> None:
+    Create it with `open_session`. It ends when it is closed, when the server revokes it, or when it cannot be renewed
+    in time.
+    """
+
+    def __init__(self, etcd: EtcdClient, lease: int, ttl_s: float, expires_at_s: float, owner: bytes) -> None:
         self._etcd = etcd
         self._loop = asyncio.get_running_loop()
         self.lease = lease
         self.ttl_s = ttl_s
-        """Time to live after the last keep-alive that the server has heard, in seconds."""
-        self.ended_because = ""
-        """Empty until an end is noticed."""
+        """Seconds for which the lease survives after the last keep-alive that the server received."""
+        self.end_reason = ""
+        """Why the session ended, or empty if no end has been detected."""
         self.is_expired = False
         """Set by `mark_expired`."""
         _BY_LEASE[lease] = self
-        self._lives_until_s = lives_until_s
-        self._on_end: dict[Callable[[], object], None] = {}
-        self._expiry = self._loop.call_at(lives_until_s, self._expire)
-        self._tasks = Tasks()
+        self._expires_at_s = expires_at_s
+        self._end_callbacks: dict[Callable[[], object], None] = {}
+        self._expiry_timer = self._loop.call_at(expires_at_s, self._check_expiry)
+        self._tasks = BackgroundTasks()
         self._claims: dict[bytes, None] | None = None
-        """The claim keys that are in use.  None until the first one: a lease of the user's holds the user's keys."""
-        self._prefix = SESSIONS + b"%x/" % lease
-        self.once = Once(etcd, self._prefix, lease, owner, lambda: self.is_live)
-        self.run(self._keep_alive())
-        self.run(self._watch_end())
+        """The claim keys in use. `None` until the first claim, because a user's lease holds keys that are not
+        claims.
+        """
+        self._prefix = SESSIONS_PREFIX + b"%x/" % lease
+        self.exactly_once = ExactlyOnce(etcd, self._prefix, lease, owner, lambda: self.is_live)
+        self.spawn(self._keep_alive())
+        self.spawn(self._watch_for_end())
 
     @property
     def is_live(self) -> bool:
-        """By this client's clock, which is read now: so the answer is right even while the loop is busy."""
+        """Whether the session has not ended. This reads the clock, so it is correct even while the event loop is
+        blocked.
+        """
         return self.remaining_s > 0
 
     @property
     def remaining_s(self) -> float:
-        """How long it lives if the server is not heard again."""
-        return 0.0 if self.ended_because or self.is_expired else max(self._lives_until_s - self._loop.time(), 0.0)
+        """Seconds until the session expires unless it is renewed."""
+        return 0.0 if self.end_reason or self.is_expired else max(self._expires_at_s - self._loop.time(), 0.0)
 
     def on_end(self, callback: Callable[[], object]) -> Callable[[], None]:
-        """`callback` is called once, when the session ends; at once if it has.  Returns how to take that back."""
-        if self.ended_because:
+        """Call `callback` when the session ends, or immediately if it has ended. Return a function that
+        unsubscribes.
+        """
+        if self.end_reason:
             callback()
         else:
-            self._on_end[callback] = None
-        return lambda: self._on_end.pop(callback, None)
+            self._end_callbacks[callback] = None
+        return lambda: self._end_callbacks.pop(callback, None)
 
     def on_deleted(
         self, key: bytes, revision: int, callback: Callable[[], object], delay_s: float = 0.0
@@ -110,15 +122,15 @@ class Session:
         async def watch() -> None:
             if delay_s:
                 await asyncio.sleep(delay_s)
-            seen = revision
-            while not await wait_for_deletions(self._etcd, key, b"", seen):
-                answer = await read_with_retries(self._etcd, RangeRequest(key=key, count_only=True))
-                if not answer.count:
+            seen_revision = revision
+            while not await wait_for_deletions(self._etcd, key, b"", seen_revision):
+                response = await read_with_retries(self._etcd, RangeRequest(key=key, count_only=True))
+                if not response.count:
                     break
-                seen = answer.header.revision
+                seen_revision = response.header.revision
             callback()
 
-        return self.run(watch()).cancel
+        return self.spawn(watch()).cancel
 
     def add_claim(self, key: bytes) -> None:
         """Record that a recipe is about to write `key` with this lease."""
@@ -131,12 +143,12 @@ class Session:
         if self._claims is not None:
             self._claims.pop(key, None)
 
-    def run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """In a task that ends with the session."""
-        return self._tasks.run(work)
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `coroutine` in a task that is cancelled when the session ends."""
+        return self._tasks.spawn(coroutine)
 
     async def close(self, reason: str = "it was closed") -> None:
-        """Give up the lease, and all that hangs on it.  Without an answer the lease ends by itself."""
+        """End the session and revoke its lease, which deletes its keys. If that fails, the lease expires on its own."""
         is_live = self.is_live
         self._end(reason)
         if is_live:
@@ -145,59 +157,61 @@ class Session:
             except EtcdClientError:
                 return
 
-    def _expire(self) -> None:
-        if self._loop.time() < self._lives_until_s:
-            self._expiry = self._loop.call_at(self._lives_until_s, self._expire)
+    def _check_expiry(self) -> None:
+        if self._loop.time() < self._expires_at_s:
+            self._expiry_timer = self._loop.call_at(self._expires_at_s, self._check_expiry)
         else:
-            self._end(f"the server was not heard for {self.ttl_s:g} s")
+            self._end(f"the lease could not be renewed for {self.ttl_s:g} s")
 
-    def _end(self, why: str) -> None:
-        if self.ended_because:
+    def _end(self, reason: str) -> None:
+        if self.end_reason:
             return
-        self.ended_because = why
-        self._expiry.cancel()
+        self.end_reason = reason
+        self._expiry_timer.cancel()
         self._tasks.cancel()
-        callbacks = [*self._on_end]
-        self._on_end.clear()
+        callbacks = [*self._end_callbacks]
+        self._end_callbacks.clear()
         for callback in callbacks:
             callback()
 
     # --- the lease ---------------------------------------------------------------------------
 
     async def _keep_alive(self) -> None:
-        interval_s = delay_s = self.ttl_s / RENEWALS_PER_LIFE
-        # It may be this task that notices the end, and then nobody cancels it.
-        while not self.ended_because:
+        interval_s = delay_s = self.ttl_s / RENEWALS_PER_TTL
+        # If this task ends the session itself, it is not cancelled, so it must check for the end.
+        while not self.end_reason:
             await asyncio.sleep(delay_s)
-            delay_s = interval_s if await self._is_renewed(interval_s / 2) else RETRY_DELAY_S
+            delay_s = interval_s if await self._renew(interval_s / 2) else RETRY_DELAY_S
 
-    async def _is_renewed(self, limit_s: float) -> bool:
-        """Whether an answer came."""
+    async def _renew(self, timeout_s: float) -> bool:
+        """Send one keep-alive, and return whether a response arrived."""
         sent_s = self._loop.time()
         try:
-            async with asyncio.timeout(limit_s):
-                answer = await self._etcd.keep_alive(self.lease)
+            async with asyncio.timeout(timeout_s):
+                response = await self._etcd.keep_alive(self.lease)
         except EtcdClientError:
             return False
         except TimeoutError:
-            # Another member may hear us in time.  But calls of others would be lost with the connection: so one that is
-            # only slow is given a second chance.
-            if self.remaining_s < limit_s * 2 or not self._etcd.heard_since(sent_s):
+            # Another member may renew the lease in time. But dropping the connection also fails other calls, so a
+            # member that is only slow gets a second chance.
+            if self.remaining_s < timeout_s * 2 or not self._etcd.has_received_since(sent_s):
                 self._etcd.drop_connection()
             return False
         if not self.is_live:
-            # The process stood still.  Whoever asked meanwhile was told that the session is over: it must stay so.
-            self._expire()
-        elif answer.TTL > 0:
-            self._lives_until_s = sent_s + answer.TTL * (1 - CLOCK_MARGIN)
+            # The process was paused past the expiry. Callers may already have seen the session as ended, so it must not
+            # come back to life.
+            self._check_expiry()
+        elif response.TTL > 0:
+            self._expires_at_s = sent_s + response.TTL * (1 - CLOCK_MARGIN)
         else:
             self._end("the server has ended it")
         return True
 
-    async def _watch_end(self) -> None:
+    async def _watch_for_end(self) -> None:
+        """End the session as soon as the server deletes its keys."""
         with suppress(SessionEnded):
             revision = await self._write_first_key()
-            while not await wait_for_deletions(self._etcd, self._prefix, end_of_prefix(self._prefix), revision):
+            while not await wait_for_deletions(self._etcd, self._prefix, prefix_range_end(self._prefix), revision):
                 revision = await self._resynchronize()
         self._end("the server has ended it")
 
@@ -207,18 +221,18 @@ class Session:
         Raises:
             SessionEnded: The lease was revoked, or a restore from a backup undid a write of this session.
         """
-        expected = self.once.versions()
-        slots = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix))
-        answer = await read_with_retries(self._etcd, slots)
-        if not answer.kvs:
+        expected_versions = self.exactly_once.versions()
+        read_slots = RangeRequest(key=self._prefix, range_end=prefix_range_end(self._prefix))
+        response = await read_with_retries(self._etcd, read_slots)
+        if not response.kvs:
             raise SessionEnded("the server has ended the session")
-        found = {item.key: item.version for item in answer.kvs}
-        if any(found.get(key, 0) < version for key, version in expected.items()):
+        actual_versions = {item.key: item.version for item in response.kvs}
+        if any(actual_versions.get(key, 0) < version for key, version in expected_versions.items()):
             # Revoking the lease also frees the locks and jobs that the backup shows as held by this session.
             await self.close("the cluster has lost writes of this session")
-            raise SessionEnded(self.ended_because)
+            raise SessionEnded(self.end_reason)
         await self._delete_stale_claims()
-        return answer.header.revision
+        return response.header.revision
 
     async def _delete_stale_claims(self) -> None:
         """Delete released claims that a restore brought back.  They would block their lock while the lease lives."""
@@ -235,82 +249,92 @@ class Session:
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _write_first_key(self) -> int:
-        """So that there is something to watch.  Returns the revision."""
+        """Write a first slot key, so that the session has a key to watch, and return the revision."""
         while True:
             try:
-                return (await self.once.commit()).revision
-            except NotDone:
-                # Retry: the disk may have room later.
-                await asyncio.sleep(self.ttl_s / RENEWALS_PER_LIFE)
+                return (await self.exactly_once.commit()).revision
+            except NotExecuted:
+                # Retry, because disk space may become available later.
+                await asyncio.sleep(self.ttl_s / RENEWALS_PER_TTL)
 
 
-async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, limit_s: float) -> Session:
-    """`owner` is written into the session's keys, for people to read.
+async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, timeout_s: float) -> Session:
+    """Obtain a lease and start a session on it.
 
-    The server may choose a longer time to live.  Raises Refused or OutcomeUnknown once `limit_s` seconds have passed,
-    and ValueError for a time to live that is none.
+    Args:
+        etcd: The client that renews the lease.
+        ttl_s: The requested TTL, which is rounded to whole seconds. The server may grant a longer one.
+        owner: Stored in the session's keys, so that operators can identify the client.
+        timeout_s: How long to retry transient errors.
+
+    Raises:
+        ValueError: `ttl_s` is not a positive, finite number.
+        Refused: The cluster was unavailable or rejected the request.
     """
-    whole_s = _whole_seconds(ttl_s)
+    rounded_ttl_s = _round_ttl(ttl_s)
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + limit_s
+    deadline_s = loop.time() + timeout_s
     while True:
         sent_s = loop.time()
         try:
-            granted = await etcd.lease_grant(LeaseGrantRequest(TTL=whole_s))
+            grant = await etcd.lease_grant(LeaseGrantRequest(TTL=rounded_ttl_s))
         except EtcdClientError as error:
-            # Another member may know a leader.  A lease that was granted, but whose answer was lost, ends by itself.
-            if not error.is_transient or not etcd.connections or loop.time() >= until_s:
+            # Another member may have a leader. If a lease was granted but the response was lost, that lease simply
+            # expires.
+            if not error.is_transient or not etcd.connections or loop.time() >= deadline_s:
                 if error.is_transient and isinstance(error, OutcomeUnknown):
                     raise Unavailable(str(error), error.error) from error
                 raise
             await asyncio.sleep(RETRY_DELAY_S)
         else:
-            return Session(etcd, granted.ID, granted.TTL, sent_s + granted.TTL * (1 - CLOCK_MARGIN), owner)
+            return Session(etcd, grant.ID, grant.TTL, sent_s + grant.TTL * (1 - CLOCK_MARGIN), owner)
 
 
-def _whole_seconds(ttl_s: float) -> int:
-    """As leases have them.  Raises ValueError."""
+def _round_ttl(ttl_s: float) -> int:
+    """Round a TTL to whole seconds, as leases require. Raises `ValueError` unless it is positive and finite."""
     if not isinstance(ttl_s, int | float) or not 0 < ttl_s < inf:
         raise ValueError(f"ttl={ttl_s!r}: expected a number of seconds, more than 0")
     return max(1, round(ttl_s))
 
 
-class Sessions:
-    """The sessions of a client: one for each time to live that its locks ask for, and those of its leases."""
+class SessionPool:
+    """The sessions of a client: a shared one for each TTL that its recipes use, and a dedicated one per lease."""
 
-    def __init__(self, etcd: EtcdClient, owner: bytes, limit_s: float) -> None:
+    def __init__(self, etcd: EtcdClient, owner: bytes, timeout_s: float) -> None:
         self._etcd = etcd
         self._owner = owner
-        self._limit_s = limit_s
+        self._timeout_s = timeout_s
         self._shared: dict[int, asyncio.Task[Session]] = {}
-        self._open: dict[Session, None] = {}
+        self._sessions: dict[Session, None] = {}
         self._is_closed = False
 
-    async def live(self, ttl_s: float) -> Session:
-        """One that others use too, opened if there is none.  Raises Refused, OutcomeUnknown."""
-        whole_s = _whole_seconds(ttl_s)  # so a time to live that is computed makes few sessions
-        task = self._shared.get(whole_s)
+    async def get_shared(self, ttl_s: float) -> Session:
+        """Return the shared session for this TTL, opening a new one if there is no live one."""
+        rounded_ttl_s = _round_ttl(ttl_s)  # rounding keeps computed TTLs from creating many sessions
+        task = self._shared.get(rounded_ttl_s)
         if task is None or (task.done() and (task.cancelled() or task.exception() or not task.result().is_live)):
-            task = self._shared[whole_s] = asyncio.ensure_future(self.open(whole_s))
-            # Seen, although everybody who waited for it may have given up.
-            task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            task = self._shared[rounded_ttl_s] = asyncio.ensure_future(self.open(rounded_ttl_s))
+            # Retrieve the exception to avoid asyncio's warning, because all waiters may have been cancelled.
+            task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
         return await asyncio.shield(task)
 
     async def open(self, ttl_s: float) -> Session:
-        """One for the caller alone.  Raises Refused, OutcomeUnknown."""
+        """Open a dedicated session for the caller."""
         if not self._is_closed:
-            session = await open_session(self._etcd, ttl_s, self._owner, self._limit_s)
-            self._open[session] = None
-            session.on_end(lambda: self._open.pop(session, None))
+            session = await open_session(self._etcd, ttl_s, self._owner, self._timeout_s)
+            self._sessions[session] = None
+            session.on_end(lambda: self._sessions.pop(session, None))
             if not self._is_closed:
                 return session
             await session.close()
         raise ClientClosed("the client is closed")
 
     async def close(self) -> None:
-        """End all, and open no more: whoever waits for a lock would else stand in line again."""
+        """Close all sessions and reject new ones. Otherwise, lock waiters would rejoin their queues with a new
+        session.
+        """
         self._is_closed = True
         opening = [task for task in self._shared.values() if not task.done()]
         if opening and self._etcd.is_connected:
             await asyncio.wait(opening)
-        await asyncio.gather(*(session.close() for session in self._open))
+        await asyncio.gather(*(session.close() for session in self._sessions))

@@ -1,14 +1,16 @@
-"""Spans and metrics by OpenTelemetry, for programs that have imported it before they make their client.
+"""OpenTelemetry spans and metrics for the client.
 
-| | |
+They are enabled if the program imports `opentelemetry` before it creates a client.
+
+| Signal | Meaning |
 | --- | --- |
-| span `etcdserverpb.KV/Put` | a call to the server, within the caller's span |
-| span `acquire lock 'printer'` | waiting for a lock, a permit or a leadership |
-| metric `rpc.client.call.duration` | seconds of each call, by method, server and error |
-| metric `quorate.acquire.duration` | seconds until it was acquired, by error |
-| metric `quorate.lost` | how often something that was held was lost |
+| span `etcdserverpb.KV/Put` | A request to the server, as a child of the caller's span |
+| span `acquire lock 'printer'` | The wait for a lock, permit or leadership |
+| metric `rpc.client.call.duration` | Request duration in seconds, by method, server and error |
+| metric `quorate.acquire.duration` | Wait for a lock, permit or leadership in seconds, by error |
+| metric `quorate.lost` | The number of lost locks, permits and leaderships |
 
-Source: OpenTelemetry's semantic conventions for RPC.
+The names follow OpenTelemetry's semantic conventions for RPC.
 """
 
 from __future__ import annotations
@@ -28,53 +30,57 @@ if TYPE_CHECKING:
     from opentelemetry.trace import SpanKind
 
 M = TypeVar("M", bound=Message)
-FIRST_LIMIT_S: Final = 3.0
-"""A program that finds no cluster at all says so after this time."""
+FIRST_CONNECT_TIMEOUT_S: Final = 3.0
+"""A client that has never reached a server reports an error after this time."""
 
 
 class Observer:
-    """Where OpenTelemetry is not imported: it tells nobody."""
+    """The telemetry hooks of a client. This base class does nothing, and is used without OpenTelemetry."""
 
-    def call(self, method: str, server: str) -> AbstractContextManager[object]:
+    def observe_call(self, method: str, server: str) -> AbstractContextManager[object]:
         return nullcontext()
 
-    def acquire(self, what: str) -> AbstractContextManager[object]:
+    def observe_acquire(self, description: str) -> AbstractContextManager[object]:
         return nullcontext()
 
-    def lost(self) -> None:
+    def record_loss(self) -> None:
         return
 
 
 class OpenTelemetryObserver(Observer):
+    """Records requests, lock waits and lost locks as OpenTelemetry spans and metrics."""
+
     def __init__(self) -> None:
         from opentelemetry import metrics, trace
 
         self._tracer = trace.get_tracer("quorate")
-        self._client, self._internal = trace.SpanKind.CLIENT, trace.SpanKind.INTERNAL
+        self._client_kind, self._internal_kind = trace.SpanKind.CLIENT, trace.SpanKind.INTERNAL
         meter = metrics.get_meter("quorate")
-        self._calls = meter.create_histogram("rpc.client.call.duration", "s", "Duration of calls to the server")
-        self._acquisitions = meter.create_histogram("quorate.acquire.duration", "s", "Waiting for what others hold")
+        self._call_duration = meter.create_histogram("rpc.client.call.duration", "s", "Duration of calls to the server")
+        self._acquire_duration = meter.create_histogram(
+            "quorate.acquire.duration", "s", "Time spent waiting for locks, permits and leaderships"
+        )
         self._losses = meter.create_counter("quorate.lost", "1", "Locks, permits and leaderships that were lost")
 
-    def call(self, method: str, server: str) -> AbstractContextManager[object]:
+    def observe_call(self, method: str, server: str) -> AbstractContextManager[object]:
         host, _, port = server.rpartition(":")
         attributes: dict[str, str | int] = {"rpc.system.name": "grpc", "rpc.method": method, "server.address": host}
         if port:
             attributes["server.port"] = int(port)
-        return self._observed(method, self._client, self._calls, attributes)
+        return self._observe(method, self._client_kind, self._call_duration, attributes)
 
-    def acquire(self, what: str) -> AbstractContextManager[object]:
-        return self._observed(f"acquire {what}", self._internal, self._acquisitions, {})
+    def observe_acquire(self, description: str) -> AbstractContextManager[object]:
+        return self._observe(f"acquire {description}", self._internal_kind, self._acquire_duration, {})
 
-    def lost(self) -> None:
+    def record_loss(self) -> None:
         self._losses.add(1)
 
     @contextmanager
-    def _observed(
+    def _observe(
         self, name: str, kind: SpanKind, histogram: Histogram, attributes: dict[str, str | int]
     ) -> Iterator[None]:
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        started_s = loop.time()
         try:
             with self._tracer.start_as_current_span(name, kind=kind, attributes=attributes):
                 yield
@@ -82,25 +88,32 @@ class OpenTelemetryObserver(Observer):
             attributes["error.type"] = type(error).__name__
             raise
         finally:
-            histogram.record(loop.time() - began_s, attributes)
+            histogram.record(loop.time() - started_s, attributes)
 
 
 class ObservedClient(EtcdClient):
-    """Tells `observer` of each call."""
+    """An `EtcdClient` that reports each unary call to a telemetry observer."""
 
     observer: Observer
 
-    async def call(self, method: str, request: Message, kind: type[M]) -> M:
-        with self.observer.call(f"etcdserverpb.{method}", self.member):
-            return await super().call(method, request, kind)
+    async def call(self, method: str, request: Message, response_type: type[M]) -> M:
+        with self.observer.observe_call(f"etcdserverpb.{method}", self.member):
+            return await super().call(method, request, response_type)
 
 
 def make_client(settings: Settings) -> tuple[EtcdClient, Observer]:
-    """The connection of a client, and who is told of what it does."""
-    to = (settings.endpoints, settings.random, settings.timeout_s, settings.tls, settings.user, settings.password)
-    how = (*to, FIRST_LIMIT_S)
+    """Create the etcd client and its observer, with OpenTelemetry if the program has imported it."""
+    connection_args = (
+        settings.endpoints,
+        settings.random,
+        settings.timeout_s,
+        settings.tls,
+        settings.user,
+        settings.password,
+    )
+    args = (*connection_args, FIRST_CONNECT_TIMEOUT_S)
     if "opentelemetry" not in sys.modules:
-        return EtcdClient(*how), Observer()
-    client = ObservedClient(*how)
+        return EtcdClient(*args), Observer()
+    client = ObservedClient(*args)
     client.observer = OpenTelemetryObserver()
     return client, client.observer

@@ -14,11 +14,11 @@ File: TypeAlias = str | os.PathLike[str] | None
 
 
 class ReloadingContext(ssl.SSLContext):
-    """Makes each new connection with the current contents of the CA, certificate and key files.
+    """A TLS context that uses the current contents of the CA, certificate and key files for each connection.
 
-    OpenSSL cannot remove a CA from a context, and a failed load can leave a context without a usable key.  So this
-    class delegates to an inner context, which it replaces as a whole.  It is a subclass because event loops accept only
-    an `ssl.SSLContext`.  Of the settings, only `set_alpn_protocols` is passed on.
+    OpenSSL cannot remove a CA from a context, and a failed load can leave a context without a usable key. This class
+    therefore delegates to an inner context, which it replaces as a whole. It is a subclass because event loops accept
+    only an `ssl.SSLContext`. The only setting that is passed on is `set_alpn_protocols`.
     """
 
     def __new__(cls, ca: File, cert: File, key: File) -> Self:
@@ -55,7 +55,9 @@ class ReloadingContext(ssl.SSLContext):
         return self._context
 
     def _file_versions(self) -> list[tuple[int, ...]]:
-        """Raises OSError, whose message names the missing file.  The message of `ssl` does not."""
+        """Return a fingerprint of each file. For a missing file, the `OSError` names it, unlike the error from
+        `ssl`.
+        """
         stats = [os.stat(file) for file in self._files if file is not None]
         return [(stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size) for stat in stats]
 

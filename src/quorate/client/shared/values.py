@@ -1,4 +1,4 @@
-"""How keys and values of Python programs become bytes, and what comes back."""
+"""Encoding of keys and values, and the `Entry` and `Change` types that reads and watches return."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ from quorate.wire.etcd.messages import KeyValue
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = Any
-"""Bytes as they are, text as UTF-8, all else as JSON."""
+"""Bytes are stored unchanged, text as UTF-8, and anything else as JSON."""
 
 
-def key_bytes(key: Key) -> bytes:
-    """Text is UTF-8; what a server held that is no UTF-8 comes back as it was (surrogateescape)."""
+def encode_key(key: Key) -> bytes:
+    """Encode a key as UTF-8. With `surrogateescape`, a key from `decode_key` round-trips even if it is not UTF-8."""
     if not isinstance(key, str | bytes | bytearray | memoryview):
-        raise TypeError(f"a key is text or bytes, not {key!r}")  # bytes(3) would be three zeros
+        raise TypeError(f"a key must be str or bytes, not {key!r}")  # bytes(3) would silently produce three zero bytes
     data = key.encode("utf-8", "surrogateescape") if isinstance(key, str) else bytes(key)
     if not data:
-        raise ValueError("a key has at least one character")
+        raise ValueError("a key must not be empty")
     return data
 
 
-def key_text(key: bytes) -> str:
+def decode_key(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def value_bytes(value: Value) -> bytes:
-    """Raises TypeError for what is neither bytes, nor text, nor JSON."""
+def encode_value(value: Value) -> bytes:
+    """Encode a value for storage. Raises `TypeError` if it is not bytes, text or JSON-serializable."""
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
@@ -36,46 +36,71 @@ def value_bytes(value: Value) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def end_of_prefix(prefix: bytes) -> bytes:
-    """The first key behind all that begin with `prefix`, as etcd's `range_end` wants it."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else b"\0"
+def prefix_range_end(prefix: bytes) -> bytes:
+    """Return the `range_end` that makes an etcd range match all keys that start with `prefix`."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key with its value, as of one revision of the store."""
+    """A key with its value and metadata, as of one revision of the store.
+
+    Attributes:
+        key: The key, decoded as UTF-8.
+        value: The raw value. Use `text` or `json` to decode it.
+        create_revision: The revision at which the key was created.
+
+    Example:
+        ```python
+        entry = client.get("stock/apples")
+        client.replace(entry, entry.json() - 1)
+        ```
+    """
 
     key: str
     value: bytes
     revision: int
-    """Of its last change.  Revisions count the changes of the whole store, so they order those of different keys."""
+    """The revision of the key's last change. Revisions are store-wide, so they also order changes to different keys."""
     create_revision: int
     version: int
-    """How often it was written since it was created, from 1."""
+    """The number of writes since the key was created, starting at 1."""
     lease: int
-    """The lease with which it ends; 0 for none."""
+    """The ID of the lease that the key is attached to, or 0 if there is none."""
 
     @classmethod
     def from_key_value(cls, item: KeyValue) -> Entry:
-        return cls(key_text(item.key), item.value, item.mod_revision, item.create_revision, item.version, item.lease)
+        """Create an entry from etcd's `KeyValue` message."""
+        return cls(decode_key(item.key), item.value, item.mod_revision, item.create_revision, item.version, item.lease)
 
     @property
     def text(self) -> str:
-        """The value as UTF-8.  Raises UnicodeDecodeError."""
+        """The value decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The value is not valid UTF-8.
+        """
         return self.value.decode()
 
     def json(self) -> Any:
-        """The value as JSON.  Raises json.JSONDecodeError, which is a ValueError."""
+        """Return the value decoded as JSON.
+
+        Raises:
+            ValueError: The value is not valid JSON.
+        """
         return json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a watch tells: a key was written, or deleted."""
+    """A write or deletion of one key, as reported by a watch.
+
+    Attributes:
+        key: The key that changed.
+    """
 
     key: str
     entry: Entry | None
-    """None: the key was deleted."""
+    """The key's new state, or `None` if it was deleted."""
     revision: int
-    """Of the change."""
+    """The revision of the change."""

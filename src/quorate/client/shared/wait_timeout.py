@@ -1,7 +1,7 @@
 """Timeouts for operations that wait for other clients, such as acquiring a lock or taking a job.
 
-A timer alone cannot tell "the queue is empty" from "the cluster did not answer".  So when the caller's timeout expires,
-a recipe reads the state once more, and reports `NotAcquired` or `QueueEmpty` only if the cluster confirms it.
+A timer alone cannot distinguish an empty queue from a cluster that did not respond. So when the caller's timeout
+expires, a recipe reads the state once more, and reports `NotAcquired` or `QueueEmpty` only if the cluster confirms it.
 """
 
 from __future__ import annotations
@@ -13,49 +13,49 @@ from typing import Final
 
 from quorate.client.etcd.errors import Unavailable
 
-CONFIRM_LIMIT_S: Final = 2.0
-"""How long the cluster may take to answer after the caller's timeout has expired."""
+CONFIRM_TIMEOUT_S: Final = 2.0
+"""How long the cluster may take to respond after the caller's timeout has expired."""
 
 
 @asynccontextmanager
-async def wait_limit(
+async def wait_deadline(
     timeout_s: float | None, operation: str, connection_error: Callable[[], str]
 ) -> AsyncIterator[float | None]:
-    """Yield the deadline for waiting on other clients, and abort the block if the cluster does not answer after it.
+    """Yield the deadline for waiting on other clients, and abort the block if the cluster is unresponsive after it.
 
     Args:
-        timeout_s: Seconds from now until the deadline.  With `None` there is no deadline, and `None` is yielded.
+        timeout_s: Seconds from now until the deadline. With `None` there is no deadline, and `None` is yielded.
         operation: Names the operation in the error message, for example "acquire lock 'printer'".
         connection_error: Returns why no server is connected, or "" if no failure is known.
 
     Raises:
-        Unavailable: No server was connected at the deadline, or the block was still running `CONFIRM_LIMIT_S` later.
+        Unavailable: No server was connected at the deadline, or the block was still running `CONFIRM_TIMEOUT_S` later.
     """
     if timeout_s is None:
         yield None
         return
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
-    limit = asyncio.timeout(None)
+    timeout = asyncio.timeout(None)
 
     def expire() -> None:
         # A timeout of 0 means "try once", and that attempt may have to reconnect first.
-        is_hopeless = timeout_s > 0 and connection_error()
-        limit.reschedule(loop.time() + (0 if is_hopeless else CONFIRM_LIMIT_S))
+        is_disconnected = timeout_s > 0 and connection_error()
+        timeout.reschedule(loop.time() + (0 if is_disconnected else CONFIRM_TIMEOUT_S))
 
     timer = loop.call_at(deadline_s, expire)
     try:
-        async with limit:
+        async with timeout:
             yield deadline_s
     except TimeoutError:
-        if not limit.expired():
+        if not timeout.expired():
             raise
-        reason = connection_error() or "the server did not answer in time"
+        reason = connection_error() or "the server did not respond in time"
         raise Unavailable(f"cannot {operation}: the cluster is unavailable ({reason})") from None
     finally:
         timer.cancel()
 
 
 def has_passed(deadline_s: float | None) -> bool:
-    """Return whether a deadline that `wait_limit` yielded has been reached."""
+    """Return whether a deadline that `wait_deadline` yielded has been reached."""
     return deadline_s is not None and asyncio.get_running_loop().time() >= deadline_s

@@ -1,8 +1,9 @@
-"""Watches that notice when the history they rely on is gone.
+"""Watch helpers that detect missed events after a compaction or a restore from a backup.
 
-A watch can miss events for two reasons.  A compaction discards revisions that it has not received yet; the server then
-cancels it.  Or the cluster is restored from a backup and its revision goes backwards; the server then accepts the watch
-and stays silent until it reaches the old revision again.  In both cases the caller has to read the current state.
+A watch can miss events for two reasons. A compaction may discard revisions that the watch has not received yet, and the
+server then cancels it. Or the cluster is restored from a backup and its revision goes backwards; the server then
+accepts the watch and stays silent until it reaches the old revision again. In both cases the caller has to read the
+current state.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final, Self
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import ClientClosed, EtcdClientError
-from quorate.client.shared.values import key_text
+from quorate.client.shared.values import decode_key
 from quorate.errors import Compacted
 from quorate.wire.etcd.messages import RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchResponse
 
@@ -34,7 +35,7 @@ async def read_with_retries(etcd: EtcdClient, request: RangeRequest) -> RangeRes
         except ClientClosed:
             raise
         except EtcdClientError as error:
-            LOG.log(INFO if error.is_transient else WARNING, "cannot read %s: %s", key_text(request.key), error)
+            LOG.log(INFO if error.is_transient else WARNING, "cannot read %s: %s", decode_key(request.key), error)
             await asyncio.sleep(RETRY_DELAY_S)
 
 
@@ -43,9 +44,9 @@ async def wait_for_deletions(
     key: bytes,
     range_end: bytes,
     revision: int,
-    is_enough: Callable[[set[bytes]], bool] = bool,
+    is_done: Callable[[set[bytes]], bool] = bool,
 ) -> bool:
-    """Watch a key or range for deletions after `revision`, until `is_enough` accepts the keys of one response.
+    """Watch a key or range for deletions after `revision`, until `is_done` accepts the keys of one response.
 
     Returns:
         False if a deletion may have been missed.  The caller must then read the keys and call this again.
@@ -63,11 +64,11 @@ async def wait_for_deletions(
     try:
         async for response in watch:
             if response.events:
-                if is_enough({event.kv.key for event in response.events}):
+                if is_done({event.kv.key for event in response.events}):
                     return True
             elif response.canceled:
                 if not response.compact_revision:
-                    await asyncio.sleep(RETRY_DELAY_S)  # the server refuses the watch, so the caller polls
+                    await asyncio.sleep(RETRY_DELAY_S)  # the server rejected the watch, so the caller polls
             elif response.created and etcd.connections != connections:
                 # A resumed watch is not trusted.  The cluster may have been restored, and etcd before 3.5.16 drops a
                 # deletion at exactly the compacted revision without cancelling the watch (etcd issue 18089).
@@ -80,12 +81,14 @@ async def wait_for_deletions(
 class CheckedWatch:
     """An iterator over the responses of a watch that raises `Compacted` instead of skipping events."""
 
-    def __init__(self, etcd: EtcdClient, request: WatchCreateRequest, seen: ResponseHeader | None = None) -> None:
-        """`seen` is the header of the read whose result the watch continues."""
+    def __init__(
+        self, etcd: EtcdClient, request: WatchCreateRequest, read_header: ResponseHeader | None = None
+    ) -> None:
+        """`read_header` is the header of the read whose result the watch continues."""
         self._etcd = etcd
         self._watch = etcd.watch(request)
-        self._cluster_id = seen.cluster_id if seen else 0
-        self._revision = seen.revision if seen else 0
+        self._cluster_id = read_header.cluster_id if read_header else 0
+        self._revision = read_header.revision if read_header else 0
         """The highest revision that the cluster is known to have reached."""
         self._unchecked: WatchResponse | None = None
         """Kept here so that a cancelled `__anext__` loses no response."""
@@ -114,7 +117,8 @@ class CheckedWatch:
         self._unchecked = None
         if response.compact_revision:
             raise Compacted(
-                f"the changes before revision {response.compact_revision} are no longer kept", response.compact_revision
+                f"the changes before revision {response.compact_revision} have been compacted",
+                response.compact_revision,
             )
         self._cluster_id = self._cluster_id or header.cluster_id
         self._revision = max(self._revision, header.revision)
@@ -127,7 +131,7 @@ class CheckedWatch:
             return False
         # A follower that lags also reports an older revision.  Only a linearizable read tells the two apart.
         try:
-            answer = await read_with_retries(self._etcd, RangeRequest(key=self._watch.request.key, count_only=True))
+            response = await read_with_retries(self._etcd, RangeRequest(key=self._watch.request.key, count_only=True))
         except ClientClosed:
             raise StopAsyncIteration from None
-        return answer.header.revision < self._revision
+        return response.header.revision < self._revision

@@ -1,15 +1,13 @@
-"""A small asyncio client of ZooKeeper's protocol, for Quorate and for ZooKeeper itself.
+"""A low-level asyncio client for the ZooKeeper protocol, which works with both Quorate and ZooKeeper.
 
-It keeps one session over as many connections as it takes: when a connection is lost it
-tries its servers in turn, resumes the session and sets its watches again.  Calls are
-pipelined; each answers in the order of the calls.
+The client keeps one session across reconnections. When a connection is lost, it tries its servers in round-robin order,
+resumes the session and restores its watches. Requests are pipelined, and their replies arrive in order.
 
-What it never does is to send a request twice.  A call whose connection was lost before the
-answer raises ConnectionLoss, and only the caller can know whether doing it again is safe.
-Calls made while there is no connection wait for the next one, in order.
+A request is never sent twice. If the connection is lost before the reply arrives, the call raises `ConnectionLoss`,
+because only the caller knows whether a retry is safe. Calls that are made while disconnected are queued in order for
+the next connection.
 
-It runs on any asyncio loop, reads time from the loop alone and takes its randomness from
-the caller, so it also runs on a simulated loop.
+The client takes time only from the event loop and randomness only from its caller, so it also runs in the simulator.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from quorate.client.zookeeper.connection import Link, Request
+from quorate.client.zookeeper.connection import PendingRequest, ZooKeeperConnection
 from quorate.client.zookeeper.errors import (
     ClientClosed,
     ConnectionLoss,
@@ -32,12 +30,12 @@ from quorate.client.zookeeper.errors import (
     ZooKeeperError,
     error_for,
 )
-from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchList
+from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.runtime.random_source import RandomSource
 from quorate.wire.zookeeper.jute import Reader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
-    ANYONE,
-    AccessRule,
+    OPEN_ACL_UNSAFE,
+    AclEntry,
     Check,
     ConnectRequest,
     Create,
@@ -63,10 +61,12 @@ _CONTAINER: Final = 4
 MIN_CONNECT_TIMEOUT_S: Final = 0.2
 MAX_CONNECT_BACKOFF_S: Final = 5.0
 RETRY_DELAY_MS: Final = 100
-"""Between two rounds through the servers: as long again by chance, so that clients do not come all at once."""
+"""Delay between passes over the servers. Jitter of up to the same length keeps clients from reconnecting together."""
 
 
-class State(enum.Enum):
+class SessionState(enum.Enum):
+    """The connection state of a ZooKeeper client's session. `EXPIRED` and `CLOSED` are final."""
+
     CONNECTING = "looking for a server"
     CONNECTED = "connected"
     EXPIRED = "the session has expired"
@@ -74,7 +74,10 @@ class State(enum.Enum):
 
 
 class ZooKeeperTransaction:
-    """Operations for one `multi`, in order.  Paths are text, as everywhere in the client."""
+    """A builder for the operations that `ZooKeeperClient.multi` executes atomically and in order.
+
+    Each method returns the builder, so calls can be chained.
+    """
 
     def __init__(self) -> None:
         self.items: list[MultiItem] = []
@@ -86,30 +89,47 @@ class ZooKeeperTransaction:
         *,
         ephemeral: bool = False,
         sequential: bool = False,
-        acl: Sequence[AccessRule] = ANYONE,
+        acl: Sequence[AclEntry] = OPEN_ACL_UNSAFE,
     ) -> ZooKeeperTransaction:
-        self.items.append(Create(path.encode(), data, tuple(acl), _flags(ephemeral, sequential)))
+        """Add an operation that creates a znode."""
+        self.items.append(Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)))
         return self
 
     def delete(self, path: str, version: int = -1) -> ZooKeeperTransaction:
+        """Add an operation that deletes a znode."""
         self.items.append(Delete(path.encode(), version))
         return self
 
     def set(self, path: str, data: bytes, version: int = -1) -> ZooKeeperTransaction:
+        """Add an operation that replaces a znode's data."""
         self.items.append(SetData(path.encode(), data, version))
         return self
 
     def check(self, path: str, version: int) -> ZooKeeperTransaction:
+        """Add a check that a znode has the given version."""
         self.items.append(Check(path.encode(), version))
         return self
 
 
 class ZooKeeperClient:
-    """One session.  `hosts` are "host:port"; `timeout_ms` is asked for, the server may grant another.
+    """An asyncio client that holds one ZooKeeper session and resumes it after a lost connection.
 
-    Every call may raise ConnectionLoss, SessionExpired or ClientClosed besides what its
-    docstring names; see `zookeeper_errors`.  A `version` of -1 means any.  A watch is
-    called once, with a WatchEvent, on the loop.
+    Every request can raise `ConnectionLoss`, `SessionExpired` or `ClientClosed`, in addition to the errors that its
+    docstring lists. A `version` of -1 matches any version. A watch callback is called once, on the event loop, with a
+    `WatchEvent`.
+
+    Args:
+        hosts: The `"host:port"` of one or more servers.
+        random: Chooses the order of the servers and the retry jitter.
+        timeout_ms: The requested session timeout. The server may grant a different one.
+        tls: The TLS context, or `None` for plaintext.
+
+    Example:
+        ```python
+        async with ZooKeeperClient(["127.0.0.1:2181"], Random()) as client:
+            await client.create("/greeting", b"hello")
+            data, stat = await client.get("/greeting")
+        ```
     """
 
     def __init__(
@@ -121,83 +141,94 @@ class ZooKeeperClient:
     ) -> None:
         if not hosts:
             raise ValueError("hosts: expected at least one host:port")
-        self._hosts = [_host_and_port(host) for host in hosts]
+        self._hosts = [_parse_endpoint(host) for host in hosts]
         self._random = random
         self._tls = tls
-        self._asked_timeout_ms = timeout_ms
+        self._requested_timeout_ms = timeout_ms
         self.timeout_ms = timeout_ms
         self.session_id = 0
         self.password = bytes(16)
         self.last_zxid = 0
-        self.state = State.CONNECTING
-        self.vouched_at_s: float | None = None
-        """Loop time at which the last acknowledged ping or reconnection was sent: the session lasts a timeout more."""
+        self.state = SessionState.CONNECTING
+        self.confirmed_at_s: float | None = None
+        """Loop time at which the last acknowledged ping or reconnection was sent. The session lasts one timeout from
+        then.
+        """
         self.server = ""
-        """host:port of the newest connection."""
+        """The `host:port` of the most recent connection."""
         self.connections = 0
-        """Of this session so far.  Calls made while there is none go over the next."""
-        self.arrivals = 0
-        """Answers and events read so far, over all connections: a watch is called while its event is the newest."""
-        self.answer_zxid = 0
-        self.answer_arrival = 0
-        """Of the answer (also an error of the server's) that the running task got last, the zxid in its header and
-        its number among the arrivals; to be read before the next await."""
-        self.unasked_events = 0
-        """Events for which no watch was waiting."""
+        """The number of connections that this session has had."""
+        self.messages_received = 0
+        """The number of replies and events received on all connections. A watch callback runs while its event is the
+        latest.
+        """
+        self.reply_zxid = 0
+        self.reply_sequence = 0
+        """The zxid and the `messages_received` count of the reply, or error reply, that the running task received last.
+        Read both before the next `await`.
+        """
+        self.unmatched_events = 0
+        """The number of events that matched no registered watch."""
         self.broken_connections = 0
-        """Connections that were given up because the server sent what is not ZooKeeper's protocol."""
-        self._watches = WatchList()
-        self._unsent: deque[Request] = deque()
+        """The number of connections that were aborted because the server violated the protocol."""
+        self._watches = WatchRegistry()
+        self._unsent: deque[PendingRequest] = deque()
         self._xid = 0
-        self._link: Link | None = None
+        self._connection: ZooKeeperConnection | None = None
         self._task: asyncio.Task[None] | None = None
         self._may_connect = asyncio.Event()
         self._may_connect.set()
-        self._changed = asyncio.Event()
+        self._state_changed = asyncio.Event()
         """Set, and replaced, whenever `state` changes."""
 
-    # --- life -------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Return once connected.  Tries until then: bound it with asyncio.timeout."""
+        """Connect and wait for a session. This retries indefinitely, so use `asyncio.timeout` to limit it."""
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run())
-            self._task.add_done_callback(self._run_ended)
-        await self.wait_for(State.CONNECTED)
+            self._task.add_done_callback(self._on_run_done)
+        await self.wait_for(SessionState.CONNECTED)
 
-    async def wait_for(self, *states: State) -> State:
-        """Return when one of `states` is reached.  Raises SessionExpired or ClientClosed where none can be."""
+    async def wait_for(self, *states: SessionState) -> SessionState:
+        """Wait until the client is in one of `states`, and return that state.
+
+        Raises:
+            SessionExpired: The session expired first.
+            ClientClosed: The client was closed first.
+        """
         while self.state not in states:
-            if self.state is State.EXPIRED:
+            if self.state is SessionState.EXPIRED:
                 raise SessionExpired(f"session 0x{self.session_id:x}")
-            if self.state is State.CLOSED:
+            if self.state is SessionState.CLOSED:
                 raise ClientClosed("the client is closed")
-            await self._changed.wait()
+            await self._state_changed.wait()
         return self.state
 
     async def close(self) -> bool:
-        """End the session, and with it its ephemeral nodes; where there is no connection, it is left to expire.
+        """Close the session, which deletes its ephemeral znodes. While disconnected, leave the session to expire.
 
-        True where the server has confirmed it.
+        Returns:
+            Whether the server confirmed that the session was closed.
         """
         confirmed = False
-        if self._link is not None and self.state is State.CONNECTED:
+        if self._connection is not None and self.state is SessionState.CONNECTED:
             try:
                 async with asyncio.timeout(self.timeout_ms / 3000):
                     await self._call(Op.CLOSE_SESSION, b"", "close")
                 confirmed = True
             except (ZooKeeperError, TimeoutError) as error:
-                LOG.info("session 0x%x was not closed in an orderly way: %s", self.session_id, error)
+                LOG.info("session 0x%x was not closed cleanly: %s", self.session_id, error)
         self.abandon()
         if self._task is not None:
             await asyncio.wait([self._task])
         return confirmed
 
     def abandon(self) -> None:
-        """Stop at once, without a word to the server: the session lives on until it expires."""
-        self._end(State.CLOSED, ClientClosed("the client was closed"))
-        if self._link is not None:
-            self._link.abort("the client was closed")
+        """Stop the client immediately without notifying the server. The session remains until it expires."""
+        self._terminate(SessionState.CLOSED, ClientClosed("the client was closed"))
+        if self._connection is not None:
+            self._connection.abort("the client was closed")
         if self._task is not None:
             self._task.cancel()
 
@@ -209,19 +240,20 @@ class ZooKeeperClient:
         await self.close()
 
     def drop_connection(self) -> None:
-        """Cut the connection; the client resumes its session on the next server."""
-        if self._link is not None:
-            self._link.abort("the caller dropped the connection")
+        """Abort the connection. The client resumes its session on the next server."""
+        if self._connection is not None:
+            self._connection.abort("the caller dropped the connection")
 
     def suspend(self) -> None:
-        """Cut the connection and look for no other before `resume`, as if the process stood still; calls wait.
+        """Abort the connection and stay disconnected until `resume`, to imitate a paused process.
 
-        Where that takes longer than the session's timeout, the session expires.
+        New calls wait. The session expires if the pause is longer than its timeout.
         """
         self._may_connect.clear()
         self.drop_connection()
 
     def resume(self) -> None:
+        """Allow the client to reconnect after `suspend`."""
         self._may_connect.set()
 
     # --- calls ------------------------------------------------------------------------------
@@ -233,10 +265,27 @@ class ZooKeeperClient:
         *,
         ephemeral: bool = False,
         sequential: bool = False,
-        acl: Sequence[AccessRule] = ANYONE,
+        acl: Sequence[AclEntry] = OPEN_ACL_UNSAFE,
     ) -> str:
-        """The path made.  Raises NodeExists, NoNode (of the parent), NoChildrenForEphemerals, InvalidACL."""
-        record = Create(path.encode(), data, tuple(acl), _flags(ephemeral, sequential)).encode()
+        """Create a znode.
+
+        Args:
+            path: The path of the new znode.
+            data: Its initial data.
+            ephemeral: Delete the znode when the session ends.
+            sequential: Append an increasing sequence number to the path.
+            acl: Its access control list.
+
+        Returns:
+            The path of the new znode, including any sequence number.
+
+        Raises:
+            NodeExists: The znode already exists.
+            NoNode: The parent does not exist.
+            NoChildrenForEphemerals: The parent is ephemeral.
+            InvalidACL: The ACL is invalid.
+        """
+        record = Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)).encode()
         body = await self._call(Op.CREATE, record, f"create {path}")
         return Reader(body).string("path").decode()
 
@@ -247,31 +296,51 @@ class ZooKeeperClient:
         *,
         ephemeral: bool = False,
         sequential: bool = False,
-        acl: Sequence[AccessRule] = ANYONE,
+        acl: Sequence[AclEntry] = OPEN_ACL_UNSAFE,
     ) -> tuple[str, Stat]:
-        """As create; also the new node's stat."""
-        record = Create(path.encode(), data, tuple(acl), _flags(ephemeral, sequential)).encode()
+        """Create a znode like `create`, and return both its path and its stat."""
+        record = Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)).encode()
         reader = Reader(await self._call(Op.CREATE2, record, f"create2 {path}"))
         return reader.string("path").decode(), Stat.decode(reader)
 
-    async def create_container(self, path: str, data: bytes = b"", *, acl: Sequence[AccessRule] = ANYONE) -> Stat:
-        """A parent that the server deletes some time after its last child is gone.  Raises NodeExists, NoNode."""
+    async def create_container(
+        self, path: str, data: bytes = b"", *, acl: Sequence[AclEntry] = OPEN_ACL_UNSAFE
+    ) -> Stat:
+        """Create a container znode, which the server deletes some time after its last child, and return its stat.
+
+        Raises:
+            NodeExists: The znode already exists.
+            NoNode: The parent does not exist.
+        """
         record = Create(path.encode(), data, tuple(acl), _CONTAINER).encode()
         reader = Reader(await self._call(Op.CREATE_CONTAINER, record, f"create_container {path}"))
         reader.string("path")
         return Stat.decode(reader)
 
     async def delete(self, path: str, version: int = -1) -> None:
-        """Raises NoNode, BadVersion, NotEmpty."""
+        """Delete a znode.
+
+        Raises:
+            NoNode: The znode does not exist.
+            BadVersion: Its version is not `version`.
+            NotEmpty: It has children.
+        """
         await self._call(Op.DELETE, Delete(path.encode(), version).encode(), f"delete {path}")
 
     async def set(self, path: str, data: bytes, version: int = -1) -> Stat:
-        """Raises NoNode, BadVersion."""
+        """Replace a znode's data and return its new stat.
+
+        Raises:
+            NoNode: The znode does not exist.
+            BadVersion: Its version is not `version`.
+        """
         body = await self._call(Op.SET_DATA, SetData(path.encode(), data, version).encode(), f"set {path}")
         return Stat.decode(Reader(body))
 
     async def exists(self, path: str, watch: Watcher | None = None) -> Stat | None:
-        """The stat, or None; the watch fires on creation, deletion and change of data."""
+        """Return a znode's stat, or `None` if it does not exist. `watch` fires on creation, deletion or a data
+        change.
+        """
         try:
             body = await self._read(Op.EXISTS, path, watch)
         except NoNode:
@@ -279,40 +348,62 @@ class ZooKeeperClient:
         return Stat.decode(Reader(body))
 
     async def get(self, path: str, watch: Watcher | None = None) -> tuple[bytes, Stat]:
-        """Data (null reads as empty) and stat.  Raises NoNode."""
+        """Return a znode's data and stat. Null data is returned as empty bytes.
+
+        Raises:
+            NoNode: The znode does not exist.
+        """
         reader = Reader(await self._read(Op.GET_DATA, path, watch))
         return reader.buffer("data") or b"", Stat.decode(reader)
 
     async def get_children(self, path: str, watch: Watcher | None = None) -> list[str]:
-        """Names, in no order.  Raises NoNode."""
+        """Return the names of a znode's children, in no particular order.
+
+        Raises:
+            NoNode: The znode does not exist.
+        """
         reader = Reader(await self._read(Op.GET_CHILDREN, path, watch))
         return [name.decode() for name in reader.strings("children")]
 
     async def get_children2(self, path: str, watch: Watcher | None = None) -> tuple[list[str], Stat]:
-        """Names, in no order, and stat.  Raises NoNode."""
+        """Return the names of a znode's children like `get_children`, together with the znode's stat."""
         reader = Reader(await self._read(Op.GET_CHILDREN2, path, watch))
         names = [name.decode() for name in reader.strings("children")]
         return names, Stat.decode(reader)
 
     async def sync(self, path: str = "/") -> None:
-        """Afterwards reads see everything that was committed anywhere before this call."""
+        """Wait until the server has caught up, so that later reads see every write committed before this call."""
         await self._call(Op.SYNC, pack_buffer(path.encode()), f"sync {path}")
 
     async def multi(self, transaction: ZooKeeperTransaction) -> list[MultiResult]:
-        """Do all of it, or raise MultiFailed and do nothing."""
+        """Execute a transaction atomically, and return one result for each operation.
+
+        Raises:
+            MultiFailed: An operation failed, so none was applied.
+        """
         body = await self._call(Op.MULTI, pack_multi(tuple(transaction.items)), "multi")
         results = read_multi_results(Reader(body))
         if any(result.error for result in results):
             raise MultiFailed(results)
         return results
 
-    async def get_acl(self, path: str) -> tuple[tuple[AccessRule, ...], Stat]:
-        """Raises NoNode."""
+    async def get_acl(self, path: str) -> tuple[tuple[AclEntry, ...], Stat]:
+        """Return a znode's ACL and stat.
+
+        Raises:
+            NoNode: The znode does not exist.
+        """
         reader = Reader(await self._call(Op.GET_ACL, pack_buffer(path.encode()), f"get_acl {path}"))
         return read_acl(reader), Stat.decode(reader)
 
-    async def set_acl(self, path: str, acl: Sequence[AccessRule], version: int = -1) -> Stat:
-        """Raises NoNode, BadVersion (of the ACL's version), InvalidACL."""
+    async def set_acl(self, path: str, acl: Sequence[AclEntry], version: int = -1) -> Stat:
+        """Replace a znode's ACL and return its new stat.
+
+        Raises:
+            NoNode: The znode does not exist.
+            BadVersion: The version of its ACL is not `version`.
+            InvalidACL: The ACL is invalid.
+        """
         record = SetACL(path.encode(), tuple(acl), version).encode()
         return Stat.decode(Reader(await self._call(Op.SET_ACL, record, f"set_acl {path}")))
 
@@ -322,38 +413,38 @@ class ZooKeeperClient:
         record = PathAndWatch(path.encode(), watch is not None).encode()
         on_done: Callable[[int], None] | None = None
         if watch is not None:
-            on_done = self._watches.registration(op, path, watch)
+            on_done = self._watches.make_registrar(op, path, watch)
         return await self._call(op, record, f"{op.name.lower()} {path}", on_done)
 
-    async def _call(self, op: Op, record: bytes, what: str, on_done: Callable[[int], None] | None = None) -> bytes:
-        """Send and wait.  `on_done(code)` runs before any later event can arrive."""
+    async def _call(self, op: Op, record: bytes, operation: str, on_done: Callable[[int], None] | None = None) -> bytes:
+        """Send a request and return the body of its reply. `on_done(code)` runs before any later event is delivered."""
         future: asyncio.Future[tuple[int, int, int, bytes]] = asyncio.get_running_loop().create_future()
 
         def on_reply(code: int, zxid: int, body: bytes) -> None:
-            self.arrivals += 1
+            self.messages_received += 1
             if on_done is not None:
                 on_done(code)
             if not future.done():
-                future.set_result((code, zxid, self.arrivals, body))
+                future.set_result((code, zxid, self.messages_received, body))
 
         def on_loss(error: Exception) -> None:
             if not future.done():
                 future.set_exception(error)
 
-        self._send(Request(op, record, on_reply, on_loss))
-        # Nothing runs between here and the caller's own next step, however many calls are under way.
-        code, self.answer_zxid, self.answer_arrival, body = await future
+        self._send(PendingRequest(op, record, on_reply, on_loss))
+        # The caller resumes without another task running first, so concurrent calls cannot overwrite these fields.
+        code, self.reply_zxid, self.reply_sequence, body = await future
         if code:
-            raise error_for(code, what)
+            raise error_for(code, operation)
         return body
 
-    def _send(self, request: Request) -> None:
-        if self.state is State.EXPIRED:
+    def _send(self, request: PendingRequest) -> None:
+        if self.state is SessionState.EXPIRED:
             request.on_loss(SessionExpired(f"session 0x{self.session_id:x}"))
-        elif self.state is State.CLOSED:
+        elif self.state is SessionState.CLOSED:
             request.on_loss(ClientClosed("the client is closed"))
-        elif self.state is State.CONNECTED and self._link is not None:
-            self._link.send(request, self._next_xid())
+        elif self.state is SessionState.CONNECTED and self._connection is not None:
+            self._connection.send(request, self._next_xid())
         else:
             self._unsent.append(request)
 
@@ -364,27 +455,27 @@ class ZooKeeperClient:
     # --- connections ----------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        """Connect, serve, and connect again, until the session ends."""
+        """Connect and reconnect until the session ends."""
         hosts = _shuffled(self._hosts, self._random)
         loop = asyncio.get_running_loop()
         disconnected_at_s = loop.time()
-        while self.state is State.CONNECTING:
+        while self.state is SessionState.CONNECTING:
             for host, port in hosts:
                 await self._may_connect.wait()
-                link = await self._connect(host, port, self._connect_timeout_s(loop.time() - disconnected_at_s))
-                if link is not None and self._may_connect.is_set():
-                    await self._keep(link)
+                connection = await self._connect(host, port, self._connect_timeout_s(loop.time() - disconnected_at_s))
+                if connection is not None and self._may_connect.is_set():
+                    await self._serve(connection)
                     disconnected_at_s = loop.time()
-                elif link is not None:
-                    link.abort("the client was suspended meanwhile")
-                if self.state is not State.CONNECTING:
+                elif connection is not None:
+                    connection.abort("the client was suspended while connecting")
+                if self.state is not SessionState.CONNECTING:
                     return
             await asyncio.sleep((RETRY_DELAY_MS + self._random.randrange(0, RETRY_DELAY_MS)) / 1000)
 
-    def _run_ended(self, task: asyncio.Task[None]) -> None:
-        """The loop's exception handler hears of a bug of ours; waiting calls fail instead of hanging."""
+    def _on_run_done(self, task: asyncio.Task[None]) -> None:
+        """Report a crash of the connection loop, and fail the waiting calls so that they do not hang."""
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._end(State.CLOSED, ClientClosed(f"the client failed: {error!r}"))
+            self._terminate(SessionState.CLOSED, ClientClosed(f"the client failed: {error!r}"))
             task.get_loop().call_exception_handler({"message": "ZooKeeper client failed", "exception": error})
 
     def _connect_timeout_s(self, disconnected_s: float) -> float:
@@ -393,115 +484,129 @@ class ZooKeeperClient:
         As in ZooKeeper's own client, it is short enough to try every host before the session expires. After that it
         grows, because a cluster that needs longer to commit a session would otherwise be unreachable forever.
         """
-        grown_s = min(disconnected_s / len(self._hosts), MAX_CONNECT_BACKOFF_S)
-        return max(self.timeout_ms / 1000 / len(self._hosts), grown_s, MIN_CONNECT_TIMEOUT_S)
+        backoff_s = min(disconnected_s / len(self._hosts), MAX_CONNECT_BACKOFF_S)
+        return max(self.timeout_ms / 1000 / len(self._hosts), backoff_s, MIN_CONNECT_TIMEOUT_S)
 
-    async def _connect(self, host: str, port: int, timeout_s: float) -> Link | None:
-        """A link whose session is good, or None; a session that has expired ends the client."""
+    async def _connect(self, host: str, port: int, timeout_s: float) -> ZooKeeperConnection | None:
+        """Connect and complete the handshake, or return `None` on failure. An expired session terminates the client."""
         loop = asyncio.get_running_loop()
-        connect = ConnectRequest(self.last_zxid, self._asked_timeout_ms, self.session_id, self.password)
-        link = Link(loop, connect, self._on_event, self._on_zxid, self._on_vouched, self._on_lost)
+        connect = ConnectRequest(self.last_zxid, self._requested_timeout_ms, self.session_id, self.password)
+        connection = ZooKeeperConnection(
+            loop, connect, self._on_event, self._on_zxid, self._on_session_confirmed, self._on_lost
+        )
         started_s = loop.time()
         try:
             async with asyncio.timeout(timeout_s):
-                await loop.create_connection(lambda: link, host, port, ssl=self._tls)
-                greeting = await link.greeting
-        except (OSError, UnicodeError, ConnectionLoss) as error:  # the second for "a..b"
+                await loop.create_connection(lambda: connection, host, port, ssl=self._tls)
+                response = await connection.handshake
+        except (OSError, UnicodeError, ConnectionLoss) as error:  # a host name such as "a..b" raises UnicodeError
             LOG.debug("cannot connect to %s:%d: %s", host, port, error)
-            link.abort("no session in time")
+            connection.abort("the session handshake did not complete")
             return None
-        if greeting.session_id == 0 or greeting.timeout_ms <= 0:
-            link.abort("the session has expired")
-            self._end(State.EXPIRED, SessionExpired(f"session 0x{self.session_id:x}"))
+        if response.session_id == 0 or response.timeout_ms <= 0:
+            connection.abort("the session has expired")
+            self._terminate(SessionState.EXPIRED, SessionExpired(f"session 0x{self.session_id:x}"))
             return None
         if self.session_id:
-            self._on_vouched(started_s)  # A reconnection restarts the session's timeout, as a ping does.
-        self.session_id = greeting.session_id
-        self.password = greeting.password
-        self.timeout_ms = greeting.timeout_ms
+            self._on_session_confirmed(started_s)  # A reconnection restarts the session's timeout, as a ping does.
+        self.session_id = response.session_id
+        self.password = response.password
+        self.timeout_ms = response.timeout_ms
         self.server = f"{host}:{port}"
-        return link
+        return connection
 
-    async def _keep(self, link: Link) -> None:
-        """Serve over this link until it is lost."""
-        if link.lost.done():
+    async def _serve(self, connection: ZooKeeperConnection) -> None:
+        """Restore the watches, send the queued requests, and use the connection until it is lost."""
+        if connection.lost.done():
             return
-        self._link = link
+        self._connection = connection
         self.connections += 1
-        watches = self._watches.again(self.last_zxid)
+        watches = self._watches.encode_set_watches(self.last_zxid)
         if watches is not None:
-            link.send_watches(Request(Op.SET_WATCHES, watches, lambda code, zxid, body: None, lambda error: None))
-        self._become(State.CONNECTED)
+            connection.send_watches(
+                PendingRequest(Op.SET_WATCHES, watches, lambda code, zxid, body: None, lambda error: None)
+            )
+        self._set_state(SessionState.CONNECTED)
         while self._unsent:
-            link.send(self._unsent.popleft(), self._next_xid())
-        LOG.debug("connection lost: %s", await self._ping_until_lost(link))
+            connection.send(self._unsent.popleft(), self._next_xid())
+        LOG.debug("connection lost: %s", await self._ping_until_lost(connection))
 
-    async def _ping_until_lost(self, link: Link) -> str:
-        """Ping whenever a third of the timeout went without a request; give up after two thirds without a word."""
+    async def _ping_until_lost(self, connection: ZooKeeperConnection) -> str:
+        """Keep the connection alive until it is lost, and return the reason.
+
+        Send a ping after a third of the session timeout without a request, and abort after two thirds without any data
+        from the server.
+        """
         loop = asyncio.get_running_loop()
-        third_s = self.timeout_ms / 3000
-        while not link.lost.done():
+        ping_interval_s = self.timeout_ms / 3000
+        while not connection.lost.done():
             now = loop.time()
-            if now - link.heard_at >= 2 * third_s:
-                link.abort(f"the server was silent for {2 * third_s:.3f} s")
-                return await link.lost
-            if now - link.sent_at >= third_s:
-                link.ping()
-            wait_s = min(link.sent_at + third_s, link.heard_at + 2 * third_s) - now
-            await asyncio.wait([link.lost], timeout=max(wait_s, 0.001))
-        return link.lost.result()
+            if now - connection.last_received_s >= 2 * ping_interval_s:
+                connection.abort(f"the server was silent for {2 * ping_interval_s:.3f} s")
+                return await connection.lost
+            if now - connection.last_sent_s >= ping_interval_s:
+                connection.ping()
+            wait_s = (
+                min(connection.last_sent_s + ping_interval_s, connection.last_received_s + 2 * ping_interval_s) - now
+            )
+            await asyncio.wait([connection.lost], timeout=max(wait_s, 0.001))
+        return connection.lost.result()
 
-    def _on_lost(self, link: Link) -> None:
-        """Called before anybody hears of a lost request: whoever then calls again waits for the next connection."""
-        self.broken_connections += link.is_broken
-        if link is self._link:
-            self._link = None
-            if self.state is State.CONNECTED:
-                self._become(State.CONNECTING)
+    def _on_lost(self, connection: ZooKeeperConnection) -> None:
+        """Mark the client as disconnected. This runs before in-flight requests fail, so retries wait for a new
+        connection.
+        """
+        self.broken_connections += connection.is_broken
+        if connection is self._connection:
+            self._connection = None
+            if self.state is SessionState.CONNECTED:
+                self._set_state(SessionState.CONNECTING)
 
     def _on_zxid(self, zxid: int) -> None:
         self.last_zxid = max(self.last_zxid, zxid)
 
-    def _on_vouched(self, sent_at_s: float) -> None:
-        self.vouched_at_s = sent_at_s
+    def _on_session_confirmed(self, sent_at_s: float) -> None:
+        self.confirmed_at_s = sent_at_s
 
     def _on_event(self, event: WatcherEvent) -> None:
-        self.arrivals += 1
+        self.messages_received += 1
         path = event.path.decode()
-        watchers = self._watches.fire(event.event_type, path)
+        watchers = self._watches.pop_triggered(event.event_type, path)
         if not watchers:
-            self.unasked_events += 1
+            self.unmatched_events += 1
         for watcher in watchers:
-            self._tell(watcher, WatchEvent(event.event_type, path))
+            self._call_watcher(watcher, WatchEvent(event.event_type, path))
 
-    def _tell(self, watcher: Watcher, event: WatchEvent) -> None:
-        """A watcher that raises is the caller's bug; replies behind its event must still be read."""
+    def _call_watcher(self, watcher: Watcher, event: WatchEvent) -> None:
+        """Call a watch callback. Its exception is only logged, because the replies after the event must still be
+        read.
+        """
         try:
             watcher(event)
         except Exception:
-            LOG.exception("the watch of %s raised", event.path)
+            LOG.exception("the watch callback for %s raised an exception", event.path)
 
-    def _become(self, state: State) -> None:
+    def _set_state(self, state: SessionState) -> None:
         self.state = state
-        changed, self._changed = self._changed, asyncio.Event()
+        changed, self._state_changed = self._state_changed, asyncio.Event()
         changed.set()
 
-    def _end(self, state: State, error: ZooKeeperError) -> None:
-        """The session is over for this client: nothing that waits will come."""
-        if self.state in (State.EXPIRED, State.CLOSED):
+    def _terminate(self, state: SessionState, error: ZooKeeperError) -> None:
+        """Enter a final state, fail the queued requests and notify all watches that the session has ended."""
+        if self.state in (SessionState.EXPIRED, SessionState.CLOSED):
             return
-        self._become(state)
+        self._set_state(state)
         while self._unsent:
             self._unsent.popleft().on_loss(error)
-        for watcher, path in self._watches.give_up():
-            self._tell(watcher, WatchEvent(WatchEvent.SESSION_ENDED, path))
+        for watcher, path in self._watches.drain():
+            self._call_watcher(watcher, WatchEvent(WatchEvent.SESSION_ENDED, path))
 
 
-def _flags(ephemeral: bool, sequential: bool) -> int:
+def _create_flags(ephemeral: bool, sequential: bool) -> int:
     return (_EPHEMERAL if ephemeral else 0) | (_SEQUENTIAL if sequential else 0)
 
 
-def _host_and_port(text: str) -> tuple[str, int]:
+def _parse_endpoint(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not host or not port.isdigit():
         raise ValueError(f"hosts: expected host:port, found {text!r}")
@@ -509,6 +614,6 @@ def _host_and_port(text: str) -> tuple[str, int]:
 
 
 def _shuffled(hosts: Iterable[tuple[str, int]], random: RandomSource) -> list[tuple[str, int]]:
-    """In an order of chance, so that clients spread over the servers."""
-    rest = list(hosts)
-    return [rest.pop(random.randrange(0, len(rest))) for _ in range(len(rest))]
+    """Return the hosts in random order, so that clients spread over the servers."""
+    remaining = list(hosts)
+    return [remaining.pop(random.randrange(0, len(remaining))) for _ in range(len(remaining))]

@@ -1,7 +1,7 @@
-"""One TCP connection of a ZooKeeper client: the handshake, frames out, replies and events in.
+"""One TCP connection of a ZooKeeper client: the handshake, framing, and dispatch of replies and events.
 
-A link knows nothing of sessions that outlive it.  It matches replies to requests by their
-order, as the protocol promises, and treats a reply out of order as a broken connection.
+A connection does not manage the session, which outlives it. It matches replies to requests by their order, which the
+protocol guarantees, and treats an out-of-order reply as a protocol violation.
 """
 
 from __future__ import annotations
@@ -30,8 +30,11 @@ _LENGTH: Final = Struct(">i")
 MAX_FRAME_BYTES: Final = 64 << 20
 
 
-class Request:
-    """One call on its way.  `on_reply(error code, zxid, record)` runs before anything behind the reply is read."""
+class PendingRequest:
+    """A ZooKeeper request with the callbacks for its reply and for a lost connection.
+
+    `on_reply(error_code, zxid, record)` runs before any later frame is processed.
+    """
 
     __slots__ = ("on_loss", "on_reply", "op", "record", "xid")
 
@@ -49,84 +52,84 @@ class Request:
         self.xid = 0
 
 
-class Link(asyncio.Protocol):
-    """Lives from connection_made until `lost` is done."""
+class ZooKeeperConnection(asyncio.Protocol):
+    """The asyncio protocol for one connection to a ZooKeeper server. It is usable until `lost` is done."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        connect: ConnectRequest,
+        connect_request: ConnectRequest,
         on_event: Callable[[WatcherEvent], None],
         on_zxid: Callable[[int], None],
-        on_vouched: Callable[[float], None],
-        on_lost: Callable[[Link], None],
+        on_session_confirmed: Callable[[float], None],
+        on_lost: Callable[[ZooKeeperConnection], None],
     ) -> None:
         self._loop = loop
         self._transport: asyncio.Transport | None = None
-        self._connect = connect
+        self._connect_request = connect_request
         self._on_event = on_event
         self._on_zxid = on_zxid
-        self._on_vouched = on_vouched
-        """Told when a ping was sent that is answered now, in the loop's time."""
+        self._on_session_confirmed = on_session_confirmed
+        """Called when a ping is acknowledged, with the loop time at which that ping was sent."""
         self._on_lost = on_lost
-        self._received = bytearray()
-        self._in_flight: deque[Request] = deque()
-        self._pinged_at: deque[float] = deque()
-        """When the pings that are not answered were sent."""
-        self.greeting: asyncio.Future[ConnectResponse] = loop.create_future()
-        """The server's answer to the connect request, or ConnectionLoss."""
+        self._buffer = bytearray()
+        self._in_flight: deque[PendingRequest] = deque()
+        self._ping_times: deque[float] = deque()
+        """The send times of the unacknowledged pings."""
+        self.handshake: asyncio.Future[ConnectResponse] = loop.create_future()
+        """Resolves to the server's response to the connect request, or fails with `ConnectionLoss`."""
         self.lost: asyncio.Future[str] = loop.create_future()
-        """Why the connection ended."""
+        """Resolves to the reason when the connection ends."""
         self.is_broken = False
-        """The server has sent what is not ZooKeeper's protocol."""
-        self.sent_at = self.heard_at = loop.time()
-        self._why = "the server closed the connection"
+        """Whether the server has violated the protocol."""
+        self.last_sent_s = self.last_received_s = loop.time()
+        self._close_reason = "the server closed the connection"
 
-    # --- the transport's side ------------------------------------------------------------
+    # --- transport callbacks -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        frame = self._connect.encode()
+        frame = self._connect_request.encode()
         self._transport.write(_LENGTH.pack(len(frame)) + frame)
 
     def data_received(self, data: bytes) -> None:
-        self.heard_at = self._loop.time()
-        self._received += data
-        received = bytes(self._received)
-        at = 0
+        self.last_received_s = self._loop.time()
+        self._buffer += data
+        received = bytes(self._buffer)
+        offset = 0
         try:
-            while len(received) - at >= 4:
-                size = _LENGTH.unpack_from(received, at)[0]
+            while len(received) - offset >= 4:
+                size = _LENGTH.unpack_from(received, offset)[0]
                 if not 0 <= size <= MAX_FRAME_BYTES:
                     raise JuteError(f"length of a frame: expected 0 to {MAX_FRAME_BYTES}, found {size}")
-                end = at + 4 + size
+                end = offset + 4 + size
                 if end > len(received):
                     break
-                self._take_frame(received[at + 4 : end])
-                at = end
+                self._on_frame(received[offset + 4 : end])
+                offset = end
         except JuteError as error:
             self.is_broken = True
-            self.abort(f"the server sent what is not ZooKeeper's protocol: {error}")
-        del self._received[:at]
+            self.abort(f"the server violated the ZooKeeper protocol: {error}")
+        del self._buffer[:offset]
 
     def connection_lost(self, exc: Exception | None) -> None:
-        why = self._why if exc is None else str(exc)
-        if not self.greeting.done():
-            self.greeting.set_exception(ConnectionLoss(why))
-            # Nobody may be waiting for it any more.
-            self.greeting.exception()
-        # First, so that nobody who hears of a lost request sends another one into this connection.
+        reason = self._close_reason if exc is None else str(exc)
+        if not self.handshake.done():
+            self.handshake.set_exception(ConnectionLoss(reason))
+            # Retrieve the exception to avoid asyncio's warning, because the waiter may be gone.
+            self.handshake.exception()
+        # Notify the client first, so that a failed request is not retried on this connection.
         self._on_lost(self)
         while self._in_flight:
-            self._in_flight.popleft().on_loss(ConnectionLoss(why))
+            self._in_flight.popleft().on_loss(ConnectionLoss(reason))
         if not self.lost.done():
-            self.lost.set_result(why)
+            self.lost.set_result(reason)
 
     # --- frames ----------------------------------------------------------------------------
 
-    def _take_frame(self, frame: bytes) -> None:
-        if not self.greeting.done():
-            self.greeting.set_result(ConnectResponse.decode(Reader(frame)))
+    def _on_frame(self, frame: bytes) -> None:
+        if not self.handshake.done():
+            self.handshake.set_result(ConnectResponse.decode(Reader(frame)))
             return
         if len(frame) < REPLY_HEADER.size:
             raise JuteError(f"reply: expected at least {REPLY_HEADER.size} bytes, found {len(frame)}")
@@ -137,35 +140,35 @@ class Link(asyncio.Protocol):
         if zxid > 0:
             self._on_zxid(zxid)
         if xid == PING_XID:
-            if self._pinged_at:
-                self._on_vouched(self._pinged_at.popleft())
+            if self._ping_times:
+                self._on_session_confirmed(self._ping_times.popleft())
             return
         if not self._in_flight or self._in_flight[0].xid != xid:
             expected = self._in_flight[0].xid if self._in_flight else "none"
             raise JuteError(f"xid of a reply: expected {expected}, found {xid}")
         self._in_flight.popleft().on_reply(code, zxid, frame[REPLY_HEADER.size :])
 
-    def send(self, request: Request, xid: int) -> None:
+    def send(self, request: PendingRequest, xid: int) -> None:
         request.xid = xid
         self._in_flight.append(request)
         self._write(xid, request.op, request.record)
 
-    def send_watches(self, request: Request) -> None:
-        """setWatches has an xid of its own."""
+    def send_watches(self, request: PendingRequest) -> None:
+        """Send a setWatches request, which uses a reserved xid."""
         self.send(request, SET_WATCHES_XID)
 
     def ping(self) -> None:
         self._write(PING_XID, Op.PING, b"")
-        self._pinged_at.append(self.sent_at)
+        self._ping_times.append(self.last_sent_s)
 
     def _write(self, xid: int, op: int, record: bytes) -> None:
         assert self._transport is not None
-        self.sent_at = self._loop.time()
+        self.last_sent_s = self._loop.time()
         frame = REQUEST_HEADER.pack(xid, op) + record
         self._transport.write(_LENGTH.pack(len(frame)) + frame)
 
-    def abort(self, why: str) -> None:
-        """Give the connection up."""
-        self._why = why
+    def abort(self, reason: str) -> None:
+        """Close the connection immediately, with `reason` as the cause."""
+        self._close_reason = reason
         if self._transport is not None:
             self._transport.abort()

@@ -1,15 +1,6 @@
-"""What a ZooKeeper client's call may raise.
+"""The exceptions of the ZooKeeper client, and their translation to those of `quorate.errors`.
 
-ZooKeeperError
-├── ConnectionLoss           the connection went before the answer: a write may have been done or not
-├── SessionExpired           the session is over; its ephemeral nodes are gone
-├── SessionMoved             the session is served through another connection
-├── ClientClosed             `close` was called
-├── NoNode, NodeExists, BadVersion, NotEmpty, NoChildrenForEphemerals
-├── BadArguments, InvalidACL, AuthFailed, NoAuth, NoWatcher, Unimplemented
-├── Throttled                the cluster cannot keep up: certainly not done, may be made again
-├── MultiFailed              a multi was not done; it names what each of its operations came to
-└── ServerError              any other code: `code` has it
+All of them derive from `ZooKeeperError`, and most correspond to one ZooKeeper error code.
 """
 
 from __future__ import annotations
@@ -25,124 +16,165 @@ from quorate.wire.zookeeper.protocol import MultiResult
 
 
 class ZooKeeperError(Exception):
-    """Base of all.  `code` is ZooKeeper's error code, 0 where the server sent none."""
+    """Base class of the ZooKeeper client's exceptions.
+
+    Attributes:
+        code: ZooKeeper's error code, or 0 if none applies.
+    """
 
     code: int = 0
 
 
 class ClientClosed(ZooKeeperError):
-    pass
+    """The client was closed."""
 
 
 class ServerError(ZooKeeperError):
-    def __init__(self, code: int, what: str) -> None:
-        super().__init__(f"{what}: error {code}")
+    """The server returned an error code that has no exception class of its own."""
+
+    def __init__(self, code: int, operation: str) -> None:
+        super().__init__(f"{operation}: error {code}")
         self.code = code
 
 
-class _Coded(ZooKeeperError):
-    """An error with a code of its own."""
+class _FixedCodeError(ZooKeeperError):
+    """Base class of the exceptions that correspond to exactly one ZooKeeper error code."""
 
-    own_code: ClassVar[ErrorCode]
+    error_code: ClassVar[ErrorCode]
 
-    def __init__(self, what: str) -> None:
-        super().__init__(what)
-        self.code = self.own_code
-
-
-class ConnectionLoss(_Coded):
-    own_code = ErrorCode.CONNECTION_LOSS
+    def __init__(self, operation: str) -> None:
+        super().__init__(operation)
+        self.code = self.error_code
 
 
-class SessionExpired(_Coded):
-    own_code = ErrorCode.SESSION_EXPIRED
+class ConnectionLoss(_FixedCodeError):
+    """The connection was lost before the reply arrived, so a write may or may not have been applied."""
+
+    error_code = ErrorCode.CONNECTION_LOSS
 
 
-class SessionMoved(_Coded):
-    own_code = ErrorCode.SESSION_MOVED
+class SessionExpired(_FixedCodeError):
+    """The session has expired, and its ephemeral znodes have been deleted."""
+
+    error_code = ErrorCode.SESSION_EXPIRED
 
 
-class NoNode(_Coded):
-    own_code = ErrorCode.NO_NODE
+class SessionMoved(_FixedCodeError):
+    """The session has moved to another connection."""
+
+    error_code = ErrorCode.SESSION_MOVED
 
 
-class NodeExists(_Coded):
-    own_code = ErrorCode.NODE_EXISTS
+class NoNode(_FixedCodeError):
+    """The znode does not exist, or the parent of a new znode does not exist."""
+
+    error_code = ErrorCode.NO_NODE
 
 
-class BadVersion(_Coded):
-    own_code = ErrorCode.BAD_VERSION
+class NodeExists(_FixedCodeError):
+    """The znode already exists."""
+
+    error_code = ErrorCode.NODE_EXISTS
 
 
-class NotEmpty(_Coded):
-    own_code = ErrorCode.NOT_EMPTY
+class BadVersion(_FixedCodeError):
+    """The znode's version does not match the expected version."""
+
+    error_code = ErrorCode.BAD_VERSION
 
 
-class NoChildrenForEphemerals(_Coded):
-    own_code = ErrorCode.NO_CHILDREN_FOR_EPHEMERALS
+class NotEmpty(_FixedCodeError):
+    """The znode cannot be deleted because it has children."""
+
+    error_code = ErrorCode.NOT_EMPTY
 
 
-class BadArguments(_Coded):
-    own_code = ErrorCode.BAD_ARGUMENTS
+class NoChildrenForEphemerals(_FixedCodeError):
+    """A child cannot be created under an ephemeral znode."""
+
+    error_code = ErrorCode.NO_CHILDREN_FOR_EPHEMERALS
 
 
-class InvalidACL(_Coded):
-    own_code = ErrorCode.INVALID_ACL
+class BadArguments(_FixedCodeError):
+    """The request has an invalid argument, such as a malformed path."""
+
+    error_code = ErrorCode.BAD_ARGUMENTS
 
 
-class AuthFailed(_Coded):
-    own_code = ErrorCode.AUTH_FAILED
+class InvalidACL(_FixedCodeError):
+    """The request contains an invalid access control list."""
+
+    error_code = ErrorCode.INVALID_ACL
 
 
-class NoAuth(_Coded):
-    own_code = ErrorCode.NO_AUTH
+class AuthFailed(_FixedCodeError):
+    """Authentication failed."""
+
+    error_code = ErrorCode.AUTH_FAILED
 
 
-class NoWatcher(_Coded):
-    own_code = ErrorCode.NO_WATCHER
+class NoAuth(_FixedCodeError):
+    """The znode's ACL does not permit the operation."""
+
+    error_code = ErrorCode.NO_AUTH
 
 
-class Unimplemented(_Coded):
-    own_code = ErrorCode.UNIMPLEMENTED
+class NoWatcher(_FixedCodeError):
+    """The watch to be removed does not exist."""
+
+    error_code = ErrorCode.NO_WATCHER
 
 
-class Throttled(_Coded):
-    own_code = ErrorCode.OPERATION_TIMEOUT
+class Unimplemented(_FixedCodeError):
+    """The server does not support the operation."""
+
+    error_code = ErrorCode.UNIMPLEMENTED
+
+
+class Throttled(_FixedCodeError):
+    """The cluster is overloaded and did not execute the request, so it can be retried."""
+
+    error_code = ErrorCode.OPERATION_TIMEOUT
 
 
 class MultiFailed(ZooKeeperError):
-    """Nothing of the multi was done."""
+    """An operation of a `multi` request failed, so none of its operations was applied.
+
+    Attributes:
+        failed_index: The index of the operation that failed.
+        results: The result of each operation.
+    """
 
     def __init__(self, results: Sequence[MultiResult]) -> None:
         errors = [result.error for result in results]
-        # Operations before the one that failed have 0, those behind it RUNTIME_INCONSISTENCY.
+        # Operations before the failed one report 0, and those after it report RUNTIME_INCONSISTENCY.
         self.failed_index = next(index for index, error in enumerate(errors) if error)
         super().__init__(f"operation {self.failed_index} of the multi failed with error {errors[self.failed_index]}")
         self.code = errors[self.failed_index]
         self.results = tuple(results)
 
 
-_BY_CODE: Final = MappingProxyType({int(error.own_code): error for error in _Coded.__subclasses__()})
+_BY_CODE: Final = MappingProxyType({int(error.error_code): error for error in _FixedCodeError.__subclasses__()})
 
 
-def error_for(code: int, what: str) -> ZooKeeperError:
-    """The exception for a reply's error code; `what` says which call it was."""
-    known = _BY_CODE.get(code)
-    return ServerError(code, what) if known is None else known(what)
+def error_for(code: int, operation: str) -> ZooKeeperError:
+    """Return the exception for a reply's error code. `operation` describes the request in the message."""
+    error_type = _BY_CODE.get(code)
+    return ServerError(code, operation) if error_type is None else error_type(operation)
 
 
 @contextmanager
-def as_common_errors(path: str) -> Iterator[None]:
-    """In the block, ZooKeeper's errors become those of `quorate.errors`."""
+def translate_errors(path: str) -> Iterator[None]:
+    """Translate ZooKeeper errors that are raised in the block to the exceptions of `quorate.errors`."""
     try:
         yield
     except NodeExists as error:
-        raise errors.Conflict(f"{path} exists already") from error
+        raise errors.Conflict(f"{path} already exists") from error
     except BadVersion as error:
         raise errors.Conflict(f"{path} has changed since it was read") from error
     except NotEmpty as error:
-        raise errors.Conflict(f"{path} has znodes below it") from error
+        raise errors.Conflict(f"{path} has children") from error
     except (ConnectionLoss, SessionExpired) as error:
-        raise errors.OutcomeUnknown(f"{path}: the connection was lost before the answer came") from error
+        raise errors.OutcomeUnknown(f"{path}: the connection was lost before the response arrived") from error
     except ZooKeeperError as error:
         raise errors.Refused(str(error)) from error

@@ -1,7 +1,7 @@
-"""Znodes by the names of `AsyncClient`: for programs that serve etcd's and ZooKeeper's clusters with the same code.
+"""An adapter that exposes znodes through the `AsyncClient` interface, so one program can use both APIs.
 
-A key is a path below the chroot of the address, and its first slash may be left out.  An entry's revision is the zxid
-of its last change.  Where a change needs parents, it makes them.
+A key is a path relative to the chroot in the address, and its leading slash is optional. An entry's revision is the
+zxid of its last change. Writes create missing parent znodes.
 """
 
 from __future__ import annotations
@@ -13,48 +13,67 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final, Self
 
-from quorate.client.shared.values import Change, Entry, Value, value_bytes
+from quorate.client.shared.values import Change, Entry, Value, encode_value
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.client.zookeeper.errors import BadVersion, NodeExists, NoNode, as_common_errors
-from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, make_path
-from quorate.client.zookeeper.tree_watch import ZnodeTree
+from quorate.client.zookeeper.errors import BadVersion, NodeExists, NoNode, translate_errors
+from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
+from quorate.client.zookeeper.tree_watch import SubtreeWatch
 from quorate.errors import Refused
 from quorate.wire.zookeeper.protocol import Stat
 
 SCHEME: Final = "zookeeper://"
 LOCAL_CLUSTER: Final = ("127.0.0.1:2181", "127.0.0.1:2182", "127.0.0.1:2183")
-"""Where `quorate up` listens for ZooKeeper's clients."""
+"""The ZooKeeper client addresses of the cluster that `quorate up` starts."""
 DEFAULT_PORT: Final = 2181
-RESERVED: Final = "/zookeeper"
-"""ZooKeeper's own znodes: a listing of everything leaves them out."""
-BATCH: Final = 256
-"""Znodes that are asked for at once."""
-TTL_S: Final = 10.0
+RESERVED_PATH: Final = "/zookeeper"
+"""ZooKeeper's internal subtree, which listings and watches of the root skip."""
+READ_BATCH_SIZE: Final = 256
+"""The number of znodes that a scan reads concurrently."""
+DEFAULT_TTL_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Znode(Entry):
-    """An entry that also knows its time.  `lease` is the session with which the znode ends."""
+    """An `Entry` for a znode, with its modification time and number of children.
+
+    `lease` is the ID of the session that owns an ephemeral znode.
+    """
 
     changed_at: float
-    """By the server's clock, in Unix seconds."""
+    """The time of the last change, in Unix seconds by the server's clock."""
     children: int
 
 
 def parse_address(address: str) -> tuple[list[str], str]:
-    """`zookeeper://host:port,host:port/chroot` -> ["host:port", ...] and "/chroot", or "" without one."""
+    """Split `zookeeper://host:port,host:port/chroot` into a list of `host:port` and the chroot, which may be empty."""
     hosts, slash, chroot = address.removeprefix(SCHEME).partition("/")
     if "@" in hosts:
-        raise ValueError(f"address {address!r}: ZooKeeper's service has no users: expected {SCHEME}host:port")
-    named = [host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in hosts.split(",") if host]
-    return named or [*LOCAL_CLUSTER], f"/{chroot.strip('/')}" if slash and chroot.strip("/") else ""
+        raise ValueError(
+            f"address {address!r}: the ZooKeeper API does not accept a user in the address: expected {SCHEME}host:port"
+        )
+    endpoints = [
+        host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in hosts.split(",") if host
+    ]
+    return endpoints or [*LOCAL_CLUSTER], f"/{chroot.strip('/')}" if slash and chroot.strip("/") else ""
 
 
-class AsyncZnodes:
-    """Of one cluster, on the running event loop.  Calls raise Refused or OutcomeUnknown, as those of `AsyncClient`."""
+class ZooKeeperKVClient:
+    """A ZooKeeper client with the key-value, lock and election methods of `AsyncClient`.
+
+    As with `AsyncClient`, a failed request raises `Refused` or `OutcomeUnknown`.
+    """
 
     def __init__(self, address: str, name: str, tls: ssl.SSLContext | None = None) -> None:
-        """`name` is what others see who ask who holds a lock.  Raises ValueError."""
+        """Create a client without connecting yet.
+
+        Args:
+            address: A URL of the form `zookeeper://host:port,host:port/chroot`.
+            name: Identifies this client in lists of lock holders and waiters.
+            tls: The TLS context, or `None` for plaintext.
+
+        Raises:
+            ValueError: The address is invalid.
+        """
         self._hosts, self._chroot = parse_address(address)
         self._name = name
         self._tls = tls
@@ -71,7 +90,7 @@ class AsyncZnodes:
 
     @property
     def server(self) -> str:
-        """host:port of the newest connection, empty before the first."""
+        """The `host:port` of the most recently connected server, or an empty string before the first connection."""
         return self._client.server or next((lock.server for lock in self._locks if lock.server), "")
 
     def _path(self, key: str) -> str:
@@ -95,13 +114,13 @@ class AsyncZnodes:
     # --- keys --------------------------------------------------------------------------------
 
     async def get(self, key: str, *, revision: int = 0) -> Znode | None:
-        """None where there is no such znode."""
+        """Return a znode, or `None` if it does not exist. A nonzero `revision` raises `Refused`."""
         if revision:
-            raise Refused("a znode has no history: only its present value can be read")
+            raise Refused("a znode has no history: only its current value can be read")
         return await self._read(self._path(key))
 
     async def _read(self, path: str, *, keys_only: bool = False) -> Znode | None:
-        with as_common_errors(path):
+        with translate_errors(path):
             await self._client.start()
             if keys_only:
                 stat = await self._client.exists(path)
@@ -112,9 +131,9 @@ class AsyncZnodes:
                 return None
 
     async def put(self, key: str, value: Value) -> int:
-        """Write a znode, or make it.  Returns the zxid of the change."""
-        path, data = self._path(key), value_bytes(value)
-        with as_common_errors(path):
+        """Write a znode, creating it if necessary, and return the zxid of the write."""
+        path, data = self._path(key), encode_value(value)
+        with translate_errors(path):
             await self._client.start()
             while True:
                 try:
@@ -123,38 +142,39 @@ class AsyncZnodes:
                     try:
                         return await self._create(path, data)
                     except NodeExists:
-                        continue  # somebody was quicker: write it
+                        continue  # another client created it first, so overwrite it
 
     async def create(self, key: str, value: Value) -> int:
-        """Raises Conflict where it exists."""
+        """Create a znode and return the zxid of the write. Raises `Conflict` if it already exists."""
         path = self._path(key)
-        with as_common_errors(path):
+        with translate_errors(path):
             await self._client.start()
-            return await self._create(path, value_bytes(value))
+            return await self._create(path, encode_value(value))
 
     async def _create(self, path: str, data: bytes) -> int:
-        """With its parents.  Raises NodeExists."""
+        """Create a znode and any missing parents. Raises `NodeExists` if it already exists."""
         while True:
             try:
                 return (await self._client.create2(path, data))[1].czxid
             except NoNode:
-                await make_path(self._client, path.rpartition("/")[0])
+                await ensure_path(self._client, path.rpartition("/")[0])
 
     async def replace(self, entry: Entry, value: Value) -> int:
-        """Write only if it is as it was when `entry` was read.  Raises Conflict where it has changed since."""
+        """Write a znode if it is unchanged since `entry` was read, and return the zxid. Raises `Conflict` otherwise."""
         path = self._path(entry.key)
-        with as_common_errors(path):
+        with translate_errors(path):
             await self._client.start()
-            # The server compares versions, and those of a znode that was deleted and made again begin anew.
+            # The server compares only versions, which restart when a znode is deleted and recreated, so check the zxid
+            # too.
             stat = await self._client.exists(path)
             if stat is None or stat.mzxid != entry.revision:
                 raise BadVersion(path)
-            return (await self._client.set(path, value_bytes(value), entry.version - 1)).mzxid
+            return (await self._client.set(path, encode_value(value), entry.version - 1)).mzxid
 
     async def delete(self, key: str) -> bool:
-        """Whether there was such a znode.  Raises Conflict where others are below it."""
+        """Delete a znode and return whether it existed. Raises `Conflict` if it has children."""
         path = self._path(key)
-        with as_common_errors(path):
+        with translate_errors(path):
             await self._client.start()
             try:
                 await self._client.delete(path)
@@ -163,10 +183,10 @@ class AsyncZnodes:
             return True
 
     async def delete_prefix(self, prefix: str) -> int:
-        """A znode and all below it, one after the other.  Returns how many."""
+        """Delete a znode and its descendants, and return how many were deleted. This is not atomic."""
         paths = [self._path(entry.key) async for entry in self.scan(prefix, keys_only=True)]
-        with as_common_errors(self._path(prefix)):
-            # They are carried out in the order in which they are sent: children first.
+        with translate_errors(self._path(prefix)):
+            # Requests are executed in the order in which they are sent, so children are deleted first.
             results = await asyncio.gather(*map(self._client.delete, reversed(paths)), return_exceptions=True)
             for error in results:
                 if isinstance(error, BaseException) and not isinstance(error, NoNode):
@@ -174,63 +194,64 @@ class AsyncZnodes:
         return sum(error is None for error in results)
 
     async def scan(self, prefix: str = "", *, keys_only: bool = False) -> AsyncIterator[Znode]:
-        """A znode and all below it, parents first.  They are read one after the other, not as of one moment."""
-        top = await self._read(self._path(prefix), keys_only=keys_only)
-        if top is None:
+        """Yield a znode and its descendants, parents first. The result is not a consistent snapshot."""
+        root = await self._read(self._path(prefix), keys_only=keys_only)
+        if root is None:
             return
-        if top.key != "/":
-            yield top
-        async for entry in self._below(top, keys_only):
+        if root.key != "/":
+            yield root
+        async for entry in self._scan_descendants(root, keys_only):
             yield entry
 
-    async def _below(self, top: Znode, keys_only: bool) -> AsyncIterator[Znode]:
-        if not top.children:
+    async def _scan_descendants(self, root: Znode, keys_only: bool) -> AsyncIterator[Znode]:
+        if not root.children:
             return
-        path = self._path(top.key)
-        with as_common_errors(path):
+        path = self._path(root.key)
+        with translate_errors(path):
             try:
                 names = await self._client.get_children(path)
             except NoNode:
                 return
-        paths = [child for name in sorted(names) if (child := f"{path.rstrip('/')}/{name}") != RESERVED]
-        for at in range(0, len(paths), BATCH):
-            batch = (self._read(child, keys_only=keys_only) for child in paths[at : at + BATCH])
+        paths = [child for name in sorted(names) if (child := f"{path.rstrip('/')}/{name}") != RESERVED_PATH]
+        for offset in range(0, len(paths), READ_BATCH_SIZE):
+            batch = (self._read(child, keys_only=keys_only) for child in paths[offset : offset + READ_BATCH_SIZE])
             for entry in await asyncio.gather(*batch):
                 if entry is not None:
                     yield entry
-                    async for inner in self._below(entry, keys_only):
-                        yield inner
+                    async for descendant in self._scan_descendants(entry, keys_only):
+                        yield descendant
 
     # --- changes -----------------------------------------------------------------------------
 
     async def watch(self, key: str, *, prefix: bool = False, revision: int = 0) -> AsyncIterator[Change]:
-        """Changes of a znode, with `prefix` also of all below it.
+        """Yield the changes of a znode and, with `prefix`, those of its descendants.
 
-        Of several changes in quick succession only the last may be told.  A deletion has revision 0.
+        If a znode changes several times in quick succession, only the last change may be reported. A deletion has
+        revision 0.
         """
         if revision:
-            raise Refused("a znode has no history: only its changes from now on can be watched")
-        top = self._path(key)
-        with as_common_errors(top):
+            raise Refused("a znode has no history: only future changes can be watched")
+        root = self._path(key)
+        with translate_errors(root):
             await self._client.start()
-            tree = ZnodeTree(self._client, top, below=prefix, skip=RESERVED)
+            tree = SubtreeWatch(self._client, root, recursive=prefix, excluded_path=RESERVED_PATH)
             async for path, data, stat in tree.changes():
                 entry = None if stat is None else self._entry(path, data, stat)
                 yield Change(self._key(path), entry, 0 if stat is None else stat.mzxid)
 
     # --- locks -------------------------------------------------------------------------------
 
-    def lock(self, name: str, *, ttl: float = TTL_S, timeout: float | None = None) -> AsyncZnodeLock:
-        """The lock that kazoo's `client.Lock` takes at this path."""
-        lock = AsyncZnodeLock(self._session(ttl), self._path(name), self._name, timeout)
+    def lock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncZnodeLock:
+        """Return a lock that is compatible with kazoo's `Lock` at the path `name`. It uses its own session."""
+        lock = AsyncZnodeLock(self._new_client(ttl), self._path(name), self._name, timeout)
         self._locks.append(lock)
         return lock
 
-    def election(self, name: str, *, ttl: float = TTL_S, timeout: float | None = None) -> AsyncZnodeElection:
-        """That of kazoo's `client.Election`."""
-        election = AsyncZnodeElection(self._session(ttl), self._path(name), self._name, timeout)
+    def election(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncZnodeElection:
+        """Return an election that is compatible with kazoo's `Election` at the path `name`. It uses its own session."""
+        election = AsyncZnodeElection(self._new_client(ttl), self._path(name), self._name, timeout)
         self._locks.append(election)
         return election
 
-    def _session(self, ttl_s: float) -> ZooKeeperClient:
+    def _new_client(self, ttl_s: float) -> ZooKeeperClient:
         return ZooKeeperClient(self._hosts, SystemRandom(), round(ttl_s * 1000), self._tls)

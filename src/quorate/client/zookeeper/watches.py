@@ -1,4 +1,4 @@
-"""The watches that a ZooKeeper client has set: whom to call for which event, and what to set again."""
+"""The registry of a ZooKeeper client's watches, used to dispatch events and to restore watches on reconnect."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from quorate.wire.zookeeper.protocol import EventType, Op, SetWatches
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """What a watch is called with.  `event_type` is an EventType, or SESSION_ENDED where nothing will come any more."""
+    """The argument of a watch callback: the type of the event and the path of the znode.
+
+    `event_type` is an `EventType`, or `SESSION_ENDED` if the watch will never fire.
+    """
 
     SESSION_ENDED: ClassVar[int] = int(EventType.NONE)
 
@@ -26,7 +29,7 @@ Watcher: TypeAlias = Callable[[WatchEvent], None]
 _DATA: Final = 0
 _EXIST: Final = 1
 _CHILD: Final = 2
-_SPENT: Final[Mapping[int, tuple[int, ...]]] = MappingProxyType(
+_KINDS_BY_EVENT: Final[Mapping[int, tuple[int, ...]]] = MappingProxyType(
     {
         EventType.CREATED: (_DATA, _EXIST),
         EventType.DATA_CHANGED: (_DATA, _EXIST),
@@ -36,14 +39,14 @@ _SPENT: Final[Mapping[int, tuple[int, ...]]] = MappingProxyType(
 )
 
 
-class WatchList:
-    """Watchers by kind and path, in the order in which they were set."""
+class WatchRegistry:
+    """Stores one-shot watch callbacks by watch kind and path, in registration order."""
 
     def __init__(self) -> None:
         self._watchers: tuple[dict[str, list[Watcher]], ...] = ({}, {}, {})
 
-    def registration(self, op: Op, path: str, watcher: Watcher) -> Callable[[int], None]:
-        """What to call with the read's error code: it sets the watch where the server has set it."""
+    def make_registrar(self, op: Op, path: str, watcher: Watcher) -> Callable[[int], None]:
+        """Return a callback that takes a read's error code and registers `watcher` if the server has set the watch."""
 
         def register(code: int) -> None:
             if code == ErrorCode.OK:
@@ -56,22 +59,22 @@ class WatchList:
 
         return register
 
-    def fire(self, event_type: int, path: str) -> list[Watcher]:
-        """The watchers that this event spends."""
-        fired: list[Watcher] = []
-        for kind in _SPENT.get(event_type, ()):
-            fired += self._watchers[kind].pop(path, [])
-        return fired
+    def pop_triggered(self, event_type: int, path: str) -> list[Watcher]:
+        """Remove and return the watchers that this event triggers."""
+        triggered: list[Watcher] = []
+        for kind in _KINDS_BY_EVENT.get(event_type, ()):
+            triggered += self._watchers[kind].pop(path, [])
+        return triggered
 
-    def again(self, seen_zxid: int) -> bytes | None:
-        """The setWatches record for a new connection; None where nothing is watched."""
+    def encode_set_watches(self, last_zxid: int) -> bytes | None:
+        """Return the setWatches record for a new connection, or `None` if there are no watches."""
         data, exist, child = [[path.encode() for path in table] for table in self._watchers]
         if not (data or exist or child):
             return None
-        return SetWatches(seen_zxid, data, exist, child).encode(Op.SET_WATCHES)
+        return SetWatches(last_zxid, data, exist, child).encode(Op.SET_WATCHES)
 
-    def give_up(self) -> Iterator[tuple[Watcher, str]]:
-        """All watchers and their paths; none is left."""
+    def drain(self) -> Iterator[tuple[Watcher, str]]:
+        """Remove all watchers, and yield each with its path."""
         for table in self._watchers:
             while table:
                 path, watchers = table.popitem()

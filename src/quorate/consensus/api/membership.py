@@ -1,13 +1,13 @@
-"""Who decides in a group: voters, learners, and both sets of voters while one takes over from the other.
+"""The membership configuration of a consensus group: its voters, its learners and its encoding as a log entry.
 
-A *configuration* is a value that a protocol keeps in its log, because two leaders that
-disagree about who votes can both be elected.  Which configuration is wanted is none of its
-business: the cluster's own group decides that (`services.membership`), numbers its decisions,
-and every group's leader leads its group there.
+A protocol stores each *configuration* in its log, because two candidates that disagree about the set of voters could
+both be elected. The protocol does not choose the desired configuration. The membership service
+(`quorate.services.membership`) chooses it and assigns it a version, and the leader of each group then moves its group
+to that configuration.
 
-A voter is a node id *and an incarnation*, the random number of a data folder.  A node that
-comes back under its old id with an empty folder has forgotten what it voted, so nothing
-that it says may count until a configuration names its new incarnation.
+A voter is identified by its node ID and its *incarnation*, which is the random ID of its data directory. A node that
+returns under its old ID with an empty data directory has lost its votes. Its votes and acknowledgements must not count
+until a configuration lists its new incarnation.
 """
 
 from __future__ import annotations
@@ -17,24 +17,27 @@ from typing import Final, Self
 
 import msgspec
 
-from quorate.consensus.api.quorums import Joint, Majority, Nobody, Quorum
+from quorate.consensus.api.quorums import EmptyQuorum, Joint, Majority, Quorum
 
-PREFIX: Final = b"\xc1"
-"""First byte of an entry's payload that is a configuration: MessagePack never uses it, so no batch begins so."""
+CONFIG_PREFIX: Final = b"\xc1"
+"""The first byte of an entry payload that holds a configuration. MessagePack never uses this byte, so no command batch
+starts with it.
+"""
 
 
-class InvalidConfiguration(ValueError):
-    """The bytes are not a configuration."""
+class InvalidConfigurationError(ValueError):
+    """Raised when bytes cannot be decoded as a membership configuration."""
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """Node ids mapped to incarnations.  `old_voters` is empty but while two configurations decide jointly.
+    """The voters and learners of a group, each stored as a map from node ID to incarnation.
 
-    Build it with `make`, which puts the ids in order: equal configurations have equal bytes.
+    `old_voters` is empty except during joint consensus, when decisions need a majority of both the old and the new
+    voters. Create instances with `make`, which sorts the IDs so that equal configurations have equal encodings.
     """
 
     version: int
-    """Of the cluster's decision that this leads to; a joint configuration has that of its goal."""
+    """The version of the cluster's membership decision. A joint configuration has the version of its target."""
     voters: dict[int, str]
     learners: dict[int, str] = {}
     old_voters: dict[int, str] = {}
@@ -47,12 +50,16 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         learners: Mapping[int, str] | None = None,
         old_voters: Mapping[int, str] | None = None,
     ) -> Self:
-        """Raises ValueError where a node would be voter and learner, or a voter under two incarnations."""
+        """Return a validated configuration with sorted node IDs.
+
+        Raises:
+            ValueError: A node is both a voter and a learner, or is a voter under two incarnations.
+        """
         learners, old_voters = learners or {}, old_voters or {}
-        if both := voters.keys() & learners.keys():
-            raise ValueError(f"nodes {sorted(both)} cannot be voters and learners at once")
-        if changed := [node for node in voters if old_voters.get(node, voters[node]) != voters[node]]:
-            raise ValueError(f"nodes {changed} must stop voting before they vote under another incarnation")
+        if overlap := voters.keys() & learners.keys():
+            raise ValueError(f"nodes {sorted(overlap)} cannot be both voters and learners")
+        if reincarnated := [node for node in voters if old_voters.get(node, voters[node]) != voters[node]]:
+            raise ValueError(f"nodes {reincarnated} must stop voting before they vote under another incarnation")
         return cls(
             version, dict(sorted(voters.items())), dict(sorted(learners.items())), dict(sorted(old_voters.items()))
         )
@@ -63,46 +70,52 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def members(self) -> tuple[int, ...]:
-        """Everybody who gets entries, in order."""
+        """The sorted IDs of all nodes that receive entries, including learners."""
         return tuple(sorted({*self.voters, *self.old_voters, *self.learners}))
 
     def quorum(self) -> Quorum:
-        """Who decides: more than half of the voters, and while joint of the old voters too."""
+        """Return the quorum rule: a majority of the voters and, during joint consensus, also of the old voters."""
         if not self.voters:
-            return Nobody()
+            return EmptyQuorum()
         majority = Majority(tuple(self.voters))
         return Joint(Majority(tuple(self.old_voters)), majority) if self.old_voters else majority
 
-    def votes(self, node: int) -> bool:
+    def is_voter(self, node: int) -> bool:
         return node in self.voters or node in self.old_voters
 
-    def incarnation(self, node: int) -> str | None:
-        """Under which incarnation the node votes; None where it does not."""
+    def voter_incarnation(self, node: int) -> str | None:
+        """Return the incarnation under which `node` votes, or `None` if it is not a voter."""
         return self.voters.get(node, self.old_voters.get(node))
 
-    def names(self, node: int, incarnation: str) -> bool:
-        """Whether this very folder of the node belongs to the group, as voter or learner."""
+    def has_member(self, node: int, incarnation: str) -> bool:
+        """Return whether this incarnation of `node` is a voter or a learner."""
         return incarnation in (self.voters.get(node), self.old_voters.get(node), self.learners.get(node))
 
     def encode(self) -> bytes:
-        """As an entry's payload."""
-        return PREFIX + msgspec.msgpack.encode(self)
+        """Encode the configuration as the payload of a log entry."""
+        return CONFIG_PREFIX + msgspec.msgpack.encode(self)
 
 
 def is_configuration(payload: bytes) -> bool:
-    return payload[:1] == PREFIX
+    return payload[:1] == CONFIG_PREFIX
 
 
 def decode_configuration(payload: bytes) -> Configuration:
-    """Raises InvalidConfiguration."""
+    """Decode the payload of a configuration entry.
+
+    Raises:
+        InvalidConfigurationError: The payload is not a valid configuration.
+    """
     if not is_configuration(payload):
-        raise InvalidConfiguration("a configuration begins with the byte 0xc1")
+        raise InvalidConfigurationError("a configuration must begin with the byte 0xc1")
     try:
-        content = msgspec.msgpack.decode(memoryview(payload)[1:], type=Configuration)
-        return Configuration.make(content.version, content.voters, content.learners, content.old_voters)
+        decoded = msgspec.msgpack.decode(memoryview(payload)[1:], type=Configuration)
+        return Configuration.make(decoded.version, decoded.voters, decoded.learners, decoded.old_voters)
     except (msgspec.DecodeError, ValueError) as error:
-        raise InvalidConfiguration(f"not a configuration: {error}") from error
+        raise InvalidConfigurationError(f"invalid configuration: {error}") from error
 
 
 NO_CONFIGURATION: Final = Configuration(0, {})
-"""Of a node that has not been told of any: it gets entries, and neither stands nor counts."""
+"""The configuration of a node that has not received one yet. Such a node accepts entries, but it does not campaign or
+count toward a quorum.
+"""

@@ -1,13 +1,12 @@
-"""Which sets of nodes decide: pure predicates, asked with node ids and never with counts.
+"""Quorum rules, which decide whether a set of node IDs is sufficient to elect a leader or commit an entry.
 
-A count of votes cannot tell a duplicate from a second voter, and a sum means nothing once
-two configurations decide jointly.  So a protocol keeps *who* agreed and asks here whether
-those nodes form a quorum.
+The rules take node IDs instead of vote counts. A count cannot distinguish a duplicate message from a second voter, and
+a single total is meaningless during joint consensus.
 
-Paxos asks two questions: whom a new leader must hear (phase 1), and who must accept a
-value (phase 2).  Only quorums of *different* phases have to meet (Howard, Malkhi, Spiegelman:
-Flexible Paxos, OPODIS 2016).  So every quorum here has a `phase_1` and a `phase_2`; they are
-the same one, but for `Flexible`.
+Paxos uses two quorums: the nodes whose promises a new leader needs (phase 1), and the nodes that must accept a value
+(phase 2). Only quorums of *different* phases have to intersect (Howard, Malkhi and Spiegelman, "Flexible Paxos", OPODIS
+2016). Each rule that a replica uses therefore has a `phase_1` and a `phase_2` attribute. The two differ only in
+`FlexibleQuorum`.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ from typing import TypeAlias
 
 @dataclass(frozen=True, slots=True)
 class Majority:
-    """More than half of `members`.  Any two quorums share a node, which is all that safety asks of them."""
+    """A quorum rule that requires more than half of `members`, so that any two quorums share a node."""
 
     members: tuple[int, ...]
 
     def __post_init__(self) -> None:
         if not self.members or len(set(self.members)) != len(self.members):
-            raise ValueError(f"voters must be distinct and at least one, not {self.members}")
+            raise ValueError(f"voters must be distinct and non-empty, got {self.members}")
 
     @property
     def phase_1(self) -> Majority:
@@ -36,17 +35,18 @@ class Majority:
         return self
 
     def is_quorum(self, nodes: Collection[int]) -> bool:
-        """Do these node ids form a quorum?  Ids that are not members do not matter."""
-        present = 0
+        """Return whether `nodes` form a quorum. IDs that are not members are ignored."""
+        count = 0
         for member in self.members:
             if member in nodes:
-                present += 1
-        return 2 * present > len(self.members)
+                count += 1
+        return 2 * count > len(self.members)
 
     def highest_quorum_value(self, values: Mapping[int, int]) -> int:
-        """The greatest value that some quorum holds or exceeds: {n: values[n] >= v} is a quorum.
+        """Return the largest `v` for which the members with `values[member] >= v` form a quorum.
 
-        `values` maps every member to a number; entries of others do not matter.
+        For example, given the match index of each member, this returns the highest index that a quorum has stored.
+        `values` must contain every member. Other keys are ignored.
         """
         ascending = sorted([values[member] for member in self.members])
         return ascending[(len(ascending) - 1) // 2]
@@ -54,7 +54,7 @@ class Majority:
 
 @dataclass(frozen=True, slots=True)
 class Joint:
-    """Quorums of two sets of voters at once, while one takes over from the other (Raft thesis, section 4.3)."""
+    """A quorum rule that requires majorities of both the old and the new voters (Raft thesis, section 4.3)."""
 
     old: Majority
     new: Majority
@@ -79,76 +79,81 @@ class Joint:
 
 
 @dataclass(frozen=True, slots=True)
-class Nobody:
-    """Of a node that knows no voters: nothing is ever decided."""
+class EmptyQuorum:
+    """The quorum rule of a node that knows no voters. No set of nodes satisfies it."""
 
     members: tuple[int, ...] = ()
 
     @property
-    def phase_1(self) -> Nobody:
+    def phase_1(self) -> EmptyQuorum:
         return self
 
     @property
-    def phase_2(self) -> Nobody:
+    def phase_2(self) -> EmptyQuorum:
         return self
 
     def is_quorum(self, nodes: Collection[int]) -> bool:
         return False
 
     def highest_quorum_value(self, values: Mapping[int, int]) -> int:
-        raise ValueError("nobody holds anything")
+        raise ValueError("a configuration without voters has no quorum value")
 
 
 @dataclass(frozen=True, slots=True)
-class AtLeast:
-    """Any `size` of `members`.  Two of them need not meet: see `Flexible`, which builds them."""
+class ThresholdQuorum:
+    """A quorum rule that requires any `size` of `members`.
+
+    Two such quorums need not intersect. `FlexibleQuorum` creates them in pairs that do.
+    """
 
     members: tuple[int, ...]
     size: int
 
     def is_quorum(self, nodes: Collection[int]) -> bool:
-        present = 0
+        count = 0
         for member in self.members:
             if member in nodes:
-                present += 1
-        return present >= self.size
+                count += 1
+        return count >= self.size
 
     def highest_quorum_value(self, values: Mapping[int, int]) -> int:
-        """As `Majority.highest_quorum_value`."""
+        """Return the largest value that at least `size` members have reached."""
         descending = sorted([values[member] for member in self.members], reverse=True)
         return descending[self.size - 1]
 
 
 @dataclass(frozen=True, slots=True)
-class Flexible:
-    """Quorums of two sizes that always meet: any `phase_1_size` members to elect, any `phase_2_size` to accept.
+class FlexibleQuorum:
+    """A Flexible Paxos quorum rule: any `phase_1_size` members elect a leader and any `phase_2_size` choose a value.
 
-    Raises ValueError where a leader could be elected by nodes none of which has heard of a value that was chosen.
+    Raises:
+        ValueError: The sizes are out of range, or so small that a leader could be elected by nodes that have all missed
+            a chosen value.
     """
 
     members: tuple[int, ...]
     phase_1_size: int
     phase_2_size: int
-    phase_1: AtLeast = field(init=False)
-    phase_2: AtLeast = field(init=False)
+    phase_1: ThresholdQuorum = field(init=False)
+    phase_2: ThresholdQuorum = field(init=False)
 
     def __post_init__(self) -> None:
         members, total = self.members, len(self.members)
         if not members or len(set(members)) != total:
-            raise ValueError(f"voters must be distinct and at least one, not {members}")
+            raise ValueError(f"voters must be distinct and non-empty, got {members}")
         for phase, size in ((1, self.phase_1_size), (2, self.phase_2_size)):
             if not 1 <= size <= total:
                 raise ValueError(f"a quorum for phase {phase} of {size} nodes is impossible with {total} voters")
         if self.phase_1_size + self.phase_2_size <= total:
             raise ValueError(
-                f"quorums of {self.phase_1_size} nodes for phase 1 and {self.phase_2_size} for phase 2 need not meet "
-                f"among {total} voters, so a new leader could miss what was chosen: "
-                f"the two sizes must add up to more than {total}"
+                f"quorums of {self.phase_1_size} nodes for phase 1 and {self.phase_2_size} for phase 2 may not "
+                f"intersect among {total} voters, so a new leader could miss a chosen value: the two sizes must add "
+                f"up to more than {total}"
             )
-        object.__setattr__(self, "phase_1", AtLeast(members, self.phase_1_size))
-        object.__setattr__(self, "phase_2", AtLeast(members, self.phase_2_size))
+        object.__setattr__(self, "phase_1", ThresholdQuorum(members, self.phase_1_size))
+        object.__setattr__(self, "phase_2", ThresholdQuorum(members, self.phase_2_size))
 
 
-Quorum: TypeAlias = Majority | Joint | Nobody
-PhasedQuorum: TypeAlias = Quorum | Flexible
-"""What Paxos asks: it has a `phase_1` and a `phase_2`."""
+Quorum: TypeAlias = Majority | Joint | EmptyQuorum
+PhasedQuorum: TypeAlias = Quorum | FlexibleQuorum
+"""Any quorum rule that has a `phase_1` and a `phase_2`, as Paxos requires."""

@@ -1,8 +1,8 @@
-"""What a replica asks its node to make durable, the same for every protocol.
+"""The WAL records that a replica asks its node to persist, and the state that is recovered from them.
 
-*Position* is the place of an entry in a group's log, counted from 1; position 0 stands
-before the first entry.  *Generation* is the neutral word for Raft's term, Paxos' ballot
-and ZAB's epoch: an integer that only grows.
+All protocols use the same records. An *index* identifies an entry in a group's log. The first entry has index 1, so
+index 0 means "before the first entry". A *term* is an integer that identifies a period of leadership and only
+increases. Paxos calls it a ballot and ZAB calls it an epoch.
 """
 
 from __future__ import annotations
@@ -15,62 +15,72 @@ from quorate.runtime import format_version
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One opaque batch of commands at one position of a group's log."""
+    """An entry of the replicated log. Its payload is an opaque command batch, a configuration or empty (a no-op)."""
 
-    position: int
-    generation: int
+    index: int
+    term: int
     payload: bytes
 
 
 class SaveState(msgspec.Struct, frozen=True, gc=False):
-    """The protocol's hard state (for Raft: term and vote), opaque to storage; the last one wins."""
+    """A record that saves the protocol's hard state, such as Raft's term and vote.
+
+    The data is opaque to the storage layer. Each record replaces the previous one.
+    """
 
     data: bytes
 
 
 class SaveEntry(msgspec.Struct, frozen=True, gc=False):
-    """Of several entries saved for one position the last one holds; positions may come out of order."""
+    """A record that saves a log entry, replacing any entry that was saved earlier at the same index.
+
+    Entries may be saved out of index order.
+    """
 
     entry: Entry
 
 
 class TruncateFrom(msgspec.Struct, frozen=True, gc=False):
-    """Forget the entries at `position` and after it."""
+    """A record that discards the log entries at and after `index`."""
 
-    position: int
+    index: int
 
 
 class CompactedThrough(msgspec.Struct, frozen=True, gc=False):
-    """A durable snapshot covers everything through `position`, whose entry had `generation`.
+    """A record stating that a durable snapshot covers the log up to and including `index`.
 
-    Entries at or before `position` need not be recovered.  Entries after it stay.
+    `term` is the term of the entry at `index`. Entries at or before `index` need not be recovered. Later entries are
+    retained.
     """
 
-    position: int
-    generation: int
+    index: int
+    term: int
     configuration: bytes = b""
-    """Who decided as of `position` (`membership.Configuration.encode`); empty where that is still the first."""
+    """The encoded `Configuration` in effect at `index`. Empty means that the initial configuration still applies."""
 
 
 Record: TypeAlias = SaveState | SaveEntry | TruncateFrom | CompactedThrough
 
 
-class InvalidState(ValueError):
-    """A recovered state is not one that its protocol saved: the node must not vote on it."""
+class InvalidStateError(ValueError):
+    """Raised when a protocol cannot interpret its recovered state. The node must not vote with such a state."""
 
 
-def check_state_format(protocol: str, data: bytes, known: int) -> None:
-    """A hard state begins with its format (1 byte) and a generation (8), in every format.  Raises UnknownFormat."""
+def check_state_format(protocol: str, data: bytes, supported_version: int) -> None:
+    """Raise an error if this release cannot read the format version of a hard state.
+
+    In every format version, a hard state starts with the version (1 byte) and a term (8 bytes). Shorter data is left
+    for the caller to reject.
+    """
     if len(data) > 8:
-        format_version.check(f"the hard state of {protocol} in the log", data[0], known)
+        format_version.check(f"the {protocol} hard state in the WAL", data[0], supported_version)
 
 
-class Recovered(msgspec.Struct, frozen=True):
-    """What a group's records come to when a log is read back: the argument from which a replica restarts.
+class RecoveredState(msgspec.Struct, frozen=True):
+    """The hard state, snapshot metadata and log entries that were read from the WAL to restart a replica.
 
-    `entries` is sorted by position, holds no two of one position and none at or before
-    `compacted.position`; a log of a protocol that accepts out of order may have holes.
-    A new group is `Recovered()`.
+    `entries` is sorted by index and has no duplicate indexes and no entries at or before `compacted.index`. It may have
+    gaps if the protocol accepts entries out of order. A new group starts from `RecoveredState()`.
     """
 
     state: bytes | None = None

@@ -1,16 +1,18 @@
-"""The replica interface: events in, effects out.  Raft, Multi-Paxos and ZAB stand behind it.
+"""The interface between a node and a consensus protocol: a replica takes events and returns effects.
 
-A replica is a value.  `step(event, now_ms)` changes it and returns `Effects`: everything
-that it wants from the world.  Its node carries the effects out in this order, which is the
-whole durability contract (DESIGN.md section 4):
+Raft, Multi-Paxos and ZAB all implement `Replica`. A replica does no I/O. `step(event, now_ms)` updates its state and
+returns the `Effects` that the node must carry out. The node does so in the following order, which is the entire
+durability contract (`docs/internals/design.md`, section 4):
 
-1. append `records` to the log, and send `messages` (they need not wait);
-2. make the records durable, then send `messages_after_persist` and feed `Persisted(ticket)`;
-3. apply `committed`, in order.
+1. Append `records` to the WAL, and send `messages`, which need not wait for the disk.
+2. Once the records are durable, send `messages_after_persist` and deliver a `Persisted(ticket)` event.
+3. Apply the `committed` entries in order.
 
-Tickets only grow, so a record that was written, truncated and written again is never
-confused with itself.  Time is an argument, in milliseconds of a clock that never goes back
-and has no meaning between nodes; randomness is handed in.
+A *ticket* numbers the writes of one step. Tickets only increase, so if an entry is written, truncated and written
+again, the completion of the first write cannot be mistaken for that of the second.
+
+The caller supplies time and randomness. Times are milliseconds on a monotonic clock and cannot be compared between
+nodes.
 """
 
 from __future__ import annotations
@@ -23,133 +25,147 @@ from typing import Any, Protocol, TypeAlias
 import msgspec
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Entry, Record, Recovered
+from quorate.consensus.api.records import Entry, Record, RecoveredState
 from quorate.runtime.random_source import RandomSource
 
 NodeId: TypeAlias = int
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base of every protocol's messages.  They travel between nodes as msgpack arrays."""
+    """Base class of all consensus messages, which are sent between nodes as MessagePack arrays."""
 
     def payloads(self) -> Sequence[bytes]:
-        """Of the log entries carried."""
+        """Return the payloads of the log entries in this message."""
         return ()
 
     def payload_bytes(self) -> int:
-        """Bytes of log entries carried: what a node whose disk is full must not accept."""
+        """Return the payload bytes that the receiver would have to store. A node with a full disk must drop such
+        messages.
+        """
         return sum(map(len, self.payloads()))
 
-    def vouches(self) -> bool:
-        """Whether the receiver counts it as its sender's word: a vote, an acknowledgement.
+    def is_acknowledgement(self) -> bool:
+        """Return whether the receiver counts this message toward a quorum, as it does a vote or an acknowledgement.
 
-        A replica ignores such a message from another incarnation than the one that its latest configuration names.
+        A replica ignores such a message if its latest configuration lists the sender under a different incarnation.
         """
         return False
 
-    def asks_to_lead(self) -> bool:
-        """Whether it hands the sender's leadership to the receiver: a node that stops takes none."""
+    def is_leadership_transfer(self) -> bool:
+        """Return whether this message transfers leadership to the receiver. A node that is shutting down ignores it."""
         return False
 
-    def is_news(self) -> bool:
-        """Whether it only says how far others are: it may leave with the next message, unless a client waits for it."""
+    def is_commit_notification(self) -> bool:
+        """Return whether this message only announces the commit index.
+
+        The node may delay such a message and send it with the next one, unless a client is waiting for it.
+        """
         return False
 
 
-# --- events: all that can happen to a replica ------------------------------------------------
+# --- Events: the inputs of a replica ---------------------------------------------------------
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """Time has passed.  Due whenever `now_ms` reaches `Replica.deadline_ms()`; harmless earlier."""
+    """A timer event, which is due when `now_ms` reaches `Replica.deadline_ms()`. An early tick is harmless."""
 
 
 class Receive(msgspec.Struct, frozen=True):
-    """A message from a peer.  Messages may be lost, delayed, duplicated and reordered."""
+    """An event that delivers a message from a peer. Messages may be lost, delayed, duplicated and reordered."""
 
     sender: NodeId
     message: Message
     incarnation: str = ""
-    """Of the sender's data folder (`membership`)."""
+    """The ID of the sender's data directory (see `membership`)."""
 
 
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Append one batch to the log.  Refused (`Effects.refused`) where this is no ready leader."""
+    """An event that asks the leader to append a command batch to the log.
+
+    The replica sets `Effects.rejected` if it is not a ready leader or cannot take proposals at the moment.
+    """
 
     payload: bytes
 
 
-class ReadBarrier(msgspec.Struct, frozen=True, gc=False):
-    """Ask, on any node, for a position such that a store that has applied it may answer linearizable reads.
+class ReadIndex(msgspec.Struct, frozen=True, gc=False):
+    """An event that requests the log index that a store must have applied before it serves a linearizable read.
 
-    Answered by `Effects.barriers_passed` or `Effects.barriers_failed` under the same id.
-    Ids are chosen by the node and never used twice in a process.
+    Any node can make this request. The result appears under the same `read_id` in `Effects.reads_confirmed` or
+    `Effects.reads_failed`. The node chooses the IDs and must not reuse one within a process.
     """
 
-    barrier_id: int
+    read_id: int
 
 
 class Persisted(msgspec.Struct, frozen=True, gc=False):
-    """The records of every effect with a ticket up to `ticket` are durable."""
+    """An event reporting that the records of all steps up to and including `ticket` are durable."""
 
     ticket: int
     sync_ms: int = 0
-    """How long the disk took for the last of them."""
+    """The duration of the most recent disk sync."""
 
 
 class Compacted(msgspec.Struct, frozen=True, gc=False):
-    """This node made a durable snapshot of its store at `position`; entries before it may be dropped."""
+    """An event reporting that this node saved a durable snapshot at `index`, so the log can be compacted up to it."""
 
-    position: int
+    index: int
 
 
-class SnapshotArrived(msgspec.Struct, frozen=True, gc=False):
-    """A peer's snapshot came in whole and is durable here, but not yet installed.
+class SnapshotReceived(msgspec.Struct, frozen=True, gc=False):
+    """An event reporting that a peer's snapshot has been fully received and is durable, but is not yet installed.
 
-    `generation` is that of the sender's leadership, as in its `SendSnapshot`;
-    `position_generation` that of the entry at `position`.
+    `term` is the term in which the sender leads, taken from its `SendSnapshot` effect. `index_term` is the term of the
+    entry at `index`.
     """
 
     sender: NodeId
-    generation: int
-    position: int
-    position_generation: int
+    term: int
+    index: int
+    index_term: int
     configuration: bytes
-    """Who decided as of `position`, encoded."""
+    """The encoded configuration in effect at `index`."""
 
 
 class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
-    """A `SendSnapshot` ended: the peer has the snapshot of `position`, or, where None, the transfer failed."""
+    """An event reporting the end of a snapshot transfer to `peer`.
+
+    `index` is the index of the snapshot that the peer received, or `None` if the transfer failed.
+    """
 
     peer: NodeId
-    position: int | None
+    index: int | None
 
 
-class PeerLost(msgspec.Struct, frozen=True, gc=False):
-    """The connection to `peer` was closed by its side: a hint, never proof, that its process is gone."""
+class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
+    """An event reporting that `peer` closed its connection, which suggests but does not prove that it crashed."""
 
     peer: NodeId
 
 
 class ChangeMembers(msgspec.Struct, frozen=True):
-    """Lead the group, on its ready leader, towards `goal`, which is not joint.
+    """An event that asks the leader to take the next step toward the `target` membership configuration.
 
-    One call is one step at most, so it is repeated until `Replica.settled_version()` is
-    the goal's: members that are new become learners first, whoever is to vote must have
-    caught up (`Refusal.NOT_CAUGHT_UP` until then), and sets of voters take over from one
-    another jointly.  A goal whose version is not above that of the latest configuration,
-    and that is not the goal of a change under way, is refused as `Refusal.OUTDATED`.
+    Each event takes at most one step, so the node repeats it until `Replica.committed_config_version()` equals the
+    target's version. New members first become learners. Future voters must then catch up, and the request fails with
+    `Rejection.NOT_CAUGHT_UP` until they have. Finally, joint consensus replaces the old voters with the new ones.
+
+    `target` must not be joint. It is rejected as `Rejection.OUTDATED` if its version is not above that of the latest
+    configuration, unless it is that configuration or the target of a change in progress.
     """
 
-    goal: Configuration
+    target: Configuration
 
 
 class TransferLeadership(msgspec.Struct, frozen=True, gc=False):
-    """Hand the leadership to `target`, a voter; None for the one that is furthest and not in `avoid`.
+    """An event that asks the leader to transfer leadership to another voter.
 
-    One that is being handed to somebody in `avoid` goes to another, or stays.  The leader
-    takes no proposals meanwhile.  It gives up after an election timeout and
-    leads on; a target that lags too far, or does not answer, is refused as
-    `Refusal.NOT_CAUGHT_UP`.
+    If `target` is `None`, the leader picks the most up-to-date voter that is not in `avoid`. A pending transfer to a
+    node in `avoid` is redirected to another voter or cancelled. A target that lags too far or does not respond is
+    rejected with `Rejection.NOT_CAUGHT_UP`.
+
+    The leader accepts no proposals during the transfer. If the transfer does not complete within an election timeout,
+    the leader abandons it and continues to lead.
     """
 
     target: NodeId | None = None
@@ -160,50 +176,58 @@ Event: TypeAlias = (
     Tick
     | Receive
     | Propose
-    | ReadBarrier
+    | ReadIndex
     | Persisted
     | Compacted
-    | SnapshotArrived
+    | SnapshotReceived
     | SnapshotSent
-    | PeerLost
+    | PeerDisconnected
     | ChangeMembers
     | TransferLeadership
 )
 
 
-# --- effects: all that a replica can want ----------------------------------------------------
+# --- Effects: the outputs of a replica -------------------------------------------------------
 
 
 class Send(msgspec.Struct, frozen=True):
-    """One message to one peer, never to oneself."""
+    """An effect that sends a message to a peer. A replica never sends messages to itself."""
 
     to: NodeId
     message: Message
 
 
 class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """The peer needs entries that are gone: send it the newest snapshot, in chunks, on a connection of its own."""
+    """An effect that sends the latest snapshot to a peer that needs entries which have been compacted.
+
+    The node streams the snapshot in chunks over a separate connection.
+    """
 
     to: NodeId
-    generation: int
+    term: int
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """Replace the store by the snapshot of `position` that arrived; entries after it follow as committed."""
+    """An effect that replaces the store's contents with the received snapshot at `index`.
 
-    position: int
-    generation: int
+    Later entries follow in `Effects.committed`.
+    """
+
+    index: int
+    term: int
 
 
-class BarrierPassed(msgspec.Struct, frozen=True, gc=False):
-    """Reads under this barrier are linearizable once the local store has applied `position`."""
+class ReadIndexConfirmed(msgspec.Struct, frozen=True, gc=False):
+    """The result of a `ReadIndex` request: reads are linearizable once the local store has applied `index`."""
 
-    barrier_id: int
-    position: int
+    read_id: int
+    index: int
 
 
 class Role(enum.Enum):
-    """What a node is in its group.  The words are neutral; `Status.words` has the protocol's own."""
+    """The protocol-independent role of a node in its group. `Status.protocol_state` has the protocol's own term for
+    it.
+    """
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -211,172 +235,213 @@ class Role(enum.Enum):
     LEARNER = "learner"
 
 
-class Refusal(enum.Enum):
-    """Why a replica did nothing with a request.  Nothing was appended: the request may be made again."""
+class Rejection(enum.Enum):
+    """The reason why a replica rejected a request. Nothing was appended to the log, so it is safe to retry."""
 
-    NOT_LEADER = "this node does not lead the group"
+    NOT_LEADER = "this node is not the leader of the group"
     OVERLOADED = "too many bytes are waiting to be committed"
-    UNSUPPORTED = "this protocol cannot do that yet"
-    CHANGE_UNDER_WAY = "an earlier change of the members is not committed yet"
+    UNSUPPORTED = "the protocol does not support this request"
+    CHANGE_IN_PROGRESS = "an earlier membership change is not committed yet"
     NOT_CAUGHT_UP = "the node has not caught up"
-    OUTDATED = "the members have been changed since"
-    NOT_A_VOTER = "the node is not another voter of the group"
-    TRANSFERRING = "the leadership is being handed over"
+    OUTDATED = "the membership has changed since this request was made"
+    NOT_A_VOTER = "the target must be a voter other than the leader"
+    TRANSFERRING = "a leadership transfer is in progress"
 
 
 class Leadership(msgspec.Struct, frozen=True):
-    """Who leads, as this node sees it.
+    """This node's view of its role, the current leader and the current term.
 
-    `ready` is true on the leader itself, from when its opening entry is handed out to be
-    applied: with it everything that earlier leaderships committed has been handed out.
+    `ready` is true only on the leader, from the step in which its no-op entry is delivered for applying. At that point,
+    all entries that earlier leaders committed have been delivered as well.
     """
 
     role: Role
     leader: NodeId | None
-    generation: int
+    term: int
     ready: bool = False
 
 
 @dataclass(slots=True)
 class Effects:
-    """All that one step wants.  Lists are in order; the node carries them out as the module head says."""
+    """The actions that a node must carry out after one step of a replica.
+
+    Each list is ordered. The module docstring specifies the order of persisting, sending and applying.
+    """
 
     records: list[Record] = field(default_factory=list)
     ticket: int = 0
-    """Ticket of `records` and `messages_after_persist`; 0 where both are empty."""
+    """The ticket for `records` and `messages_after_persist`, or 0 if both are empty."""
     messages: list[Send] = field(default_factory=list)
     messages_after_persist: list[Send] = field(default_factory=list)
     install: InstallSnapshot | None = None
-    """Carried out before `committed`."""
+    """A snapshot to install before applying `committed`."""
     committed: list[Entry] = field(default_factory=list)
-    """Next entries to apply: contiguous, each exactly once since restart, all durable on this node.
+    """The next entries to apply. They are contiguous and durable on this node, and each is delivered once per process.
 
-    Entries of the protocol's own (a leader's opening entry) have an empty payload: they
-    move the applied position and nothing else.  So has a void one of Multi-Paxos, whose
-    generation is 0.
+    An entry with an empty payload only advances the applied index. Examples are a leader's no-op entry and a void
+    Multi-Paxos entry, which has term 0.
     """
-    barriers_passed: list[BarrierPassed] = field(default_factory=list)
-    barriers_failed: list[int] = field(default_factory=list)
+    reads_confirmed: list[ReadIndexConfirmed] = field(default_factory=list)
+    reads_failed: list[int] = field(default_factory=list)
     snapshots: list[SendSnapshot] = field(default_factory=list)
     leadership: Leadership | None = None
-    """Set where role, leader, generation or readiness changed in this step."""
+    """Set if the role, leader, term or readiness changed in this step."""
     configuration: Configuration | None = None
-    """The latest configuration, where it changed, or became settled, in this step."""
-    refused: Refusal | None = None
-    """Set where a Propose, ChangeMembers or TransferLeadership was refused."""
+    """The latest configuration, if it changed or was committed in this step."""
+    rejected: Rejection | None = None
+    """Set if a `Propose`, `ChangeMembers` or `TransferLeadership` event was rejected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A replica's state for people and metrics.  Positions as in `records`; -1 stands for unknown."""
+    """A summary of a replica's state for status pages and metrics. A value of -1 means unknown."""
 
     role: Role
     leader: NodeId | None
-    generation: int
+    term: int
     ready: bool
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...]
-    first_position: int
-    """First position still held in memory."""
-    last_position: int
-    commit_position: int
-    durable_position: int
-    """What is in the log through here is durable on this node."""
-    words: dict[str, int | str]
-    """The protocol's own words for its state, for example {"term": 7, "voted_for": 1}."""
-    peer_positions: dict[NodeId, int]
-    """On a leader: the position that each peer is known to hold durably."""
+    first_index: int
+    """The index of the first entry that is still in memory."""
+    last_index: int
+    commit_index: int
+    durable_index: int
+    """The log is durable on this node up to and including this index."""
+    protocol_state: dict[str, int | str]
+    """The state in the protocol's own vocabulary, for example `{"term": 7, "voted_for": 1}`."""
+    match_indexes: dict[NodeId, int]
+    """On a leader, the highest index up to which each peer is known to have stored the log durably."""
     caught_up: tuple[NodeId, ...] = ()
-    """On a leader: peers that answer and hold what was committed a heartbeat ago."""
-    successor: NodeId | None = None
-    """To whom the leader hands over."""
+    """On a leader, the responsive peers that have all entries that were committed at the last heartbeat."""
+    transfer_target: NodeId | None = None
+    """The target of the leadership transfer in progress, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaConfig:
-    """What every protocol needs to know of its place.  Times in milliseconds, sizes in bytes."""
+    """The identity, initial membership, timeouts and size limits of a replica."""
 
     node_id: NodeId
-    initial: Configuration
-    """Who decides before the log says otherwise; the same on all first members, `NO_CONFIGURATION` on later ones."""
+    initial_configuration: Configuration
+    """The configuration that applies until the log contains one. It must be the same on all founding members. Nodes
+    that join later use `NO_CONFIGURATION`.
+    """
     incarnation: str = ""
-    """Of this node's data folder.  It stands and counts itself only where a configuration names it with this one."""
+    """The ID of this node's data directory. The node campaigns and counts its own vote only if a configuration lists it
+    with this incarnation.
+    """
     election_timeout_ms: int = 400
-    """A follower stands for election after this long without its leader, and up to as long again by chance.
+    """The minimum election timeout. It grows with the round-trip time, up to `max_election_timeout_ms`.
 
-    This is the lower bound: where round trips take long it grows, up to `max_election_timeout_ms`.
+    A follower campaigns after a random period of one to two election timeouts without contact from its leader.
     """
     max_election_timeout_ms: int = 4_000
     heartbeat_interval_ms: int = 80
-    max_bytes_in_flight: int = 16 << 20
-    """Bytes of entries sent to one peer and not yet acknowledged by it."""
+    max_in_flight_bytes: int = 16 << 20
+    """The limit on payload bytes that have been sent to one peer but not yet acknowledged."""
     max_message_bytes: int = 1 << 20
-    """Bytes of entries in one message, unless a single entry is larger."""
+    """The limit on payload bytes in one message. A single larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20
-    """A leader refuses proposals (`Refusal.OVERLOADED`) above this."""
-    max_tail_bytes: int = 32 << 20
-    """Committed entries kept in memory for lagging peers; one that needs older ones gets a snapshot."""
+    """The limit on uncommitted bytes, above which a leader rejects proposals with `Rejection.OVERLOADED`."""
+    max_log_cache_bytes: int = 32 << 20
+    """The payload bytes of compacted entries to keep in memory for lagging peers. A peer that needs older entries
+    receives a snapshot.
+    """
 
 
 class Replica(Protocol):
-    """One node's part in one group."""
+    """One node's consensus state machine for one group, driven by events and free of I/O.
+
+    Example:
+        ```python
+        config = ReplicaConfig(node_id=1, initial_configuration=Configuration.make(1, {1: ""}))
+        replica = PROTOCOLS["raft"].build(config, RecoveredState(), random.Random(0), 0)
+        effects = replica.step(Tick(), now_ms=0)  # The only voter campaigns immediately.
+        # Write effects.records to disk, and then report that they are durable.
+        effects = replica.step(Persisted(effects.ticket), now_ms=1)
+        assert replica.status().role is Role.LEADER
+        ```
+    """
 
     def step(self, event: Event, now_ms: int) -> Effects:
-        """Take one event.  Raises only for bugs of ours (AssertionError); any message of the right type is safe."""
+        """Process one event.
+
+        Any message of the protocol's message type is safe to pass in, regardless of its contents.
+
+        Args:
+            event: The event to process.
+            now_ms: The current time in milliseconds on a monotonic clock.
+
+        Returns:
+            The effects that the node must carry out.
+
+        Raises:
+            AssertionError: An internal invariant was violated, which indicates a bug.
+        """
         ...
 
     def deadline_ms(self) -> int:
-        """When `Tick` is due."""
+        """Return the time at which the next `Tick` is due."""
         ...
 
     def status(self) -> Status: ...
 
     def configuration(self) -> Configuration:
-        """The latest in the log, which is the one that counts, committed or not."""
+        """Return the latest configuration in the log, which is in effect whether or not it is committed."""
         ...
 
-    def configuration_at(self, position: int) -> Configuration:
-        """Who decided as of an applied position, which must not lie before the last snapshot.
+    def configuration_at(self, index: int) -> Configuration:
+        """Return the configuration that was in effect at a log index.
 
-        `NO_CONFIGURATION` on a later member whose log has not said so by then.
+        Args:
+            index: An applied index that is not before the latest snapshot.
+
+        Returns:
+            The configuration, or `NO_CONFIGURATION` if this node joined later and its log has none up to `index`.
         """
         ...
 
-    def settled_version(self) -> int:
-        """Version of the latest configuration where it is committed and not joint, else -1."""
+    def committed_config_version(self) -> int:
+        """Return the version of the latest configuration, or -1 if it is uncommitted or joint."""
         ...
 
     def quorum_contact_ms(self) -> int | None:
-        """On a ready leader: a time of its own clock after which it is known to have led, else None.
+        """Return the latest local time at which this replica is known to have been the leader.
 
-        The latest moment such that a quorum answered messages that were sent at or after
-        it.  No other leader can have been elected by that moment.
+        A quorum has responded to messages that were sent at or after this time, so no other leader can have been
+        elected before it.
+
+        Returns:
+            The time in milliseconds, or `None` if this replica is not a ready leader or has no such time yet.
         """
         ...
 
     def uncommitted_bytes(self) -> int:
-        """On a leader: bytes proposed and not committed, for backpressure; elsewhere 0."""
+        """Return the bytes that are proposed but not yet committed, for backpressure. This is 0 except on a leader."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ConsensusProtocol:
-    """A protocol as the node knows it: how to decode its messages and build its replicas."""
+    """Describes a consensus protocol to the node: how to decode its messages and create its replicas."""
 
     name: str
     message_type: Any
     """A union of `Message` subclasses, for msgspec decoders."""
-    build: Callable[[ReplicaConfig, Recovered, RandomSource, int], Replica]
-    """(config, recovered, random, now_ms) -> a replica that starts as a follower.
+    build: Callable[[ReplicaConfig, RecoveredState, RandomSource, int], Replica]
+    """Creates a replica in the follower role from `(config, recovered, random, now_ms)`.
 
-    The store is taken to have been restored from a snapshot of `recovered.compacted.position`;
-    entries after it come out as `Effects.committed` when they are known to be committed.
+    The replica assumes that the store was restored from the snapshot at `recovered.compacted.index`. It delivers later
+    entries in `Effects.committed` once it knows that they are committed.
     """
-    generation_of: Callable[[bytes | None], int]
-    """The generation that a saved hard state has reached, 0 without one.  Raises InvalidState."""
-    describe_generation: Callable[[int], str]
-    """A generation in the protocol's own words, a word and a number: "term 7"."""
-    leaves_holes: bool
-    """Entries are accepted out of order, so a log that is read back may lack some before its last one."""
-    state_at: Callable[[int], bytes]
-    """A hard state that has reached the generation and promised nobody anything: for a cluster made of a backup."""
+    term_of: Callable[[bytes | None], int]
+    """Returns the term in an encoded hard state, or 0 for `None`. Raises `InvalidStateError` if the state is
+    invalid.
+    """
+    describe_term: Callable[[int], str]
+    """Formats a term in the protocol's own vocabulary, as one word and a number, such as "term 7" or "epoch 7"."""
+    allows_gaps: bool
+    """Whether the protocol accepts entries out of order, so that a recovered log may have gaps."""
+    hard_state_for_term: Callable[[int], bytes]
+    """Returns an encoded hard state with the given term and no vote. Used to restore a cluster from a backup."""

@@ -1,6 +1,6 @@
-"""A follower, whatever its protocol: how long it waits for its leader, and barriers on their way through it.
+"""Follower logic that all protocols share: the election timer and the forwarding of reads to the leader.
 
-Each protocol has a follower that extends this one by how it takes what its leader says.
+Each protocol extends `BaseFollower` with handlers for its leader's messages.
 """
 
 from __future__ import annotations
@@ -9,91 +9,104 @@ from abc import abstractmethod
 from typing import Generic, TypeVar
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.replica import BarrierPassed, NodeId, SnapshotArrived
-from quorate.consensus.common.read_index import ForwardedBarriers
-from quorate.consensus.common.state import ServerCore
+from quorate.consensus.api.replica import NodeId, ReadIndexConfirmed, SnapshotReceived
+from quorate.consensus.common.read_index import ForwardedReads
+from quorate.consensus.common.state import ReplicaState
 
-CoreT = TypeVar("CoreT", bound=ServerCore)
+StateT = TypeVar("StateT", bound=ReplicaState)
 
 
-class BaseFollower(Generic[CoreT]):
-    """Follows `leader`, or waits to hear of one where it is None."""
+class BaseFollower(Generic[StateT]):
+    """Base class of the follower role, which runs the election timer and forwards reads to the leader.
 
-    def __init__(self, core: CoreT, asker: int, leader: NodeId | None = None) -> None:
-        """`asker` tells this replica's forwarded barriers from those before a restart."""
-        self.core = core
-        self.asker = asker
+    `leader` is `None` while no leader is known.
+    """
+
+    def __init__(self, state: StateT, read_nonce: int, leader: NodeId | None = None) -> None:
+        """Start the election timer. `read_nonce` distinguishes this replica's reads from those sent before a
+        restart.
+        """
+        self.state = state
+        self.read_nonce = read_nonce
         self.leader = leader
-        self.barriers = ForwardedBarriers()
-        self.election_timeout_ms = core.draw_election_timeout_ms()
-        self.election_ms = 0
-        """When this server gives its leader up."""
-        self.await_leader()
+        self.forwarded_reads = ForwardedReads()
+        self.election_timeout_ms = state.random_election_timeout_ms()
+        self.election_deadline_ms = 0
+        """The time at which this follower considers its leader lost."""
+        self.wait_for_election()
 
     def known_leader(self) -> NodeId | None:
-        """One that was heard to lead."""
+        """Return the node that is confirmed to be the leader, if any."""
         return self.leader
 
-    # --- time ----------------------------------------------------------------------------
+    # --- Election timer ------------------------------------------------------------------
 
-    def await_leader(self) -> None:
-        """Somebody may be about to be elected."""
-        self.election_ms = self.core.now_ms + self.election_timeout_ms * self.core.timing.patience()
+    def wait_for_election(self) -> None:
+        """Restart the election timer with enough time for another node's election to finish."""
+        self.election_deadline_ms = (
+            self.state.now_ms + self.election_timeout_ms * self.state.timing.election_multiplier()
+        )
 
-    def postpone_election(self) -> None:
-        """The leader lives."""
-        self.election_ms = self.core.now_ms + self.election_timeout_ms
+    def reset_election_timer(self) -> None:
+        """Restart the election timer after contact with the leader."""
+        self.election_deadline_ms = self.state.now_ms + self.election_timeout_ms
 
-    def hasten_election(self) -> None:
-        """Within a quarter of the election timeout; not at once, so that others may have noticed the same."""
-        timeout_ms = self.core.timing.election_timeout_ms
-        delay_ms = self.core.random.randrange(timeout_ms // 16, timeout_ms // 4 + 1)
-        self.election_ms = min(self.election_ms, self.core.now_ms + delay_ms)
+    def schedule_early_election(self) -> None:
+        """Make the election timer expire within a quarter of the election timeout.
 
-    def redraw_election_timeout(self) -> None:
-        """By what the leader says of round trips another one is right."""
-        self.election_timeout_ms = self.core.draw_election_timeout_ms()
-        self.postpone_election()
+        It does not expire immediately, so that the other followers have time to notice the loss of the leader too.
+        """
+        timeout_ms = self.state.timing.election_timeout_ms
+        delay_ms = self.state.random.randrange(timeout_ms // 16, timeout_ms // 4 + 1)
+        self.election_deadline_ms = min(self.election_deadline_ms, self.state.now_ms + delay_ms)
+
+    def randomize_election_timeout(self) -> None:
+        """Pick a new random timeout and restart the timer, after the leader's round-trip estimate changed the base
+        timeout.
+        """
+        self.election_timeout_ms = self.state.random_election_timeout_ms()
+        self.reset_election_timer()
 
     def deadline_ms(self) -> int:
-        expiry_ms = self.barriers.next_expiry_ms
-        return self.election_ms if expiry_ms is None else min(self.election_ms, expiry_ms)
+        expiry_ms = self.forwarded_reads.next_expiry_ms
+        return self.election_deadline_ms if expiry_ms is None else min(self.election_deadline_ms, expiry_ms)
 
     def tick(self) -> bool:
-        """Whether it is time for an election."""
-        core = self.core
-        expiry_ms = self.barriers.next_expiry_ms
-        if expiry_ms is not None and expiry_ms <= core.now_ms:
-            core.effects.barriers_failed.extend(self.barriers.take_expired(core.now_ms))
-        return core.now_ms >= self.election_ms
+        """Fail the forwarded reads that have expired, and return whether it is time to start an election."""
+        state = self.state
+        expiry_ms = self.forwarded_reads.next_expiry_ms
+        if expiry_ms is not None and expiry_ms <= state.now_ms:
+            state.effects.reads_failed.extend(self.forwarded_reads.pop_expired(state.now_ms))
+        return state.now_ms >= self.election_deadline_ms
 
-    # --- snapshots -----------------------------------------------------------------------
+    # --- Snapshots -----------------------------------------------------------------------
 
     @abstractmethod
-    def take_snapshot(self, event: SnapshotArrived, configuration: Configuration) -> None:
-        """The leader's snapshot is here: go on from it, and tell the leader once that is durable."""
+    def install_snapshot(self, event: SnapshotReceived, configuration: Configuration) -> None:
+        """Install the leader's snapshot unless it is stale, and acknowledge it once it is durable."""
 
-    # --- barriers ------------------------------------------------------------------------
+    # --- Linearizable reads --------------------------------------------------------------
 
-    def forward_barrier(self, barrier_id: int) -> None:
-        core, leader = self.core, self.known_leader()
+    def forward_read(self, read_id: int) -> None:
+        """Ask the leader for a read index, or fail the read if no leader is known."""
+        state, leader = self.state, self.known_leader()
         if leader is None:
-            core.effects.barriers_failed.append(barrier_id)
+            state.effects.reads_failed.append(read_id)
             return
-        self.barriers.add(barrier_id, core.now_ms + core.timing.election_timeout_ms)
-        self._request_barrier(leader, barrier_id)
+        self.forwarded_reads.add(read_id, state.now_ms + state.timing.election_timeout_ms)
+        self._send_read_index_request(leader, read_id)
 
     @abstractmethod
-    def _request_barrier(self, leader: NodeId, barrier_id: int) -> None: ...
+    def _send_read_index_request(self, leader: NodeId, read_id: int) -> None: ...
 
-    def receive_barrier_answer(self, asker: int, barrier_id: int, position: int) -> None:
-        """Position -1 says that it failed."""
-        if asker != self.asker or not self.barriers.take(barrier_id):
+    def receive_read_index_response(self, read_nonce: int, read_id: int, index: int) -> None:
+        """Complete a forwarded read. An index of -1 means that the leader could not confirm it."""
+        if read_nonce != self.read_nonce or not self.forwarded_reads.pop(read_id):
             return
-        if position < 0:
-            self.core.effects.barriers_failed.append(barrier_id)
+        if index < 0:
+            self.state.effects.reads_failed.append(read_id)
         else:
-            self.core.effects.barriers_passed.append(BarrierPassed(barrier_id, position))
+            self.state.effects.reads_confirmed.append(ReadIndexConfirmed(read_id, index))
 
-    def fail_barriers(self) -> None:
-        self.core.effects.barriers_failed.extend(self.barriers.take_all())
+    def fail_reads(self) -> None:
+        self.state.effects.reads_failed.extend(self.forwarded_reads.pop_all())

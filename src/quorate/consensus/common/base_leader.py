@@ -1,7 +1,15 @@
-"""A leader, whatever its protocol: heartbeats and barriers, what peers hold, members, handing over.
+"""Leader logic that all protocols share: heartbeats, reads, replication, membership changes and transfer.
 
-Each protocol has a leader that extends this one by how entries are sent, which answers come
-back, and which position a quorum of them commits.
+Each protocol extends `BaseLeader` with its replication messages and its commit rule.
+
+A new leader first appends a *no-op entry*. Committing it also commits all earlier entries, so from then on the leader's
+commit index is up to date and it can serve reads. The leader is *ready* for proposals once the no-op entry has been
+delivered for applying.
+
+The leader keeps three values for each member, including itself, and evaluates each against the quorum rule. The match
+index determines the commit index. The latest acknowledged heartbeat round confirms linearizable reads (see
+`read_index`). The time of last contact makes the leader step down when it loses its quorum, which is known as
+check-quorum.
 """
 
 from __future__ import annotations
@@ -12,167 +20,186 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.replica import BarrierPassed, NodeId, Refusal, SendSnapshot
-from quorate.consensus.common.config_history import after_joint, is_possible, towards, with_learners
-from quorate.consensus.common.progress import Flow, Progress
-from quorate.consensus.common.read_index import Barrier, Rounds
-from quorate.consensus.common.state import ServerCore
+from quorate.consensus.api.replica import NodeId, ReadIndexConfirmed, Rejection, SendSnapshot
+from quorate.consensus.common.config_history import add_learners_first, enter_joint, is_valid_target, leave_joint
+from quorate.consensus.common.progress import Progress, ProgressState
+from quorate.consensus.common.read_index import HeartbeatRounds, PendingRead
+from quorate.consensus.common.state import ReplicaState
 
-CoreT = TypeVar("CoreT", bound=ServerCore)
+StateT = TypeVar("StateT", bound=ReplicaState)
 ProgressT = TypeVar("ProgressT", bound=Progress)
 
-_NEVER: Final = 1 << 63
-"""After every position."""
+_NO_PENDING_INDEX: Final = 1 << 63
+"""A sentinel that is greater than every log index."""
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
-    """The leadership is being handed to `target`, until `deadline_ms`."""
+class PendingTransfer:
+    """A leadership transfer to `target` that is in progress and will be abandoned at `deadline_ms`."""
 
     target: NodeId
     deadline_ms: int
 
 
-class StableLeader(Generic[CoreT, ProgressT]):
-    """Leads one generation from the moment that it is built.  `_open` sends its opening entry."""
+class BaseLeader(Generic[StateT, ProgressT]):
+    """Base class of the leader role, which replicates entries, confirms reads and changes the membership.
 
-    def __init__(self, core: CoreT) -> None:
-        self.core = core
-        self.opening_position = core.log.last_position + 1
+    An instance lasts for one term. The subclass's constructor appends the no-op entry at `noop_index`.
+    """
+
+    def __init__(self, state: StateT) -> None:
+        self.state = state
+        self.noop_index = state.log.last_index + 1
         self.uncommitted_bytes = 0
-        self.rounds = Rounds()
-        self.heartbeat_ms = self._next_heartbeat_ms()
-        """When the next heartbeat is due."""
-        self.transfer: Transfer | None = None
-        self._change_position = self.opening_position if core.is_changing() else _NEVER
-        """Once this is committed, the latest configuration is, and may have to be followed by another one."""
-        self._heartbeat_commit = core.commit_position
-        """The commit position at the last heartbeat."""
-        # What quorums are asked about, this server among the others.
-        self._match_positions: dict[NodeId, int] = {core.node_id: core.accepted_position()}
-        self._answered_rounds: dict[NodeId, int] = {core.node_id: 0}
-        self._heard_ms: dict[NodeId, int] = {core.node_id: core.now_ms}
+        self.rounds = HeartbeatRounds()
+        self.heartbeat_deadline_ms = self._next_heartbeat_ms()
+        """The time at which the next heartbeat is due."""
+        self.transfer: PendingTransfer | None = None
+        self._pending_config_index = self.noop_index if state.is_config_change_pending() else _NO_PENDING_INDEX
+        """When this index is committed, the latest configuration is committed too, and the membership change can
+        continue.
+        """
+        self._commit_at_last_heartbeat = state.commit_index
+        """The commit index at the time of the last heartbeat."""
+        # These maps are the inputs of quorum calculations, so they include this node.
+        self._match_indexes: dict[NodeId, int] = {state.node_id: state.accepted_index()}
+        self._acked_rounds: dict[NodeId, int] = {state.node_id: 0}
+        self._last_contact_ms: dict[NodeId, int] = {state.node_id: state.now_ms}
         self._progress_by_id: dict[NodeId, ProgressT] = {}
-        """Of the peers that entries are sent to."""
-        for peer in core.peers:
+        """The replication progress of each peer that receives entries."""
+        for peer in state.peers:
             self._add_peer(peer)
 
     def is_ready(self) -> bool:
-        """Everything that earlier leaderships committed has been handed out to be applied."""
-        return self.core.handed_position >= self.opening_position
+        """Return whether all entries that earlier leaders committed have been delivered for applying."""
+        return self.state.delivered_index >= self.noop_index
 
-    def peer_positions(self) -> dict[NodeId, int]:
-        return {peer: self._match_positions[peer] for peer in self.core.peers}
+    def peer_match_indexes(self) -> dict[NodeId, int]:
+        return {peer: self._match_indexes[peer] for peer in self.state.peers}
 
-    def caught_up(self) -> tuple[NodeId, ...]:
-        return tuple(filter(self._has_caught_up, self.core.peers))
+    def caught_up_peers(self) -> tuple[NodeId, ...]:
+        return tuple(filter(self._has_caught_up, self.state.peers))
 
-    def resign(self) -> None:
-        """The leadership ends: what still waits for it fails."""
-        for barrier in self.rounds.fail_all():
-            if barrier.asker is None:
-                self.core.effects.barriers_failed.append(barrier.barrier_id)
+    def fail_reads(self) -> None:
+        """Fail all pending reads, because this node is no longer the leader."""
+        for read in self.rounds.fail_all():
+            if read.read_nonce is None:
+                self.state.effects.reads_failed.append(read.read_id)
             else:
-                self._answer_barrier(barrier.node, barrier.asker, barrier.barrier_id, -1)
+                self._send_read_index_response(read.node, read.read_nonce, read.read_id, -1)
 
-    # --- time and rounds -----------------------------------------------------------------
+    # --- Heartbeats and linearizable reads -----------------------------------------------
 
     def _next_heartbeat_ms(self) -> int:
-        """The next multiple of the interval: heartbeats of all groups of a node go out in one frame to each peer."""
-        interval_ms = self.core.config.heartbeat_interval_ms
-        return (self.core.now_ms // interval_ms + 1) * interval_ms
+        """Return the next multiple of the heartbeat interval.
+
+        This alignment lets the heartbeats of all groups on a node share one frame per peer.
+        """
+        interval_ms = self.state.config.heartbeat_interval_ms
+        return (self.state.now_ms // interval_ms + 1) * interval_ms
 
     def tick(self) -> bool:
-        """Send heartbeats when due.  False where no quorum was heard from for an election timeout.
+        """Send heartbeats if they are due, and return `False` if this leader must step down.
 
-        Likewise where a leader that is no voter any more could not hand over for so long.
+        A leader steps down if it has had no contact with a quorum for an election timeout, or if it is no longer a
+        voter and its leadership transfer has timed out.
         """
-        core = self.core
-        if core.now_ms < self.heartbeat_ms:
+        state = self.state
+        if state.now_ms < self.heartbeat_deadline_ms:
             return True
-        self._heard_ms[core.node_id] = core.now_ms
-        if core.now_ms - core.quorum.phase_2.highest_quorum_value(self._heard_ms) >= core.timing.election_timeout_ms:
+        self._last_contact_ms[state.node_id] = state.now_ms
+        if (
+            state.now_ms - state.quorum.phase_2.highest_quorum_value(self._last_contact_ms)
+            >= state.timing.election_timeout_ms
+        ):
             return False
-        if self.transfer is not None and core.now_ms >= self.transfer.deadline_ms:
+        if self.transfer is not None and state.now_ms >= self.transfer.deadline_ms:
             self.transfer = None
-            if not core.is_voter and not core.is_changing():
+            if not state.is_voter and not state.is_config_change_pending():
                 return False
-        self.heartbeat_ms = self._next_heartbeat_ms()
-        self._heartbeat_commit = core.commit_position
-        core.timing.heartbeat()
+        self.heartbeat_deadline_ms = self._next_heartbeat_ms()
+        self._commit_at_last_heartbeat = state.commit_index
+        state.timing.on_heartbeat()
         for progress in self._progress_by_id.values():
             progress.probe_due = True
         self._begin_round()
         self._send_heartbeats()
         if self.transfer is not None:
-            self._hand_over()
+            self._maybe_trigger_transfer()
         return True
 
-    def barrier(self, barrier: Barrier) -> None:
-        self.rounds.wait(barrier)
-        self._begin_wanted_round()
+    def request_read_index(self, read: PendingRead) -> None:
+        """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""
+        self.rounds.add_read(read)
+        self._maybe_begin_read_round()
 
-    def receive_barrier_request(self, sender: NodeId, asker: int, barrier_id: int) -> None:
-        """A follower's barrier; of members only."""
-        if sender in self.core.peers:
-            self.barrier(Barrier(barrier_id, sender, asker))
+    def receive_read_index_request(self, sender: NodeId, read_nonce: int, read_id: int) -> None:
+        """Queue a read that a follower forwarded. Requests from non-members are ignored."""
+        if sender in self.state.peers:
+            self.request_read_index(PendingRead(read_id, sender, read_nonce))
 
-    def _is_opened(self) -> bool:
-        return self.core.commit_position >= self.opening_position
+    def _is_noop_committed(self) -> bool:
+        return self.state.commit_index >= self.noop_index
 
-    def _begin_wanted_round(self) -> None:
-        """Begin a round if barriers wait for one: with the opening entry committed and none of them out already."""
-        if self._is_opened() and self.rounds.wants_round():
+    def _maybe_begin_read_round(self) -> None:
+        """Start a heartbeat round for waiting reads, if the no-op entry is committed and no other reads are in
+        flight.
+        """
+        if self._is_noop_committed() and self.rounds.needs_round():
             self._begin_round()
             self._send_heartbeats()
 
     def _begin_round(self) -> None:
-        """What is sent from here on carries a new round; the own answer to it is known."""
-        core = self.core
-        position = core.commit_position if self._is_opened() else None
-        self._answered_rounds[core.node_id] = self.rounds.begin(core.now_ms, position)
+        """Start a new heartbeat round, which all later messages carry, and count this node's own acknowledgement."""
+        state = self.state
+        index = state.commit_index if self._is_noop_committed() else None
+        self._acked_rounds[state.node_id] = self.rounds.begin(state.now_ms, index)
         self._confirm_rounds()
 
     def _confirm_rounds(self) -> None:
-        """A phase 2 quorum meets every phase 1 quorum: who answered a round had elected nobody else when it began."""
-        core, rounds = self.core, self.rounds
-        former_ms = rounds.contact_ms
-        passed = rounds.confirm(core.quorum.phase_2.highest_quorum_value(self._answered_rounds))
-        if rounds.contact_ms is not None and rounds.contact_ms != former_ms:
-            core.timing.measured(core.now_ms - rounds.contact_ms)
-        for barrier, position in passed:
-            if barrier.asker is None:
-                core.effects.barriers_passed.append(BarrierPassed(barrier.barrier_id, position))
-            else:
-                self._answer_barrier(barrier.node, barrier.asker, barrier.barrier_id, position)
+        """Confirm the reads of all rounds that a quorum has acknowledged, and record the round-trip time.
 
-    def _hear(self, sender: NodeId, answered_round: int) -> None:
-        """Whoever answers in this generation has promised itself to no later one."""
-        self._heard_ms[sender] = self.core.now_ms
-        if answered_round > self._answered_rounds[sender]:
-            self._answered_rounds[sender] = answered_round
+        A node that acknowledges a round had not helped to elect another leader when the round began. A phase 2 quorum
+        of such nodes is sufficient, because it intersects every phase 1 quorum.
+        """
+        state, rounds = self.state, self.rounds
+        previous_contact_ms = rounds.contact_ms
+        confirmed_reads = rounds.confirm(state.quorum.phase_2.highest_quorum_value(self._acked_rounds))
+        if rounds.contact_ms is not None and rounds.contact_ms != previous_contact_ms:
+            state.timing.record_round_trip(state.now_ms - rounds.contact_ms)
+        for read, index in confirmed_reads:
+            if read.read_nonce is None:
+                state.effects.reads_confirmed.append(ReadIndexConfirmed(read.read_id, index))
+            else:
+                self._send_read_index_response(read.node, read.read_nonce, read.read_id, index)
+
+    def _record_response(self, sender: NodeId, acked_round: int) -> None:
+        """Record a response in the current term, which shows that the sender had not moved on to a later term."""
+        self._last_contact_ms[sender] = self.state.now_ms
+        if acked_round > self._acked_rounds[sender]:
+            self._acked_rounds[sender] = acked_round
             self._confirm_rounds()
-            self._begin_wanted_round()
+            self._maybe_begin_read_round()
 
     @abstractmethod
-    def _answer_barrier(self, node: NodeId, asker: int, barrier_id: int, position: int) -> None:
-        """Tell a follower about its barrier; position -1 says that it failed."""
+    def _send_read_index_response(self, node: NodeId, read_nonce: int, read_id: int, index: int) -> None:
+        """Send the result of a forwarded read to a follower. An index of -1 means that the read failed."""
 
     @abstractmethod
     def _send_heartbeats(self) -> None:
-        """Messages without entries to all peers, that carry the newest round."""
+        """Send every peer a message that has no entries and carries the current heartbeat round."""
 
-    # --- entries out ---------------------------------------------------------------------
+    # --- Sending entries -----------------------------------------------------------------
 
-    def propose(self, payload: bytes) -> Refusal | None:
-        """Append one batch and send it where nothing is in the way; or say why not."""
+    def propose(self, payload: bytes) -> Rejection | None:
+        """Append a command batch and replicate it, or return the reason for rejecting it."""
         if not self.is_ready():
-            return Refusal.NOT_LEADER
+            return Rejection.NOT_LEADER
         if self.transfer is not None:
-            return Refusal.TRANSFERRING
+            return Rejection.TRANSFERRING
         size = len(payload)
-        if self.uncommitted_bytes and self.uncommitted_bytes + size > self.core.config.max_uncommitted_bytes:
-            return Refusal.OVERLOADED
+        if self.uncommitted_bytes and self.uncommitted_bytes + size > self.state.config.max_uncommitted_bytes:
+            return Rejection.OVERLOADED
         self.uncommitted_bytes += size
         self._propose(payload)
         return None
@@ -184,252 +211,276 @@ class StableLeader(Generic[CoreT, ProgressT]):
 
     @abstractmethod
     def _append(self, payload: bytes) -> None:
-        """An entry of this leadership at the end of the log."""
+        """Append an entry of the current term to the log."""
 
     def _send_entries(self, progress: ProgressT) -> None:
-        """Send what the peer lacks, as far as its window lets it."""
-        last_position = self.core.log.last_position
-        while progress.flow is Flow.REPLICATE and progress.next_position <= last_position and progress.has_room():
+        """Send the peer as many of its missing entries as its flow control window allows."""
+        last_index = self.state.log.last_index
+        while progress.state is ProgressState.REPLICATE and progress.next_index <= last_index and progress.can_send():
             self._send_next(progress)
 
     @abstractmethod
     def _send_next(self, progress: ProgressT) -> None:
-        """Send the entries from `next_position` on, or none; where they are gone, ask for a snapshot."""
+        """Send one message with any entries from `next_index` on, or request a snapshot if they have been compacted."""
 
-    def _ask_snapshot(self, progress: ProgressT) -> None:
-        progress.await_snapshot()
-        self.core.effects.snapshots.append(SendSnapshot(progress.peer, self.core.generation))
+    def _request_snapshot(self, progress: ProgressT) -> None:
+        progress.become_snapshot()
+        self.state.effects.snapshots.append(SendSnapshot(progress.peer, self.state.current_term))
 
     @abstractmethod
-    def _tell_commit(self, progress: ProgressT) -> None:
-        """Let the peer commit without waiting for the next entry or heartbeat: clients wait for it there."""
+    def _send_commit(self, progress: ProgressT) -> None:
+        """Send the commit index now, so that the peer's clients need not wait for the next entry or heartbeat."""
 
-    # --- answers in ----------------------------------------------------------------------
+    # --- Handling responses --------------------------------------------------------------
 
-    def acknowledged(self, sender: NodeId, answered_round: int, last_position: int, first_position: int = 1) -> None:
-        """A peer vouches for these entries.  Here is all that follows from it, in order."""
-        core = self.core
+    def on_ack(self, sender: NodeId, acked_round: int, last_index: int, first_index: int = 1) -> None:
+        """Handle a peer's acknowledgement of the entries from `first_index` to `last_index`.
+
+        This confirms reads, updates the peer's progress, advances the commit index, sends more entries and continues a
+        pending leadership transfer, in that order.
+        """
+        state = self.state
         progress = self._progress_by_id.get(sender)
-        if progress is None or last_position > core.log.last_position or answered_round > self.rounds.current:
-            return  # no member any more, or nonsense
-        self._hear(sender, answered_round)
-        is_news = progress.acknowledged(first_position, last_position, answered_round, core.log.last_position)
-        if progress.flow is Flow.SNAPSHOT:
-            if progress.match_position >= core.log.base_position:
-                progress.resume()
-            elif progress.retry_ms is not None and progress.retry_ms <= core.now_ms:
-                self._ask_snapshot(progress)
-        if is_news:
-            self._match_positions[sender] = progress.match_position
+        if progress is None or last_index > state.log.last_index or acked_round > self.rounds.current:
+            return  # The sender is no longer a member, or the message is invalid.
+        self._record_response(sender, acked_round)
+        advanced = progress.on_ack(first_index, last_index, acked_round, state.log.last_index)
+        if progress.state is ProgressState.SNAPSHOT:
+            if progress.match_index >= state.log.base_index:
+                progress.become_replicate()
+            elif progress.snapshot_retry_ms is not None and progress.snapshot_retry_ms <= state.now_ms:
+                self._request_snapshot(progress)
+        if advanced:
+            self._match_indexes[sender] = progress.match_index
             self._advance_commit()
             if self._progress_by_id.get(sender) is not progress:
-                return  # what it acknowledged was that it is no member any more
-        if progress.flow is Flow.PROBE and progress.probe_due and last_position == progress.next_position - 1:
-            progress.agreed()
+                return  # This acknowledgement completed the sender's removal from the group.
+        if progress.state is ProgressState.PROBE and progress.probe_due and last_index == progress.next_index - 1:
+            progress.on_probe_point_confirmed()
             self._send_next(progress)
-        if progress.next_position <= core.log.last_position:
+        if progress.next_index <= state.log.last_index:
             self._send_entries(progress)
-        if progress.commit_told < core.commit_position:
-            self._tell_commit(progress)
-        if is_news and self.transfer is not None and self.transfer.target == sender:
-            self._hand_over()
+        if progress.sent_commit_index < state.commit_index:
+            self._send_commit(progress)
+        if advanced and self.transfer is not None and self.transfer.target == sender:
+            self._maybe_trigger_transfer()
 
-    def persisted(self) -> None:
-        """The own log counts as far as it is durable."""
-        core = self.core
-        self._match_positions[core.node_id] = core.accepted_position()
+    def on_persisted(self) -> None:
+        """Count the newly durable part of the leader's own log toward the commit index."""
+        state = self.state
+        self._match_indexes[state.node_id] = state.accepted_index()
         self._advance_commit()
 
-    def snapshot_sent(self, peer: NodeId, position: int | None) -> None:
+    def on_snapshot_sent(self, peer: NodeId, index: int | None) -> None:
+        """Resume replication after a snapshot transfer, or schedule a retry if `index` is `None`."""
         progress = self._progress_by_id.get(peer)
-        if progress is None or progress.flow is not Flow.SNAPSHOT:
+        if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
-        if position is None:
-            # The peer may be down: try again when it answers a heartbeat, but not in a hurry.
-            progress.retry_ms = self.core.now_ms + self.core.config.election_timeout_ms
+        if index is None:
+            # The peer may be down. Retry when it responds to a heartbeat, but wait at least an election timeout.
+            progress.snapshot_retry_ms = self.state.now_ms + self.state.config.election_timeout_ms
         else:
-            assert position <= self.core.log.last_position, (position, self.core.log.last_position)
-            progress.probe(max(progress.match_position, position) + 1)
+            assert index <= self.state.log.last_index, (index, self.state.log.last_index)
+            progress.become_probe(max(progress.match_index, index) + 1)
             self._send_next(progress)
 
-    def peer_lost(self, peer: NodeId) -> None:
-        """Whatever was in flight to the peer is gone: let the next heartbeat find out where it stands."""
+    def on_peer_disconnected(self, peer: NodeId) -> None:
+        """Treat all messages in flight to the peer as lost. The next heartbeat probes its log."""
         progress = self._progress_by_id.get(peer)
-        if progress is not None and progress.flow is Flow.REPLICATE:
-            progress.probe(progress.match_position + 1)
+        if progress is not None and progress.state is ProgressState.REPLICATE:
+            progress.become_probe(progress.match_index + 1)
 
     @abstractmethod
     def _advance_commit(self) -> None:
-        """Commit (`_commit`) what enough servers hold."""
+        """Apply the protocol's commit rule, and call `_commit` if more entries can be committed."""
 
-    def _commit(self, position: int) -> None:
-        """Everything through `position` is held by a quorum, in a way that no later leader can miss."""
-        core = self.core
-        former_position = core.commit_position
-        if not core.commit(position):
-            return
-        for entry in core.log.between(max(former_position, self.opening_position) + 1, core.commit_position):
-            self.uncommitted_bytes -= len(entry.payload)
-        self._begin_wanted_round()
-        for progress in self._progress_by_id.values():
-            self._tell_commit(progress)
-        if core.commit_position >= self._change_position:
-            self._configuration_committed()
+    def _commit(self, index: int) -> None:
+        """Commit the log up to `index` and notify the peers.
 
-    # --- members -------------------------------------------------------------------------
-
-    def change(self, goal: Configuration) -> Refusal | None:
-        """One step towards `goal` (`ChangeMembers`), or why not; neither where the goal is the latest already.
-
-        A goal without voters, one that is joint, and one in which somebody who votes has
-        another incarnation are unsupported: the last must stop voting in between.
+        The caller guarantees that a quorum stores these entries in such a way that no later leader can miss them.
         """
-        core = self.core
-        latest = core.configuration
+        state = self.state
+        previous_commit = state.commit_index
+        if not state.commit(index):
+            return
+        for entry in state.log.between(max(previous_commit, self.noop_index) + 1, state.commit_index):
+            self.uncommitted_bytes -= len(entry.payload)
+        self._maybe_begin_read_round()
+        for progress in self._progress_by_id.values():
+            self._send_commit(progress)
+        if state.commit_index >= self._pending_config_index:
+            self._on_configuration_committed()
+
+    # --- Membership changes --------------------------------------------------------------
+
+    def change_members(self, target: Configuration) -> Rejection | None:
+        """Take one step toward the `target` configuration (see `ChangeMembers`), or return the reason for rejecting it.
+
+        Nothing happens if the target is already the latest configuration. A target is unsupported if it has no voters,
+        is joint, or changes the incarnation of a current voter. Such a voter must first be removed from the voters.
+        """
+        state = self.state
+        latest = state.configuration
         if not self.is_ready():
-            return Refusal.NOT_LEADER
-        if not is_possible(latest, goal):
-            return Refusal.UNSUPPORTED
-        if goal.version < latest.version or (goal.version == latest.version and not core.is_changing()):
-            return None if goal == latest else Refusal.OUTDATED
-        if core.is_changing() or self._is_draining():
-            return Refusal.CHANGE_UNDER_WAY
+            return Rejection.NOT_LEADER
+        if not is_valid_target(latest, target):
+            return Rejection.UNSUPPORTED
+        if target.version < latest.version or (
+            target.version == latest.version and not state.is_config_change_pending()
+        ):
+            return None if target == latest else Rejection.OUTDATED
+        if state.is_config_change_pending() or self._is_draining():
+            return Rejection.CHANGE_IN_PROGRESS
         if self.transfer is not None:
-            return Refusal.TRANSFERRING
-        interim = with_learners(latest, goal)
-        if interim is None:
-            if not all(self._has_caught_up(node) for node in goal.voters if node not in latest.voters):
-                return Refusal.NOT_CAUGHT_UP
-            interim = towards(latest, goal)
-        self._introduce(interim)
+            return Rejection.TRANSFERRING
+        next_config = add_learners_first(latest, target)
+        if next_config is None:
+            if not all(self._has_caught_up(node) for node in target.voters if node not in latest.voters):
+                return Rejection.NOT_CAUGHT_UP
+            next_config = enter_joint(latest, target)
+        self._propose_configuration(next_config)
         return None
 
     def _has_caught_up(self, node: NodeId) -> bool:
-        """It was heard from, and holds durably all that was committed at the last heartbeat.
+        """Return whether `node` is responsive and has durably stored all entries committed as of the last heartbeat.
 
-        So what it still lacks is what a heartbeat interval or two have brought, under
-        whatever load: it takes not much longer than that until it holds everything.
+        Whatever the load, such a node lacks only the entries of the last one or two heartbeat intervals, so it needs
+        little more than that time to catch up completely.
         """
-        core = self.core
-        if node == core.node_id:
-            # Out of the voters, it leads until somebody takes over.  Its log is not that of another incarnation.
-            return core.configuration.learners.get(node) == core.config.incarnation
-        heard = core.now_ms - self._heard_ms[node] < core.timing.election_timeout_ms
-        return heard and self._match_positions[node] >= max(self._heartbeat_commit, 1)
+        state = self.state
+        if node == state.node_id:
+            # A demoted leader keeps leading until another node takes over. Its log counts only for its own incarnation.
+            return state.configuration.learners.get(node) == state.config.incarnation
+        is_active = state.now_ms - self._last_contact_ms[node] < state.timing.election_timeout_ms
+        return is_active and self._match_indexes[node] >= max(self._commit_at_last_heartbeat, 1)
 
     def _is_draining(self) -> bool:
-        """Whether a configuration waits for what was proposed before it."""
+        """Return whether a configuration entry is waiting for earlier proposals to be committed."""
         return False
 
-    def _introduce(self, configuration: Configuration) -> None:
-        """Append it, at once or as soon as the protocol lets it."""
+    def _propose_configuration(self, configuration: Configuration) -> None:
+        """Append a configuration entry as soon as the protocol allows it, which by default is immediately."""
         self._append_configuration(configuration)
 
     def _append_configuration(self, configuration: Configuration) -> None:
-        """It counts from here on, for this server too."""
-        core = self.core
-        known_as = core.known_as
+        """Append and replicate a configuration entry. It takes effect immediately, including on this node."""
+        state = self.state
+        previous_incarnations = state.incarnations
         payload = configuration.encode()
         self.uncommitted_bytes += len(payload)
         self._append(payload)
-        self._change_position = core.log.last_position
-        for peer in [peer for peer in self._match_positions if peer != core.node_id]:
-            # With another incarnation it is another peer, that holds nothing yet.
-            if core.known_as.get(peer) != known_as.get(peer):
+        self._pending_config_index = state.log.last_index
+        for peer in [peer for peer in self._match_indexes if peer != state.node_id]:
+            # Discard the state of removed peers. A peer with a new incarnation is a new peer with an empty log.
+            if state.incarnations.get(peer) != previous_incarnations.get(peer):
                 self._progress_by_id.pop(peer, None)
-                for by_node in (self._match_positions, self._answered_rounds, self._heard_ms):
+                for by_node in (self._match_indexes, self._acked_rounds, self._last_contact_ms):
                     del by_node[peer]
-        added = [peer for peer in core.peers if peer not in self._match_positions]
+        added = [peer for peer in state.peers if peer not in self._match_indexes]
         for peer in added:
             self._add_peer(peer)
-        self._send_to_members(added)
+        self._broadcast_configuration(added)
 
     def _add_peer(self, peer: NodeId) -> None:
-        """Nothing is known of it.  It has an election timeout's time to be heard from."""
-        self._match_positions[peer] = 0
-        self._answered_rounds[peer] = 0
-        self._heard_ms[peer] = self.core.now_ms
+        """Start tracking a peer whose log is unknown. It counts as responsive for one election timeout."""
+        self._match_indexes[peer] = 0
+        self._acked_rounds[peer] = 0
+        self._last_contact_ms[peer] = self.state.now_ms
 
     @abstractmethod
-    def _new_progress(self, peer: NodeId, next_position: int) -> ProgressT: ...
+    def _new_progress(self, peer: NodeId, next_index: int) -> ProgressT: ...
 
-    def _send_to_members(self, added: Collection[NodeId]) -> None:
-        """The newest entry, to old members and new ones, of whose logs nothing is known."""
+    def _broadcast_configuration(self, added: Collection[NodeId]) -> None:
+        """Send the new configuration entry to the existing members, and probe the `added` members with it."""
         for peer in added:
-            self._progress_by_id[peer] = self._new_progress(peer, self.core.log.last_position)
-        self._progress_by_id = {peer: self._progress_by_id[peer] for peer in self.core.peers}
+            self._progress_by_id[peer] = self._new_progress(peer, self.state.log.last_index)
+        self._progress_by_id = {peer: self._progress_by_id[peer] for peer in self.state.peers}
         for peer, progress in self._progress_by_id.items():
             if peer in added:
                 self._send_next(progress)
             else:
                 self._send_entries(progress)
 
-    def _configuration_committed(self) -> None:
-        """The latest configuration is: the final one follows a joint one; a leader outside of it has done its work."""
-        core = self.core
-        self._change_position = _NEVER
-        if core.configuration.is_joint:
-            self._introduce(after_joint(core.configuration))
-        elif not core.is_voter:
-            target = self._furthest_voter()
+    def _on_configuration_committed(self) -> None:
+        """Continue a membership change after the latest configuration was committed.
+
+        A joint configuration is followed by the final one. A leader that is not a voter in the final configuration
+        transfers its leadership.
+        """
+        state = self.state
+        self._pending_config_index = _NO_PENDING_INDEX
+        if state.configuration.is_joint:
+            self._propose_configuration(leave_joint(state.configuration))
+        elif not state.is_voter:
+            target = self._most_up_to_date_voter()
             assert target is not None
             self._begin_transfer(target)
 
-    # --- handing over --------------------------------------------------------------------
+    # --- Leadership transfer -------------------------------------------------------------
 
-    def transfer_to(self, target: NodeId | None, avoid: Collection[NodeId] = ()) -> Refusal | None:
-        """Hand the leadership over (Raft thesis, section 3.10), or say why not.  None stands for whoever is furthest.
+    def transfer_to(self, target: NodeId | None, avoid: Collection[NodeId] = ()) -> Rejection | None:
+        """Start a leadership transfer (Raft thesis, section 3.10), or return the reason for rejecting it.
 
-        Where an earlier target is among those to `avoid`, and stands nevertheless, two servers stand at once:
-        as when a second leader is elected before the first has heard of it, at most one can win.
+        If `target` is `None`, the most up-to-date voter is chosen. A pending transfer to a node in `avoid` is
+        cancelled. That node may campaign anyway, at the same time as the new target. This is safe, because at most one
+        candidate can win a term.
         """
-        core = self.core
+        state = self.state
         if not self.is_ready():
-            return Refusal.NOT_LEADER
+            return Rejection.NOT_LEADER
         if self._is_draining():
-            return Refusal.CHANGE_UNDER_WAY
+            return Rejection.CHANGE_IN_PROGRESS
         if self.transfer is not None:
             if self.transfer.target not in avoid:
-                return Refusal.TRANSFERRING
+                return Rejection.TRANSFERRING
             self.transfer = None
         if target is None:
-            target = self._furthest_voter(avoid)
-        if target is None or target == core.node_id or target not in core.configuration.voters:
-            return Refusal.NOT_A_VOTER
+            target = self._most_up_to_date_voter(avoid)
+        if target is None or target == state.node_id or target not in state.configuration.voters:
+            return Rejection.NOT_A_VOTER
         if not self._has_caught_up(target):
-            return Refusal.NOT_CAUGHT_UP
+            return Rejection.NOT_CAUGHT_UP
         self._begin_transfer(target)
         return None
 
-    def successor(self) -> NodeId | None:
-        """To whom the leadership is being handed."""
+    def transfer_target(self) -> NodeId | None:
+        """Return the target of the leadership transfer in progress, if any."""
         return self.transfer.target if self.transfer is not None else None
 
-    def _furthest_voter(self, avoid: Collection[NodeId] = ()) -> NodeId | None:
-        """Of the others, as far as they were heard from; of several, the one that was heard from last."""
-        core = self.core
+    def _most_up_to_date_voter(self, avoid: Collection[NodeId] = ()) -> NodeId | None:
+        """Return the best transfer target among the other voters that are not in `avoid`.
+
+        Voters are ranked by responsiveness, then by match index, and then by the time of last contact.
+        """
+        state = self.state
 
         def rank(node: NodeId) -> tuple[bool, int, int]:
-            heard_ms = self._heard_ms[node]
-            return core.now_ms - heard_ms < core.timing.election_timeout_ms, self._match_positions[node], heard_ms
+            last_contact_ms = self._last_contact_ms[node]
+            return (
+                state.now_ms - last_contact_ms < state.timing.election_timeout_ms,
+                self._match_indexes[node],
+                last_contact_ms,
+            )
 
-        others = [node for node in core.configuration.voters if node != core.node_id and node not in avoid]
-        return max(others, key=rank, default=None)
+        candidates = [node for node in state.configuration.voters if node != state.node_id and node not in avoid]
+        return max(candidates, key=rank, default=None)
 
     def _begin_transfer(self, target: NodeId) -> None:
-        timing = self.core.timing
-        self.transfer = Transfer(target, self.core.now_ms + timing.election_timeout_ms * timing.patience())
-        self._hand_over()
+        timing = self.state.timing
+        self.transfer = PendingTransfer(
+            target, self.state.now_ms + timing.election_timeout_ms * timing.election_multiplier()
+        )
+        self._maybe_trigger_transfer()
 
-    def _hand_over(self) -> None:
-        """Let the target stand once it holds the whole log: nobody would elect it before.
+    def _maybe_trigger_transfer(self) -> None:
+        """Tell the transfer target to campaign if it has the whole log. It could not win an election before that.
 
-        Said once more at each heartbeat, should it get lost.
+        Every heartbeat calls this again in case the message is lost.
         """
         assert self.transfer is not None
         target = self.transfer.target
-        if self._match_positions.get(target) == self.core.log.last_position:
-            self._tell_to_stand(target)
+        if self._match_indexes.get(target) == self.state.log.last_index:
+            self._send_transfer_request(target)
 
     @abstractmethod
-    def _tell_to_stand(self, target: NodeId) -> None: ...
+    def _send_transfer_request(self, target: NodeId) -> None: ...

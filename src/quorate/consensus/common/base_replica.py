@@ -1,7 +1,9 @@
-"""A replica, whatever its protocol: takes each event to the role that the server has, and tells its node who leads.
+"""Replica logic that all protocols share: dispatching events to the current role and reporting leadership.
 
-Each protocol has a replica that extends this one by its messages and its changes of role.
-A server is in one of three kinds of roles: it leads, it follows, or it is in an election.
+A replica is always a leader, a follower or a participant in an election. Each of these roles is a separate object that
+is replaced when the role changes. Data that must survive a role change lives in a `ReplicaState`.
+
+Each protocol extends `BaseReplica` with its message dispatch and its role transitions.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
 
-from quorate.consensus.api.membership import Configuration, InvalidConfiguration, decode_configuration
+from quorate.consensus.api.membership import Configuration, InvalidConfigurationError, decode_configuration
 from quorate.consensus.api.replica import (
     ChangeMembers,
     Compacted,
@@ -17,265 +19,276 @@ from quorate.consensus.api.replica import (
     Event,
     Leadership,
     NodeId,
-    PeerLost,
+    PeerDisconnected,
     Persisted,
     Propose,
-    ReadBarrier,
+    ReadIndex,
     Receive,
-    Refusal,
+    Rejection,
     Role,
-    SnapshotArrived,
+    SnapshotReceived,
     SnapshotSent,
     Status,
     Tick,
     TransferLeadership,
 )
 from quorate.consensus.common.base_follower import BaseFollower
-from quorate.consensus.common.base_leader import StableLeader
-from quorate.consensus.common.read_index import Barrier
-from quorate.consensus.common.state import ServerCore
-from quorate.consensus.common.validation import MAX_LEAP, MAX_NUMBER, STRANGERS_LEAP
+from quorate.consensus.common.base_leader import BaseLeader
+from quorate.consensus.common.read_index import PendingRead
+from quorate.consensus.common.state import ReplicaState
+from quorate.consensus.common.validation import MAX_NON_MEMBER_TERM_JUMP, MAX_TERM_JUMP, MAX_TERM_OR_INDEX
 
-MAX_ASKER: Final = 1 << 31
+MAX_READ_NONCE: Final = 1 << 31
 
 
-class Election(Protocol):
-    """The part that a server takes in an election."""
+class ElectionRole(Protocol):
+    """The interface of a role that takes part in an election, such as a Raft candidate."""
 
     def deadline_ms(self) -> int: ...
 
     def tick(self) -> bool:
-        """Whether to give up, and to begin another."""
+        """Return whether the election has timed out, so that a new one should start."""
         ...
 
 
-CoreT = TypeVar("CoreT", bound=ServerCore)
-AnyRole: TypeAlias = BaseFollower[Any] | Election | StableLeader[Any, Any]
+StateT = TypeVar("StateT", bound=ReplicaState)
+AnyRole: TypeAlias = BaseFollower[Any] | ElectionRole | BaseLeader[Any, Any]
 
 
-class BaseReplica(Generic[CoreT]):
-    """One server of one group.  Implements `quorate.consensus.api.replica.Replica`."""
+class BaseReplica(Generic[StateT]):
+    """Base class of all replicas, which dispatches each event to the current role and returns the effects.
 
-    _LOWEST_GENERATION: ClassVar[int] = 1
-    """Of an entry at which there may be a snapshot."""
+    It implements `quorate.consensus.api.replica.Replica`.
+    """
 
-    def __init__(self, core: CoreT) -> None:
-        self._core = core
-        self._asker = core.random.randrange(0, MAX_ASKER)
-        """Tells this replica's forwarded barriers from those before a restart."""
-        follower = self._first_role()
-        if core.decides_alone():
-            # No leader can be heard of.
-            follower.election_ms = core.now_ms
+    _MIN_SNAPSHOT_TERM: ClassVar[int] = 1
+    """The lowest valid term for the last entry of a snapshot."""
+
+    def __init__(self, state: StateT) -> None:
+        self._state = state
+        self._read_nonce = state.random.randrange(0, MAX_READ_NONCE)
+        """A random number that distinguishes this replica's forwarded reads from those sent before a restart."""
+        follower = self._initial_role()
+        if state.is_sole_voter():
+            # No other node can be the leader, so campaign immediately.
+            follower.election_deadline_ms = state.now_ms
         self._role: AnyRole = follower
-        self._announced = self._leadership()
-        self._announced_role: AnyRole = self._role
+        self._reported_leadership = self._leadership()
+        self._reported_role: AnyRole = self._role
 
     @abstractmethod
-    def _first_role(self) -> BaseFollower[CoreT]: ...
+    def _initial_role(self) -> BaseFollower[StateT]: ...
 
-    # --- the interface -------------------------------------------------------------------
+    # --- The `Replica` interface ---------------------------------------------------------
 
     def step(self, event: Event, now_ms: int) -> Effects:
-        core = self._core
-        core.begin(now_ms)
+        state = self._state
+        state.begin_step(now_ms)
         if isinstance(event, Receive):
-            if core.known_as.get(event.sender, event.incarnation) == event.incarnation or not event.message.vouches():
+            if (
+                state.incarnations.get(event.sender, event.incarnation) == event.incarnation
+                or not event.message.is_acknowledgement()
+            ):
                 self._receive(event)
         elif isinstance(event, Persisted):
-            core.timing.sync_ms = event.sync_ms
-            self._persisted(event.ticket)
+            state.timing.sync_ms = event.sync_ms
+            self._on_persisted(event.ticket)
         elif isinstance(event, Propose):
             role = self._role
-            core.effects.refused = role.propose(event.payload) if isinstance(role, StableLeader) else Refusal.NOT_LEADER
+            state.effects.rejected = (
+                role.propose(event.payload) if isinstance(role, BaseLeader) else Rejection.NOT_LEADER
+            )
         elif isinstance(event, Tick):
             self._tick()
         else:
-            self._take_rare(event)
-        effects = core.finish()
+            self._handle_infrequent_event(event)
+        effects = state.finish_step()
         if effects.configuration is not None or self._may_have_new_leadership():
             leadership = self._leadership()
-            if leadership != self._announced:
-                effects.leadership = self._announced = leadership
+            if leadership != self._reported_leadership:
+                effects.leadership = self._reported_leadership = leadership
                 if leadership.leader is not None:
-                    core.timing.leader_elected()
-            self._announced_role = self._role
+                    state.timing.on_leader_elected()
+            self._reported_role = self._role
         return effects
 
     def deadline_ms(self) -> int:
         role = self._role
-        return role.heartbeat_ms if isinstance(role, StableLeader) else role.deadline_ms()
+        return role.heartbeat_deadline_ms if isinstance(role, BaseLeader) else role.deadline_ms()
 
     def status(self) -> Status:
-        core, role = self._core, self._role
+        state, role = self._state, self._role
         leadership = self._leadership()
         return Status(
             role=leadership.role,
             leader=leadership.leader,
-            generation=core.generation,
+            term=state.current_term,
             ready=leadership.ready,
-            voters=core.voters,
-            learners=tuple(core.configuration.learners),
-            first_position=core.log.base_position + 1,
-            last_position=core.log.last_position,
-            commit_position=core.commit_position,
-            durable_position=core.durable_position,
-            words=self._words() | {"election_timeout_ms": core.timing.election_timeout_ms},
-            peer_positions=role.peer_positions() if isinstance(role, StableLeader) else {},
-            caught_up=role.caught_up() if isinstance(role, StableLeader) else (),
-            successor=role.successor() if isinstance(role, StableLeader) else None,
+            voters=state.voters,
+            learners=tuple(state.configuration.learners),
+            first_index=state.log.base_index + 1,
+            last_index=state.log.last_index,
+            commit_index=state.commit_index,
+            durable_index=state.durable_index,
+            protocol_state=self._protocol_state() | {"election_timeout_ms": state.timing.election_timeout_ms},
+            match_indexes=role.peer_match_indexes() if isinstance(role, BaseLeader) else {},
+            caught_up=role.caught_up_peers() if isinstance(role, BaseLeader) else (),
+            transfer_target=role.transfer_target() if isinstance(role, BaseLeader) else None,
         )
 
     @abstractmethod
-    def _words(self) -> dict[str, int | str]:
-        """The protocol's own for its state."""
+    def _protocol_state(self) -> dict[str, int | str]:
+        """Return the state in the protocol's own vocabulary, for `Status.protocol_state`."""
 
     def configuration(self) -> Configuration:
-        return self._core.configuration
+        return self._state.configuration
 
-    def configuration_at(self, position: int) -> Configuration:
-        return self._core.configurations.at(position)
+    def configuration_at(self, index: int) -> Configuration:
+        return self._state.config_history.at(index)
 
-    def settled_version(self) -> int:
-        return -1 if self._core.is_changing() else self._core.configuration.version
+    def committed_config_version(self) -> int:
+        return -1 if self._state.is_config_change_pending() else self._state.configuration.version
 
     def quorum_contact_ms(self) -> int | None:
         role = self._role
-        return role.rounds.contact_ms if isinstance(role, StableLeader) and role.is_ready() else None
+        return role.rounds.contact_ms if isinstance(role, BaseLeader) and role.is_ready() else None
 
     def uncommitted_bytes(self) -> int:
-        return self._role.uncommitted_bytes if isinstance(self._role, StableLeader) else 0
+        return self._role.uncommitted_bytes if isinstance(self._role, BaseLeader) else 0
 
-    # --- events --------------------------------------------------------------------------
+    # --- Event handlers ------------------------------------------------------------------
 
     @abstractmethod
     def _receive(self, event: Receive) -> None: ...
 
-    def _take_rare(self, event: Event) -> None:
-        core, role = self._core, self._role
-        if isinstance(event, ReadBarrier):
-            self._read_barrier(event.barrier_id)
+    def _handle_infrequent_event(self, event: Event) -> None:
+        state, role = self._state, self._role
+        if isinstance(event, ReadIndex):
+            self._on_read_index(event.read_id)
         elif isinstance(event, Compacted):
-            core.compact(event.position)
-        elif isinstance(event, SnapshotArrived):
-            self._snapshot_arrived(event)
+            state.compact(event.index)
+        elif isinstance(event, SnapshotReceived):
+            self._on_snapshot_received(event)
         elif isinstance(event, SnapshotSent):
-            if isinstance(role, StableLeader):
-                role.snapshot_sent(event.peer, event.position)
-        elif isinstance(event, PeerLost):
-            if isinstance(role, StableLeader):
-                role.peer_lost(event.peer)
+            if isinstance(role, BaseLeader):
+                role.on_snapshot_sent(event.peer, event.index)
+        elif isinstance(event, PeerDisconnected):
+            if isinstance(role, BaseLeader):
+                role.on_peer_disconnected(event.peer)
             else:
-                self._leader_lost(event.peer)
+                self._on_peer_disconnected(event.peer)
         else:
             assert isinstance(event, ChangeMembers | TransferLeadership), event
-            core.effects.refused = self._lead(event)
+            state.effects.rejected = self._handle_admin_request(event)
 
-    def _lead(self, event: ChangeMembers | TransferLeadership) -> Refusal | None:
+    def _handle_admin_request(self, event: ChangeMembers | TransferLeadership) -> Rejection | None:
         role = self._role
-        if not isinstance(role, StableLeader):
-            return Refusal.NOT_LEADER
+        if not isinstance(role, BaseLeader):
+            return Rejection.NOT_LEADER
         if isinstance(event, ChangeMembers):
-            return role.change(event.goal)
+            return role.change_members(event.target)
         return role.transfer_to(event.target, event.avoid)
 
     def _tick(self) -> None:
         role = self._role
-        if isinstance(role, StableLeader):
+        if isinstance(role, BaseLeader):
             if not role.tick():
                 self._step_down()
         elif role.tick():
             self._begin_election()
 
-    def _persisted(self, ticket: int) -> None:
-        self._core.persisted(ticket)
+    def _on_persisted(self, ticket: int) -> None:
+        self._state.on_persisted(ticket)
         role = self._role
-        if isinstance(role, StableLeader):
-            role.persisted()
+        if isinstance(role, BaseLeader):
+            role.on_persisted()
         elif not isinstance(role, BaseFollower):
-            self._count()
+            self._check_election_result()
 
-    def _read_barrier(self, barrier_id: int) -> None:
+    def _on_read_index(self, read_id: int) -> None:
         role = self._role
-        if isinstance(role, StableLeader):
-            role.barrier(Barrier(barrier_id, self._core.node_id, None))
+        if isinstance(role, BaseLeader):
+            role.request_read_index(PendingRead(read_id, self._state.node_id, None))
         elif isinstance(role, BaseFollower):
-            role.forward_barrier(barrier_id)
+            role.forward_read(read_id)
         else:
-            self._core.effects.barriers_failed.append(barrier_id)
+            self._state.effects.reads_failed.append(read_id)
 
-    def _snapshot_arrived(self, event: SnapshotArrived) -> None:
-        # The numbers came with the snapshot, off the network.
-        if not self._LOWEST_GENERATION <= event.position_generation <= event.generation <= MAX_NUMBER:
+    def _on_snapshot_received(self, event: SnapshotReceived) -> None:
+        # The snapshot's metadata came from the network, so validate it like a message.
+        if not self._MIN_SNAPSHOT_TERM <= event.index_term <= event.term <= MAX_TERM_OR_INDEX:
             return
-        if not 1 <= event.position <= MAX_NUMBER or event.sender == self._core.node_id:
+        if not 1 <= event.index <= MAX_TERM_OR_INDEX or event.sender == self._state.node_id:
             return
         try:
             encoded = event.configuration
-            configuration = decode_configuration(encoded) if encoded else self._core.config.initial
-        except InvalidConfiguration:
+            configuration = decode_configuration(encoded) if encoded else self._state.config.initial_configuration
+        except InvalidConfigurationError:
             return
-        if event.generation > self._core.generation and self._leaps(event.sender, event.generation):
+        if event.term > self._state.current_term and self._is_implausible_term(event.sender, event.term):
             return
-        follower = self._follow_sender(event.sender, event.generation)
+        follower = self._follow_snapshot_sender(event.sender, event.term)
         if follower is not None:
-            follower.take_snapshot(event, configuration)
+            follower.install_snapshot(event, configuration)
 
-    def _leaps(self, sender: NodeId, generation: int) -> bool:
-        """Whether this generation, above this server's own, is absurdly far above it."""
-        core = self._core
-        if sender in core.known_as:
-            return generation > core.generation + MAX_LEAP
-        return generation > (core.log.generation_at(core.log.last_position) or 0) + STRANGERS_LEAP
+    def _is_implausible_term(self, sender: NodeId, term: int) -> bool:
+        """Return whether `term` is so far ahead of this node's term that the message must be invalid."""
+        state = self._state
+        if sender in state.incarnations:
+            return term > state.current_term + MAX_TERM_JUMP
+        return term > (state.log.term_at(state.log.last_index) or 0) + MAX_NON_MEMBER_TERM_JUMP
 
-    # --- changes of role -----------------------------------------------------------------
+    # --- Role transitions ----------------------------------------------------------------
 
     @abstractmethod
     def _step_down(self) -> None:
-        """No quorum hears this leader, or it is no voter any more."""
+        """Give up leadership, because the leader has lost its quorum or is no longer a voter."""
 
     @abstractmethod
     def _begin_election(self) -> None:
-        """No leader was heard for too long, or an election led to nothing."""
+        """Start an election, because the leader has been silent for too long or the previous election failed."""
 
     @abstractmethod
-    def _leader_lost(self, peer: NodeId) -> None:
-        """The connection to `peer`, which may be the leader, was closed."""
+    def _on_peer_disconnected(self, peer: NodeId) -> None:
+        """Handle a closed connection to `peer`, which may be the leader, while this node is not the leader."""
 
     @abstractmethod
-    def _count(self) -> None:
-        """In an election: what it asks for may be complete, now that the own promise is durable."""
+    def _check_election_result(self) -> None:
+        """Change role if the election is decided. This also runs after each disk write, since the local vote may now
+        count.
+        """
 
     @abstractmethod
-    def _follow_sender(self, sender: NodeId, generation: int) -> BaseFollower[CoreT] | None:
-        """`sender` sent a snapshot as the leader of `generation`.  None where it is not to be followed."""
+    def _follow_snapshot_sender(self, sender: NodeId, term: int) -> BaseFollower[StateT] | None:
+        """Follow the node that sent a snapshot as the leader of `term`. Return `None` if it must not be followed."""
 
-    def _leave(self) -> None:
-        """The role ends: what waits for it fails."""
+    def _exit_role(self) -> None:
+        """Fail the reads that are pending in the current role, before the role is replaced."""
         role = self._role
-        if isinstance(role, StableLeader):
-            role.resign()
-        elif isinstance(role, BaseFollower):
-            role.fail_barriers()
+        if isinstance(role, BaseLeader | BaseFollower):
+            role.fail_reads()
 
-    # --- leadership, for the node --------------------------------------------------------
+    # --- Reporting leadership to the node ------------------------------------------------
 
     def _leadership(self) -> Leadership:
-        core, role = self._core, self._role
-        if isinstance(role, StableLeader):
-            return Leadership(Role.LEADER, core.node_id, core.generation, role.is_ready())
+        state, role = self._state, self._role
+        if isinstance(role, BaseLeader):
+            return Leadership(Role.LEADER, state.node_id, state.current_term, role.is_ready())
         if isinstance(role, BaseFollower):
-            return Leadership(Role.FOLLOWER if core.is_voter else Role.LEARNER, role.known_leader(), core.generation)
-        return Leadership(Role.CANDIDATE if core.may_stand() else Role.LEARNER, None, core.generation)
+            return Leadership(
+                Role.FOLLOWER if state.is_voter else Role.LEARNER, role.known_leader(), state.current_term
+            )
+        return Leadership(Role.CANDIDATE if state.can_campaign() else Role.LEARNER, None, state.current_term)
 
     def _may_have_new_leadership(self) -> bool:
-        """False on almost every step: a role lives in one generation, and within it only these two can change.
+        """Return whether the leadership may have changed. This cheap check is false on almost every step.
 
-        And whether it votes, which a configuration says.
+        A role object lasts for at most one term, during which only a leader's readiness and a follower's leader can
+        change. Voter status can change too, but `step` detects that through `Effects.configuration`.
         """
         role = self._role
-        if role is not self._announced_role:
+        if role is not self._reported_role:
             return True
-        if isinstance(role, StableLeader):
-            return not self._announced.ready and role.is_ready()
-        return isinstance(role, BaseFollower) and role.leader != self._announced.leader
+        if isinstance(role, BaseLeader):
+            return not self._reported_leadership.ready and role.is_ready()
+        return isinstance(role, BaseFollower) and role.leader != self._reported_leadership.leader

@@ -1,31 +1,33 @@
-"""Election timeouts that follow the round trips that the leader measures, between two bounds.
+"""Adapts the election timeout to the measured round-trip time, within configured bounds.
 
-How long a leader may be silent has nothing to do with disks: heartbeats do not wait for them.
-An election does.  The candidate syncs its vote for itself, then the voters sync theirs, and
-each may first have to wait for a sync that is under way.  So an election gets the time of four
-syncs, as long as the last one here took, where that is more than an election timeout.
+The time that a leader may be silent does not depend on disks, because heartbeats do not wait for them. The duration of
+an election does. The candidate syncs its own vote, then the voters sync theirs, and each may first have to wait for a
+sync that is already in progress. An election is therefore allowed four times the duration of the last local sync, if
+that is longer than an election timeout.
 
-A candidate cannot measure the voters' disks. If its own disk is fast and theirs are slow, it
-would abandon every election just before the votes arrive, and its next request would keep the
-voters from starting their own. So each election that times out doubles the time allowed for
-the next one, until the group has a leader again.
+A candidate cannot measure the voters' disks. If its own disk is fast and theirs are slow, it would abandon every
+election just before the votes arrive, and its next request would keep the voters from starting their own. So each
+election that times out doubles the time allowed for the next one, until the group has a leader again.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-ROUND_TRIPS: Final = 20
-"""An election timeout is this many round trips, so that a few late or lost heartbeats elect nobody."""
-ELECTION_SYNCS: Final = 4
+ROUND_TRIPS_PER_TIMEOUT: Final = 20
+"""The election timeout in round trips. It is large enough that a few late or lost heartbeats do not trigger an
+election.
+"""
+SYNCS_PER_ELECTION: Final = 4
 MAX_ROUND_TRIP_MS: Final = 1 << 20
-"""More than this in a message is nonsense."""
+"""A message that reports a longer round-trip time is invalid."""
 
 
-class Timing:
-    """What a server knows of the group's round trip: by measuring while it leads, from its leader otherwise.
+class AdaptiveTimeout:
+    """Derives the election timeout from the group's round-trip time and the local disk's sync time.
 
-    It is kept through changes of role, since who stands is to be as patient as it was.
+    The leader measures the round-trip time and sends it to its followers. The estimate survives role changes, so that a
+    candidate uses the same timeout that it used as a follower.
     """
 
     __slots__ = (
@@ -43,55 +45,56 @@ class Timing:
         self.min_election_timeout_ms = min_election_timeout_ms
         self.max_election_timeout_ms = max(min_election_timeout_ms, max_election_timeout_ms)
         self.election_timeout_ms = min_election_timeout_ms
-        """The one in effect."""
+        """The election timeout that is currently in effect."""
         self.round_trip_ms = 0
-        """What is told to followers."""
+        """The round-trip estimate that a leader sends to its followers."""
         self.sync_ms = 0
-        """How long the last sync took here."""
+        """The duration of the last local disk sync."""
         self._smoothed_ms = 0.0
         self._peak_ms = 0
         self._backoff = 1
         """The minimum number of election timeouts allowed for the next election."""
 
-    def patience(self) -> int:
-        """How many election timeouts an election gets."""
-        wanted_ms = max(ELECTION_SYNCS * self.sync_ms, self._backoff * self.election_timeout_ms)
-        return max(1, min(wanted_ms, self.max_election_timeout_ms) // self.election_timeout_ms)
+    def election_multiplier(self) -> int:
+        """Return the number of election timeouts that an election may take."""
+        target_ms = max(SYNCS_PER_ELECTION * self.sync_ms, self._backoff * self.election_timeout_ms)
+        return max(1, min(target_ms, self.max_election_timeout_ms) // self.election_timeout_ms)
 
-    def election_timed_out(self) -> None:
+    def on_election_timeout(self) -> None:
         """Double the time allowed for the next election. Not called for pre-votes, which wait for no disk."""
-        self._backoff = 2 * self.patience()
+        self._backoff = 2 * self.election_multiplier()
 
-    def leader_elected(self) -> None:
+    def on_leader_elected(self) -> None:
         """Reset the election backoff."""
         self._backoff = 1
 
-    def measured(self, round_trip_ms: int) -> None:
-        """A quorum answered a leader's round.
+    def record_round_trip(self, round_trip_ms: int) -> None:
+        """Record the time that a quorum took to acknowledge a heartbeat round.
 
-        Rounds without an answer say nothing: who lost touch must not grow patient with itself.
+        Unacknowledged rounds are not recorded, so a partitioned leader does not extend its own timeout.
         """
         if round_trip_ms > self._peak_ms:
             self._peak_ms = round_trip_ms
 
-    def heartbeat(self) -> None:
-        """Once per heartbeat of a leader: go half way up to the longest round since the last, an eighth down to it.
+    def on_heartbeat(self) -> None:
+        """Update the round-trip estimate from the longest round since the previous heartbeat.
 
-        By time and not by rounds, of which there are thousands a second under load.  One
-        round that was late counts half, and is forgotten within seconds.
+        The estimate moves half of the way toward a higher sample and an eighth of the way toward a lower one. A single
+        slow round therefore counts half and decays within seconds. The update runs once per heartbeat instead of once
+        per round, because there are thousands of rounds per second under load.
         """
         difference = self._peak_ms - self._smoothed_ms
-        self._adopt(self._smoothed_ms + difference / (2 if difference > 0 else 8))
+        self._set_round_trip(self._smoothed_ms + difference / (2 if difference > 0 else 8))
         self._peak_ms = 0
 
-    def told(self, round_trip_ms: int) -> bool:
-        """The leader says what it measured; whether that changes the election timeout."""
-        return round_trip_ms != self.round_trip_ms and self._adopt(float(round_trip_ms))
+    def adopt_leader_estimate(self, round_trip_ms: int) -> bool:
+        """Adopt the leader's round-trip estimate, and return whether the election timeout changed."""
+        return round_trip_ms != self.round_trip_ms and self._set_round_trip(float(round_trip_ms))
 
-    def _adopt(self, round_trip_ms: float) -> bool:
-        former_ms = self.election_timeout_ms
+    def _set_round_trip(self, round_trip_ms: float) -> bool:
+        previous_ms = self.election_timeout_ms
         self._smoothed_ms = round_trip_ms
         self.round_trip_ms = round(round_trip_ms)
-        wanted_ms = int(ROUND_TRIPS * round_trip_ms)
-        self.election_timeout_ms = min(max(wanted_ms, self.min_election_timeout_ms), self.max_election_timeout_ms)
-        return self.election_timeout_ms != former_ms
+        target_ms = int(ROUND_TRIPS_PER_TIMEOUT * round_trip_ms)
+        self.election_timeout_ms = min(max(target_ms, self.min_election_timeout_ms), self.max_election_timeout_ms)
+        return self.election_timeout_ms != previous_ms

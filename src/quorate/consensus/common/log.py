@@ -1,6 +1,6 @@
-"""The tail of a log without holes that a server keeps in memory: Raft's and ZAB's.
+"""The in-memory suffix of a replicated log without gaps, used by Raft and ZAB.
 
-Generations never fall along a log, which is what makes the conflict hints a binary search.
+Terms never decrease along the log, so conflict hints can be found by binary search.
 """
 
 from __future__ import annotations
@@ -11,89 +11,91 @@ from collections.abc import Iterable
 from quorate.consensus.api.records import Entry
 
 
-def _generation(entry: Entry) -> int:
-    return entry.generation
+def _entry_term(entry: Entry) -> int:
+    return entry.term
 
 
 class Log:
-    """Entries base_position + 1 ... last_position, without gaps.
+    """An in-memory log of the contiguous entries from `base_index + 1` to `last_index`.
 
-    `base_generation` is the generation of the entry at `base_position`, which is itself no longer held.
+    The entry at `base_index` has been compacted. Only its term, `base_term`, is retained.
     """
 
-    __slots__ = ("_entries", "base_generation", "base_position", "last_generation", "last_position")
+    __slots__ = ("_entries", "base_index", "base_term", "last_index", "last_term")
 
-    def __init__(self, base_position: int, base_generation: int, entries: Iterable[Entry] = ()) -> None:
-        self.base_position = base_position
-        self.base_generation = base_generation
-        self.last_position = base_position
-        self.last_generation = base_generation
+    def __init__(self, base_index: int, base_term: int, entries: Iterable[Entry] = ()) -> None:
+        self.base_index = base_index
+        self.base_term = base_term
+        self.last_index = base_index
+        self.last_term = base_term
         self._entries: list[Entry] = []
         for entry in entries:
             self.append(entry)
 
     def append(self, entry: Entry) -> None:
-        assert entry.position == self.last_position + 1, f"gap: {entry.position} after {self.last_position}"
-        assert entry.generation >= self.last_generation, (
-            f"generation fell: {entry.generation} after {self.last_generation}"
-        )
+        assert entry.index == self.last_index + 1, f"gap in the log: index {entry.index} after {self.last_index}"
+        assert entry.term >= self.last_term, f"term decreased: {entry.term} after {self.last_term}"
         self._entries.append(entry)
-        self.last_position = entry.position
-        self.last_generation = entry.generation
+        self.last_index = entry.index
+        self.last_term = entry.term
 
-    def generation_at(self, position: int) -> int | None:
-        """Generation of the entry at `position`, None where it is not held any more or not yet."""
-        index = position - self.base_position - 1
-        if 0 <= index < len(self._entries):
-            return self._entries[index].generation
-        return self.base_generation if index == -1 else None
+    def term_at(self, index: int) -> int | None:
+        """Return the term of the entry at `index`, or `None` if `index` is before the base index or past the end."""
+        offset = index - self.base_index - 1
+        if 0 <= offset < len(self._entries):
+            return self._entries[offset].term
+        return self.base_term if offset == -1 else None
 
     def between(self, first: int, last: int) -> list[Entry]:
-        """Entries first ... last, all of which must be held."""
-        assert self.base_position < first and last <= self.last_position, (first, last, self.base_position)
-        return self._entries[first - self.base_position - 1 : last - self.base_position]
+        """Return the entries from `first` to `last` inclusive, all of which must be in memory."""
+        assert self.base_index < first and last <= self.last_index, (first, last, self.base_index)
+        return self._entries[first - self.base_index - 1 : last - self.base_index]
 
     def read(self, first: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
-        """Entries from `first` on, at most `max_bytes` of payload but at least one if there is one, and their bytes."""
+        """Return entries starting at `first`, up to `max_bytes` of payload, together with their payload size.
+
+        The first entry is returned even if it exceeds `max_bytes`.
+        """
         entries = self._entries
-        start = end = first - self.base_position - 1
-        assert start >= 0, f"{first} is not held after {self.base_position}"
+        start = end = first - self.base_index - 1
+        assert start >= 0, f"entry {first} has been compacted (base index {self.base_index})"
         size = 0
         while end < len(entries):
-            larger = size + len(entries[end].payload)
-            if larger > max_bytes and end > start:
+            new_size = size + len(entries[end].payload)
+            if new_size > max_bytes and end > start:
                 break
-            size = larger
+            size = new_size
             end += 1
         return tuple(entries[start:end]), size
 
-    def last_position_at_or_before(self, position: int, generation: int) -> int:
-        """The last place at or before `position` where a log that has `generation` there can agree with this one.
+    def find_conflict_by_term(self, index: int, term: int) -> int:
+        """Return the highest index, up to `index`, at which this log could match a log that has `term` at `index`.
 
-        It is never behind an entry of a later generation.  Nothing is known before `base_position`: `position` stands.
+        The other log has no term above `term` up to that index, so local entries with higher terms are skipped. An
+        index before `base_index` is returned unchanged, because the terms there are unknown.
         """
-        if position < self.base_position:
-            return position
-        held = min(position, self.last_position) - self.base_position
-        return self.base_position + bisect_right(self._entries, generation, 0, held, key=_generation)
+        if index < self.base_index:
+            return index
+        end_offset = min(index, self.last_index) - self.base_index
+        return self.base_index + bisect_right(self._entries, term, 0, end_offset, key=_entry_term)
 
-    def truncate_from(self, position: int) -> None:
-        """Forget the entry at `position` and all after it."""
-        assert self.base_position < position <= self.last_position, (position, self.base_position, self.last_position)
-        del self._entries[position - self.base_position - 1 :]
-        self.last_position = position - 1
-        self.last_generation = self._entries[-1].generation if self._entries else self.base_generation
+    def truncate_from(self, index: int) -> None:
+        """Discard the entries at and after `index`."""
+        assert self.base_index < index <= self.last_index, (index, self.base_index, self.last_index)
+        del self._entries[index - self.base_index - 1 :]
+        self.last_index = index - 1
+        self.last_term = self._entries[-1].term if self._entries else self.base_term
 
-    def compact(self, position: int, keep_bytes: int) -> None:
-        """Drop entries at or before `position`, except for the last `keep_bytes` of payload among them."""
-        index = position - self.base_position - 1
-        kept = 0
-        while index >= 0:
-            kept += len(self._entries[index].payload)
-            if kept > keep_bytes:
+    def compact(self, index: int, keep_bytes: int) -> None:
+        """Discard the entries up to and including `index`, except for the newest `keep_bytes` of payload among them."""
+        offset = index - self.base_index - 1
+        retained_bytes = 0
+        while offset >= 0:
+            retained_bytes += len(self._entries[offset].payload)
+            if retained_bytes > keep_bytes:
                 break
-            index -= 1
-        if index >= 0:
-            self.base_position = self._entries[index].position
-            self.base_generation = self._entries[index].generation
-            del self._entries[: index + 1]
+            offset -= 1
+        if offset >= 0:
+            self.base_index = self._entries[offset].index
+            self.base_term = self._entries[offset].term
+            del self._entries[: offset + 1]

@@ -1,38 +1,38 @@
-"""The half of a server's core that is its log, where that has no holes: Raft's and ZAB's."""
+"""Replica state for the protocols whose log has no gaps (Raft and ZAB)."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
 
-from quorate.consensus.api.membership import PREFIX, Configuration
+from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
 from quorate.consensus.api.quorums import Quorum
-from quorate.consensus.api.records import Entry, Recovered, SaveEntry, TruncateFrom
+from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry, TruncateFrom
 from quorate.consensus.api.replica import Effects, ReplicaConfig
-from quorate.consensus.common.config_history import Configurations
+from quorate.consensus.common.config_history import ConfigHistory
 from quorate.consensus.common.log import Log
-from quorate.consensus.common.state import ServerCore
+from quorate.consensus.common.state import ReplicaState
 from quorate.runtime.random_source import RandomSource
 
 
-class LogCore(ServerCore):
-    """What is written counts as durable in the order of the log, up to where nothing before is under way."""
+class LogState(ReplicaState):
+    """Replica state that appends to and truncates a gapless log, and tracks which prefix of it is durable."""
 
     log: Log
     quorum: Quorum
 
-    def __init__(self, config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> None:
+    def __init__(self, config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> None:
         compacted = recovered.compacted
-        log = Log(compacted.position, compacted.generation, recovered.entries)
+        log = Log(compacted.index, compacted.term, recovered.entries)
         super().__init__(config, recovered, random, now_ms, log)
-        self.durable_position = log.last_position
+        self.durable_index = log.last_index
         self._log_changed = False
         self._unpersisted: deque[tuple[int, int]] = deque()
-        """(ticket, last position): once the ticket is persisted, the log is durable through the position."""
+        """Pending writes as (ticket, last index). Once the ticket is persisted, the log is durable up to that index."""
 
-    # --- one step ------------------------------------------------------------------------
+    # --- Step lifecycle ------------------------------------------------------------------
 
-    def finish(self) -> Effects:
+    def finish_step(self) -> Effects:
         effects = self.effects
         if effects.records or effects.messages_after_persist:
             self._last_ticket += 1
@@ -41,66 +41,68 @@ class LogCore(ServerCore):
                 self._promise_ticket = self._last_ticket
                 self._promise_changed = False
             if self._log_changed:
-                self._unpersisted.append((self._last_ticket, self.log.last_position))
+                self._unpersisted.append((self._last_ticket, self.log.last_index))
                 self._log_changed = False
-        safe_position = min(self.commit_position, self.durable_position)
-        if safe_position > self.handed_position:
-            effects.committed = self.log.between(self.handed_position + 1, safe_position)
-            self.handed_position = safe_position
+        applicable_index = min(self.commit_index, self.durable_index)
+        if applicable_index > self.delivered_index:
+            effects.committed = self.log.between(self.delivered_index + 1, applicable_index)
+            self.delivered_index = applicable_index
         return effects
 
-    def persisted(self, ticket: int) -> None:
-        assert ticket <= self._last_ticket, f"ticket {ticket} was never given out"
+    def on_persisted(self, ticket: int) -> None:
+        assert ticket <= self._last_ticket, f"ticket {ticket} was never issued"
         self.persisted_ticket = max(self.persisted_ticket, ticket)
         unpersisted = self._unpersisted
         while unpersisted and unpersisted[0][0] <= ticket:
-            self.durable_position = max(self.durable_position, unpersisted.popleft()[1])
+            self.durable_index = max(self.durable_index, unpersisted.popleft()[1])
 
-    # --- log -----------------------------------------------------------------------------
+    # --- Log -----------------------------------------------------------------------------
 
     def append(self, entry: Entry) -> None:
+        """Append an entry and request that it be persisted. A configuration entry takes effect immediately."""
         self.log.append(entry)
         self.effects.records.append(SaveEntry(entry))
         self._log_changed = True
-        if entry.payload.startswith(PREFIX):
-            self.configurations.append(entry.position, entry.payload)
-            self._configure()
+        if entry.payload.startswith(CONFIG_PREFIX):
+            self.config_history.append(entry.index, entry.payload)
+            self._apply_latest_config()
 
     def append_all(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             self.append(entry)
 
-    def truncate_from(self, position: int) -> None:
-        """Forget entries that contradict a leader's.  None of them can be committed."""
-        assert position > self.commit_position, f"entry {position} is committed, commit is {self.commit_position}"
-        self.log.truncate_from(position)
-        self.effects.records.append(TruncateFrom(position))
+    def truncate_from(self, index: int) -> None:
+        """Discard the entries at and after `index`, which conflict with the leader's log and must be uncommitted."""
+        assert index > self.commit_index, f"cannot truncate committed entry {index} (commit index {self.commit_index})"
+        self.log.truncate_from(index)
+        self.effects.records.append(TruncateFrom(index))
         self._log_changed = True
-        # A write of the forgotten entries that is still under way must not, when it ends,
-        # vouch for what takes their place.
-        self.durable_position = min(self.durable_position, position - 1)
-        self._unpersisted = deque([(ticket, min(last, position - 1)) for ticket, last in self._unpersisted])
-        if self.configurations.truncate_from(position):
-            self._configure()
+        # A write of the discarded entries may still be in flight. Its completion must not mark their replacements as
+        # durable.
+        self.durable_index = min(self.durable_index, index - 1)
+        self._unpersisted = deque([(ticket, min(last, index - 1)) for ticket, last in self._unpersisted])
+        if self.config_history.truncate_from(index):
+            self._apply_latest_config()
 
-    # --- snapshots -----------------------------------------------------------------------
+    # --- Snapshots -----------------------------------------------------------------------
 
-    def _replace_through(self, position: int, generation: int, configuration: Configuration) -> None:
-        """If the log has the snapshot's last entry, the entries after it may be acknowledged already and stay.
+    def _replace_through(self, index: int, term: int, configuration: Configuration) -> None:
+        """Replace the log up to `index` with a snapshot (Raft thesis, section 5.1).
 
-        If not, none of them can be committed (Raft thesis, section 5.1).
+        If the log contains the snapshot's last entry, the later entries are retained, because they may already have
+        been acknowledged. Otherwise none of them can be committed, and the whole log is discarded.
         """
-        if self.log.generation_at(position) == generation:
-            self.log.compact(position, self.config.max_tail_bytes)
-            self.configurations.compact(position, configuration)
+        if self.log.term_at(index) == term:
+            self.log.compact(index, self.config.max_log_cache_bytes)
+            self.config_history.compact(index, configuration)
         else:
-            if self.log.last_position > position:
-                self.truncate_from(position + 1)
-            self.log = Log(position, generation)
-            self.configurations = Configurations(configuration, position)
-            # Beyond what was committed, what is durable of the old log says nothing about
-            # the new one, which is durable with the snapshot's record.  (Not simply what was
-            # handed out: that may rest on an earlier snapshot whose record is under way.)
-            self.durable_position = min(self.durable_position, self.handed_position)
+            if self.log.last_index > index:
+                self.truncate_from(index + 1)
+            self.log = Log(index, term)
+            self.config_history = ConfigHistory(configuration, index)
+            # The durability of the old log's uncommitted entries says nothing about the new log, which becomes durable
+            # with the snapshot's record. `delivered_index` alone is not a safe value either, because it may come from
+            # an earlier snapshot whose record is still being written.
+            self.durable_index = min(self.durable_index, self.delivered_index)
             self._unpersisted.clear()
         self._log_changed = True

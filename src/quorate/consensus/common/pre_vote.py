@@ -1,8 +1,8 @@
-"""Elections with pre-vote, after Raft (Ongaro's thesis, sections 4.2.3 and 9.6): Raft's, and Multi-Paxos' too.
+"""Leader election with a pre-vote phase, used by Raft and Multi-Paxos (Raft thesis, sections 4.2.3 and 9.6).
 
-A server that hears no leader first asks whether a candidacy could win, which changes
-nobody's state, and stands only when a quorum would have it.  Whoever hears a leader answers
-no candidate, so a server that lost touch cannot depose one that works.
+A server that has lost its leader first asks the voters whether it could win an election. This pre-vote changes no
+server's state. The server starts a new term only if a quorum agrees. Servers that are in contact with a leader ignore
+candidates, so a partitioned server cannot depose a healthy leader when it returns.
 """
 
 from __future__ import annotations
@@ -12,141 +12,149 @@ from typing import Generic
 
 from quorate.consensus.api.replica import NodeId
 from quorate.consensus.common.base_follower import BaseFollower
-from quorate.consensus.common.base_leader import StableLeader
-from quorate.consensus.common.base_replica import BaseReplica, CoreT
+from quorate.consensus.common.base_leader import BaseLeader
+from quorate.consensus.common.base_replica import BaseReplica, StateT
 
 
-class WaitingFollower(BaseFollower[CoreT]):
-    """Stands for election when it hears from no leader for its election timeout."""
+class PreVoteFollower(BaseFollower[StateT]):
+    """A follower that starts a pre-vote when its leader has been silent for an election timeout."""
 
-    def __init__(self, core: CoreT, asker: int, leader: NodeId | None = None) -> None:
-        super().__init__(core, asker, leader)
-        self.heard_ms = core.now_ms
-        """When the leader was last heard from; without meaning while there is none."""
+    def __init__(self, state: StateT, read_nonce: int, leader: NodeId | None = None) -> None:
+        super().__init__(state, read_nonce, leader)
+        self.last_contact_ms = state.now_ms
+        """The time of the last message from the leader. It is meaningless while `leader` is `None`."""
 
-    def hear_from(self, leader: NodeId) -> None:
-        """The leader of the current generation lives."""
-        assert self.leader is None or self.leader == leader, (self.core.generation, self.leader, leader)
+    def on_leader_contact(self, leader: NodeId) -> None:
+        """Record a message from the leader of the current term, and restart the election timer."""
+        assert self.leader is None or self.leader == leader, (self.state.current_term, self.leader, leader)
         self.leader = leader
-        self.heard_ms = self.core.now_ms
-        self.election_ms = self.core.now_ms + self.election_timeout_ms
+        self.last_contact_ms = self.state.now_ms
+        self.election_deadline_ms = self.state.now_ms + self.election_timeout_ms
 
     def leader_is_alive(self) -> bool:
-        """Whether candidates get no answer, so that a server that lost touch cannot depose a working leader.
+        """Return whether the leader was active recently, in which case this follower ignores candidates.
 
-        By the timeout in effect: nobody who was told the same by the leader stands sooner, so
-        this keeps no election from its time.  One who was told less is kept waiting, but for
-        `max_election_timeout_ms` at most, since silence counts from when the leader was heard.
+        This uses the current election timeout without its random part. A follower with the same round-trip estimate
+        cannot campaign any sooner, so legitimate elections are not delayed. A follower with a lower estimate has to
+        wait, but for no longer than `max_election_timeout_ms` after the leader's last message.
         """
-        return self.leader is not None and self.core.now_ms - self.heard_ms < self.core.timing.election_timeout_ms
+        return (
+            self.leader is not None and self.state.now_ms - self.last_contact_ms < self.state.timing.election_timeout_ms
+        )
 
     def tick(self) -> bool:
-        """Whether it is time to stand for election."""
+        """Return whether it is time to campaign."""
         if not super().tick():
             return False
-        if not self.core.may_stand():
-            self.postpone_election()
+        if not self.state.can_campaign():
+            self.reset_election_timer()
             return False
         return True
 
-    def leader_lost(self) -> None:
-        """The connection to the leader closed: stand soon unless it is heard from again."""
+    def on_leader_disconnected(self) -> None:
+        """Forget the leader after its connection closed, and campaign soon unless it makes contact again."""
         self.leader = None
-        self.hasten_election()
-        self.fail_barriers()
+        self.schedule_early_election()
+        self.fail_reads()
 
 
-class BaseCandidate(Generic[CoreT]):
-    """Gathers answers, first to a pre-vote, then to its candidacy."""
+class BaseCandidate(Generic[StateT]):
+    """Base class of the candidate role, which collects the responses to one pre-vote or one election."""
 
-    def __init__(self, core: CoreT, pre_vote: bool) -> None:
-        assert core.may_stand()
-        self.core = core
+    def __init__(self, state: StateT, pre_vote: bool) -> None:
+        assert state.can_campaign()
+        self.state = state
         self.pre_vote = pre_vote
-        """Nothing but a pre-vote is asked for."""
-        self.election_ms = core.now_ms + (core.draw_election_timeout_ms() // 2 if pre_vote else core.draw_election_ms())
-        """When this is given up for a new pre-vote: sooner for pre-votes, since asking for them disturbs nobody."""
-        self._answers: dict[NodeId, bool] = {}
-        """Who would grant it or has, or refused.  The first answer holds: a voter answers one way only."""
+        """Whether this is only a pre-vote."""
+        self.election_deadline_ms = state.now_ms + (
+            state.random_election_timeout_ms() // 2 if pre_vote else state.random_election_duration_ms()
+        )
+        """The time at which to give up and start a new pre-vote. Pre-votes are retried sooner, because they disrupt no
+        other server.
+        """
+        self._votes: dict[NodeId, bool] = {}
+        """Whether each voter granted its vote. Only a voter's first response counts."""
 
     def deadline_ms(self) -> int:
-        return self.election_ms
+        return self.election_deadline_ms
 
     def tick(self) -> bool:
-        """Whether to give up."""
-        timed_out = self.core.now_ms >= self.election_ms
+        """Return whether the election has timed out."""
+        timed_out = self.state.now_ms >= self.election_deadline_ms
         if timed_out and not self.pre_vote:
-            self.core.timing.election_timed_out()
+            self.state.timing.on_election_timeout()
         return timed_out
 
     @abstractmethod
     def has_won(self) -> bool:
-        """A quorum granted, the own vote among them as soon as that is durable."""
+        """Return whether a quorum has granted its vote. The candidate's own vote counts once it is durable."""
 
     @abstractmethod
     def has_lost(self) -> bool:
-        """So many refused that no quorum is left to grant."""
+        """Return whether so many voters have rejected the candidate that it can no longer reach a quorum."""
 
-    def _voters(self, granted: bool) -> list[NodeId]:
-        return [voter for voter, answer in self._answers.items() if answer == granted]
+    def _voters_with(self, granted: bool) -> list[NodeId]:
+        return [voter for voter, vote in self._votes.items() if vote == granted]
 
 
-class PreVoteReplica(BaseReplica[CoreT]):
-    """A server that stands for election after a pre-vote."""
+class PreVoteReplica(BaseReplica[StateT]):
+    """Base class of replicas that move from follower to pre-candidate, candidate and leader."""
 
     @abstractmethod
-    def _follower(self, leader: NodeId | None) -> WaitingFollower[CoreT]: ...
+    def _new_follower(self, leader: NodeId | None) -> PreVoteFollower[StateT]: ...
 
-    def _first_role(self) -> WaitingFollower[CoreT]:
-        return self._follower(None)
+    def _initial_role(self) -> PreVoteFollower[StateT]:
+        return self._new_follower(None)
 
     def _leader_is_alive(self) -> bool:
         role = self._role
-        return isinstance(role, StableLeader) or (isinstance(role, WaitingFollower) and role.leader_is_alive())
+        return isinstance(role, BaseLeader) or (isinstance(role, PreVoteFollower) and role.leader_is_alive())
 
-    def _leader_lost(self, peer: NodeId) -> None:
+    def _on_peer_disconnected(self, peer: NodeId) -> None:
         role = self._role
-        if isinstance(role, WaitingFollower) and role.leader == peer:
-            role.leader_lost()
+        if isinstance(role, PreVoteFollower) and role.leader == peer:
+            role.on_leader_disconnected()
 
-    def _count(self) -> None:
+    def _check_election_result(self) -> None:
         candidate = self._role
         assert isinstance(candidate, BaseCandidate)
         if candidate.has_lost():
             self._become_follower(None)
         elif candidate.has_won():
             if candidate.pre_vote:
-                self._stand()
+                self._campaign()
             else:
                 self._become_leader()
 
-    # --- changes of role -----------------------------------------------------------------
+    # --- Role transitions ----------------------------------------------------------------
 
     def _step_down(self) -> None:
         self._become_follower(None)
 
     def _become_follower(self, leader: NodeId | None) -> None:
-        self._leave()
-        self._role = self._follower(leader)
+        self._exit_role()
+        self._role = self._new_follower(leader)
 
     def _begin_election(self) -> None:
-        """Ask whether a candidacy could win, before disturbing anyone with a new generation."""
-        self._leave()
-        self._role = self._candidate(pre_vote=True)
-        self._count()
+        """Start a pre-vote, which tests whether this server could win without disrupting the group with a new term."""
+        self._exit_role()
+        self._role = self._new_candidate(pre_vote=True)
+        self._check_election_result()
 
-    def _stand(self, transfer: bool = False) -> None:
-        """A quorum would have this server lead, or (`transfer`) its leader would: go on to a new generation."""
-        self._leave()
-        self._enter_own_generation()
-        self._role = self._candidate(pre_vote=False, transfer=transfer)
-
-    @abstractmethod
-    def _enter_own_generation(self) -> None:
-        """Promise itself to its own candidacy."""
+    def _campaign(self, transfer: bool = False) -> None:
+        """Start an election in a new term, after winning a pre-vote or, if `transfer` is set, at the leader's
+        request.
+        """
+        self._exit_role()
+        self._start_new_term()
+        self._role = self._new_candidate(pre_vote=False, transfer=transfer)
 
     @abstractmethod
-    def _candidate(self, pre_vote: bool, transfer: bool = False) -> BaseCandidate[CoreT]: ...
+    def _start_new_term(self) -> None:
+        """Advance to a new term, and vote for this server in it."""
+
+    @abstractmethod
+    def _new_candidate(self, pre_vote: bool, transfer: bool = False) -> BaseCandidate[StateT]: ...
 
     @abstractmethod
     def _become_leader(self) -> None: ...

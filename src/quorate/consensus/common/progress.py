@@ -1,21 +1,26 @@
-"""What a leader believes about one peer's log, and how much it may send.
+"""Tracks a leader's replication progress and flow control window for one peer.
 
-PROBE      what the peer lacks is being found out, and whether it takes entries there at all: one
-           message, repeated no faster than heartbeats are due.
-REPLICATE  it is known: entries are sent as they come, before earlier ones are acknowledged.
-SNAPSHOT   the peer needs entries that are gone: nothing is sent until its snapshot went over.
+A peer is in one of three states:
 
-            loss, connection lost         took an entry, or lacks none
-    REPLICATE -----------------------> PROBE ----------------> REPLICATE
-                    too far behind  |    ^  sent, or failed
-                                    +-> SNAPSHOT --+
+- In `PROBE`, the leader is finding out which entries the peer lacks and whether it accepts them. The leader keeps one
+  message in flight and repeats it at most once per heartbeat interval.
+- In `REPLICATE`, the leader knows where the logs match and pipelines entries without waiting for acknowledgements.
+- In `SNAPSHOT`, the peer needs compacted entries. The leader sends no entries until the snapshot has arrived.
 
-That a peer answers is not enough to leave PROBE.  A node whose disk is full loses what
-carries entries and answers heartbeats: it would be sent `max_bytes_in_flight` after
-each of them, for nothing.  Nor does one entry that it took prove that it takes the next
-megabytes.  So what is found lost closes the window, which leaves single entries, and what
-the peer takes opens it again (as TCP's slow start does): what can be lost next is in
-proportion to what was taken since.
+```text
+           rejection or disconnect          entry accepted, or none missing
+REPLICATE -------------------------> PROBE ---------------------------------> REPLICATE
+                                     |   ^
+                   entries compacted |   | snapshot sent
+                                     v   |
+                                    SNAPSHOT
+```
+
+A response alone is not enough to leave `PROBE`. A node with a full disk drops messages that carry entries but still
+responds to heartbeats, so the leader would waste `max_bytes_in_flight` on it after every heartbeat. One accepted entry
+does not prove that the peer will accept the next megabytes either. A detected loss therefore shrinks the window to a
+single entry, and each acknowledgement grows it by the acknowledged bytes, as in TCP slow start. The amount of data at
+risk stays proportional to the amount accepted since the last loss.
 """
 
 from __future__ import annotations
@@ -26,148 +31,160 @@ from collections import deque
 from quorate.consensus.api.replica import NodeId
 
 
-class Flow(enum.Enum):
+class ProgressState(enum.Enum):
+    """The mode in which a leader replicates to a peer: probing, pipelining or sending a snapshot."""
+
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
 
 
 class Progress:
-    """The peer holds all of the leader's log through `match_position`, durably; `next_position` is sent next."""
+    """A leader's view of one peer's log, including the messages that are in flight to it.
+
+    The peer has durably stored the leader's log up to `match_index`. `next_index` is the next entry to send.
+    """
 
     __slots__ = (
-        "_sent",
+        "_in_flight",
         "bytes_in_flight",
-        "commit_told",
-        "flow",
-        "match_position",
+        "match_index",
         "match_round",
         "max_bytes_in_flight",
-        "next_position",
+        "next_index",
         "peer",
         "probe_due",
-        "retry_ms",
+        "sent_commit_index",
+        "snapshot_retry_ms",
+        "state",
         "window_bytes",
     )
 
-    def __init__(self, peer: NodeId, next_position: int, max_bytes_in_flight: int) -> None:
+    def __init__(self, peer: NodeId, next_index: int, max_bytes_in_flight: int) -> None:
         self.peer = peer
-        self.flow = Flow.PROBE
-        self.match_position = 0
+        self.state = ProgressState.PROBE
+        self.match_index = 0
         self.match_round = 0
-        """The newest round when the peer vouched for something: a complaint that answers an earlier one is old."""
-        self.next_position = next_position
+        """The heartbeat round of the latest acknowledgement that made progress. Rejections from earlier rounds are
+        stale.
+        """
+        self.next_index = next_index
         self.probe_due = False
-        """In PROBE: entries may be sent again, as soon as the peer says that it lacks nothing before them."""
-        self.commit_told = 0
-        """The commit position that the last message to the peer let it reach."""
+        """In `PROBE`, whether entries may be sent again as soon as the peer confirms that it has all earlier ones."""
+        self.sent_commit_index = 0
+        """The commit index that the peer can reach with the last message sent to it."""
         self.bytes_in_flight = 0
         self.max_bytes_in_flight = max_bytes_in_flight
         self.window_bytes = max_bytes_in_flight
-        """How many bytes may be in flight, and in one message; a message of one entry always may."""
-        self.retry_ms: int | None = None
-        """In SNAPSHOT, where the transfer failed: when to try another, should the peer be heard from."""
-        self._sent: deque[tuple[int, int, int]] = deque()
-        """(first position, last position, bytes) of each message with entries that is not acknowledged."""
+        """The current limit on bytes in flight and bytes per message. A single entry is always allowed."""
+        self.snapshot_retry_ms: int | None = None
+        """In `SNAPSHOT` after a failed transfer, the earliest time to retry once the peer responds."""
+        self._in_flight: deque[tuple[int, int, int]] = deque()
+        """The (first index, last index, bytes) of each unacknowledged message that carries entries."""
 
-    def acknowledged(self, first_position: int, last_position: int, answered_round: int, end_position: int) -> bool:
-        """The peer vouches for these entries; whether that was news.  Answers may be late and out of order.
+    def on_ack(self, first_index: int, last_index: int, acked_round: int, leader_last_index: int) -> bool:
+        """Record that the peer has stored the given range of entries, and return whether that is new information.
 
-        `end_position` is the end of the leader's log.
+        Acknowledgements may arrive late and out of order.
         """
-        is_news = self._note(first_position, last_position)
-        if is_news:
-            self.match_round = max(self.match_round, answered_round)
-            sent = self._sent
-            while sent and self.holds(sent[0][1]) and self.holds(sent[0][0]):
-                size = sent.popleft()[2]
+        advanced = self._update_match(first_index, last_index)
+        if advanced:
+            self.match_round = max(self.match_round, acked_round)
+            in_flight = self._in_flight
+            while in_flight and self.has_entry(in_flight[0][1]) and self.has_entry(in_flight[0][0]):
+                size = in_flight.popleft()[2]
                 self.bytes_in_flight -= size
                 self.window_bytes = min(self.window_bytes + size, self.max_bytes_in_flight)
-        if self.flow is Flow.PROBE and self.next_position <= self.match_position + 1:
-            took_entry = self.holds(self.next_position)
-            if took_entry or self.next_position > end_position:
-                self.flow = Flow.REPLICATE
-                self._forget_sent()  # all that is not acknowledged is sent anew
-        if self.next_position <= self.match_position:
-            self.next_position = self.match_position + 1
-        return is_news
+        if self.state is ProgressState.PROBE and self.next_index <= self.match_index + 1:
+            accepted_probe = self.has_entry(self.next_index)
+            if accepted_probe or self.next_index > leader_last_index:
+                self.state = ProgressState.REPLICATE
+                self._reset_in_flight()  # All unacknowledged entries will be sent again.
+        if self.next_index <= self.match_index:
+            self.next_index = self.match_index + 1
+        return advanced
 
-    def _note(self, first_position: int, last_position: int) -> bool:
-        """In a log without holes, whoever holds an entry holds all before it."""
-        if last_position <= self.match_position:
+    def _update_match(self, first_index: int, last_index: int) -> bool:
+        """Record an acknowledged range and return whether it is new. In a gapless log, it implies all earlier
+        entries.
+        """
+        if last_index <= self.match_index:
             return False
-        self.match_position = last_position
+        self.match_index = last_index
         return True
 
-    def holds(self, position: int) -> bool:
-        return position <= self.match_position
+    def has_entry(self, index: int) -> bool:
+        return index <= self.match_index
 
-    def rejected(self, rejected_position: int, agreed_position: int, answered_round: int) -> bool:
-        """The peer's log differs at one position and may agree at another: probe behind that.
+    def on_reject(self, rejected_index: int, hint_index: int, acked_round: int) -> bool:
+        """Record that the peer's log differs at `rejected_index`, and prepare to probe after `hint_index`.
 
-        False where nothing is to be sent for it: the answer is old, or a snapshot is on its way.
+        Return `False` if no probe should be sent, because the rejection is stale or a snapshot is in flight.
         """
-        if self.flow is Flow.SNAPSHOT:
+        if self.state is ProgressState.SNAPSHOT:
             return False
-        if rejected_position <= self.match_position:
-            if answered_round <= self.match_round:
-                return False  # maybe said before it had acknowledged this
-            # It came back with less than it had acknowledged: its newest block was damaged
-            # after its sync and passed for a torn tail, or a TRUNC came twice.  What is
-            # committed stays so; the peer is not counted until it has those entries again.
-            self.match_position = 0
-        elif self.flow is Flow.PROBE and rejected_position != self.next_position - 1:
-            return False  # an answer to an earlier probe
-        if self.flow is Flow.REPLICATE:
+        if rejected_index <= self.match_index:
+            if acked_round <= self.match_round:
+                return False  # The rejection may predate the acknowledgement.
+            # The peer has lost entries that it acknowledged. Either its newest WAL block was corrupted after the sync
+            # and mistaken for a torn tail, or it received a ZAB TRUNC twice. Committed entries stay committed, but the
+            # peer does not count toward a quorum until it has stored them again.
+            self.match_index = 0
+        elif self.state is ProgressState.PROBE and rejected_index != self.next_index - 1:
+            return False  # This is the response to an earlier probe.
+        if self.state is ProgressState.REPLICATE:
             self.window_bytes = 0
-        self.probe(max(self.match_position, min(agreed_position, rejected_position - 1)) + 1)
+        self.become_probe(max(self.match_index, min(hint_index, rejected_index - 1)) + 1)
         return True
 
-    def sent(self, first_position: int, last_position: int, size: int) -> None:
-        """Entries first ... last are on their way.
+    def on_send(self, first_index: int, last_index: int, size: int) -> None:
+        """Record that the entries from `first_index` to `last_index` are in flight.
 
-        In REPLICATE what follows is sent without waiting; in PROBE this takes the place of
-        the probe before.
+        In `REPLICATE`, this advances `next_index` without waiting for an acknowledgement. In `PROBE`, the message
+        replaces the previous probe.
         """
-        assert self.flow is not Flow.SNAPSHOT and last_position >= self.next_position
-        if self.flow is Flow.PROBE:
-            self._forget_sent()
+        assert self.state is not ProgressState.SNAPSHOT and last_index >= self.next_index
+        if self.state is ProgressState.PROBE:
+            self._reset_in_flight()
             self.probe_due = False
-            self.next_position = first_position
+            self.next_index = first_index
         else:
-            self.next_position = last_position + 1
-        self._sent.append((first_position, last_position, size))
+            self.next_index = last_index + 1
+        self._in_flight.append((first_index, last_index, size))
         self.bytes_in_flight += size
 
-    def has_room(self) -> bool:
-        """In REPLICATE: whether another message may be sent now."""
-        return not self._sent or self.bytes_in_flight < self.window_bytes
+    def can_send(self) -> bool:
+        """Return whether the window allows another message in the `REPLICATE` state."""
+        return not self._in_flight or self.bytes_in_flight < self.window_bytes
 
-    def agreed(self) -> None:
-        """In PROBE the peer lacks nothing before: the last probe, if any, was lost or is slow."""
-        assert self.flow is Flow.PROBE
-        if self._sent:
+    def on_probe_point_confirmed(self) -> None:
+        """Record that the peer has all entries before `next_index`.
+
+        If a probe is still unacknowledged, it was lost or is slow, so the window shrinks to a single entry.
+        """
+        assert self.state is ProgressState.PROBE
+        if self._in_flight:
             self.window_bytes = 0
 
-    def probe(self, next_position: int) -> None:
-        """Find out what the peer lacks from here on; whatever was in flight counts as lost."""
-        assert next_position > self.match_position
-        self.flow = Flow.PROBE
-        self.next_position = next_position
-        self.commit_told = 0
-        self._forget_sent()
+    def become_probe(self, next_index: int) -> None:
+        """Start probing at `next_index`, and treat all messages in flight as lost."""
+        assert next_index > self.match_index
+        self.state = ProgressState.PROBE
+        self.next_index = next_index
+        self.sent_commit_index = 0
+        self._reset_in_flight()
 
-    def _forget_sent(self) -> None:
-        self._sent.clear()
+    def _reset_in_flight(self) -> None:
+        self._in_flight.clear()
         self.bytes_in_flight = 0
 
-    def resume(self) -> None:
-        """The snapshot is in place there: go on behind it."""
-        assert self.flow is Flow.SNAPSHOT
-        self.flow = Flow.REPLICATE
-        self.next_position = self.match_position + 1
+    def become_replicate(self) -> None:
+        """Resume replication after the peer has installed the snapshot."""
+        assert self.state is ProgressState.SNAPSHOT
+        self.state = ProgressState.REPLICATE
+        self.next_index = self.match_index + 1
 
-    def await_snapshot(self) -> None:
-        self.retry_ms = None
-        self.probe(self.match_position + 1)
-        self.flow = Flow.SNAPSHOT
+    def become_snapshot(self) -> None:
+        self.snapshot_retry_ms = None
+        self.become_probe(self.match_index + 1)
+        self.state = ProgressState.SNAPSHOT

@@ -1,13 +1,13 @@
-"""Linearizable reads without a log entry (thesis section 6.4), batched.
+"""Batched linearizable reads that need no log entry, known as ReadIndex (Raft thesis, section 6.4).
 
-A leader numbers its heartbeat *rounds*.  Each message to a peer carries the newest round
-and the peer's answer echoes it.  Once a quorum has echoed round r, no other leader had
-been elected when r began: one of that quorum would have had to vote for it before, and
-would have answered with a higher term.
+Before it serves a read, a leader must confirm that it has not been replaced. It numbers its heartbeat *rounds* for this
+purpose. Each replication message carries the current round, and the peer echoes it in the response. Once a quorum has
+echoed round r, no other leader can have been elected before r began. Otherwise a member of that quorum would have voted
+for the other leader and would have responded with a higher term.
 
-A barrier therefore rides on a round that begins after it arrived, at the commit position
-of that moment.  Barriers that arrive while barriers are out on a round share the next
-one, so under load there is one round per round trip however many barriers there are.
+A read therefore waits for a round that begins after the read arrived. Its read index is the commit index at the start
+of that round. Reads that arrive while a batch is in flight share the next round, so under load there is one round per
+round trip, regardless of the number of reads.
 """
 
 from __future__ import annotations
@@ -19,102 +19,109 @@ from quorate.consensus.api.replica import NodeId
 
 
 @dataclass(frozen=True, slots=True)
-class Barrier:
-    """`node` asked; `asker` is that node's random mark, None where the leader's own node asked."""
+class PendingRead:
+    """A read index request that is waiting on the leader for confirmation by a quorum.
 
-    barrier_id: int
+    `node` made the request. `read_nonce` is that node's nonce, or `None` if the request is local to the leader.
+    """
+
+    read_id: int
     node: NodeId
-    asker: int | None
+    read_nonce: int | None
 
 
 @dataclass(frozen=True, slots=True)
-class _Ride:
+class _ReadBatch:
+    """The reads that one heartbeat round confirms, and the read index that they will receive."""
+
     round: int
-    position: int
-    barriers: list[Barrier]
+    index: int
+    reads: list[PendingRead]
 
 
-class Rounds:
-    """A leader's heartbeat rounds and the barriers that wait for them."""
+class HeartbeatRounds:
+    """Numbers a leader's heartbeat rounds and tracks the reads that wait for a quorum to acknowledge them."""
 
     def __init__(self) -> None:
         self.current = 0
         self.contact_ms: int | None = None
-        """When the newest round that a quorum has answered began."""
-        self._started: deque[tuple[int, int]] = deque()
-        self._waiting: list[Barrier] = []
-        self._rides: deque[_Ride] = deque()
+        """The start time of the latest round that a quorum has acknowledged."""
+        self._start_times: deque[tuple[int, int]] = deque()
+        self._waiting: list[PendingRead] = []
+        self._batches: deque[_ReadBatch] = deque()
 
-    def wait(self, barrier: Barrier) -> None:
-        self._waiting.append(barrier)
+    def add_read(self, read: PendingRead) -> None:
+        self._waiting.append(read)
 
-    def wants_round(self) -> bool:
-        """Barriers wait and none are out on a round: the next may begin at once."""
-        return bool(self._waiting) and not self._rides
+    def needs_round(self) -> bool:
+        """Return whether a round should start now, because reads are waiting and no batch is in flight."""
+        return bool(self._waiting) and not self._batches
 
-    def begin(self, now_ms: int, barrier_position: int | None) -> int:
-        """Begin a round and return its number.
+    def begin(self, now_ms: int, read_index: int | None) -> int:
+        """Start a round, attach the waiting reads to it, and return its number.
 
-        `barrier_position` is what reads must see, None before the opening entry is
-        committed: barriers then go on waiting.
+        `read_index` is the index that those reads must observe. It is `None` until the leader's no-op entry is
+        committed, in which case the reads keep waiting.
         """
         self.current += 1
-        self._started.append((self.current, now_ms))
-        if barrier_position is not None and self._waiting:
-            self._rides.append(_Ride(self.current, barrier_position, self._waiting))
+        self._start_times.append((self.current, now_ms))
+        if read_index is not None and self._waiting:
+            self._batches.append(_ReadBatch(self.current, read_index, self._waiting))
             self._waiting = []
         return self.current
 
-    def confirm(self, quorum_round: int) -> list[tuple[Barrier, int]]:
-        """A quorum has answered `quorum_round`: the barriers that this lets pass, with their positions."""
-        while self._started and self._started[0][0] <= quorum_round:
-            self.contact_ms = self._started.popleft()[1]
-        passed: list[tuple[Barrier, int]] = []
-        while self._rides and self._rides[0].round <= quorum_round:
-            ride = self._rides.popleft()
-            passed.extend([(barrier, ride.position) for barrier in ride.barriers])
-        return passed
+    def confirm(self, quorum_round: int) -> list[tuple[PendingRead, int]]:
+        """Record that a quorum acknowledged `quorum_round`, and return the confirmed reads with their read indexes."""
+        while self._start_times and self._start_times[0][0] <= quorum_round:
+            self.contact_ms = self._start_times.popleft()[1]
+        confirmed: list[tuple[PendingRead, int]] = []
+        while self._batches and self._batches[0].round <= quorum_round:
+            batch = self._batches.popleft()
+            confirmed.extend([(read, batch.index) for read in batch.reads])
+        return confirmed
 
-    def fail_all(self) -> list[Barrier]:
-        """This leadership is over: every barrier that has not passed."""
-        failed = [barrier for ride in self._rides for barrier in ride.barriers] + self._waiting
-        self._rides.clear()
+    def fail_all(self) -> list[PendingRead]:
+        """Remove and return all unconfirmed reads. Called when the leader steps down."""
+        failed = [read for batch in self._batches for read in batch.reads] + self._waiting
+        self._batches.clear()
         self._waiting = []
         return failed
 
 
-class ForwardedBarriers:
-    """A follower's barriers on their way to the leader and back."""
+class ForwardedReads:
+    """Tracks the read index requests that a follower has forwarded to its leader, until they complete or expire."""
 
     def __init__(self) -> None:
         self._expiry_ms: dict[int, int] = {}
-        """By barrier id, oldest first: all wait equally long."""
+        """Expiry times by read ID. Reads are assumed to have equal timeouts, so insertion order is also expiry
+        order.
+        """
         self.next_expiry_ms: int | None = None
-        """No barrier expires before this.  It may be early, since answers do not move it."""
+        """No read expires before this time. It can be too early, because responses do not update it."""
 
-    def add(self, barrier_id: int, expiry_ms: int) -> None:
-        self._expiry_ms[barrier_id] = expiry_ms
+    def add(self, read_id: int, expiry_ms: int) -> None:
+        self._expiry_ms[read_id] = expiry_ms
         if self.next_expiry_ms is None:
             self.next_expiry_ms = expiry_ms
 
-    def take(self, barrier_id: int) -> bool:
-        """An answer came: whether it was still waited for."""
-        return self._expiry_ms.pop(barrier_id, None) is not None
+    def pop(self, read_id: int) -> bool:
+        """Remove a read after its response arrived, and return whether it was still pending."""
+        return self._expiry_ms.pop(read_id, None) is not None
 
-    def take_expired(self, now_ms: int) -> list[int]:
+    def pop_expired(self, now_ms: int) -> list[int]:
         expired: list[int] = []
         self.next_expiry_ms = None
-        for barrier_id, expiry_ms in self._expiry_ms.items():
+        for read_id, expiry_ms in self._expiry_ms.items():
             if expiry_ms > now_ms:
                 self.next_expiry_ms = expiry_ms
                 break
-            expired.append(barrier_id)
-        for barrier_id in expired:
-            del self._expiry_ms[barrier_id]
+            expired.append(read_id)
+        for read_id in expired:
+            del self._expiry_ms[read_id]
         return expired
 
-    def take_all(self) -> list[int]:
-        everything = list(self._expiry_ms)
+    def pop_all(self) -> list[int]:
+        read_ids = list(self._expiry_ms)
         self._expiry_ms.clear()
         self.next_expiry_ms = None
-        return everything
+        return read_ids

@@ -1,8 +1,11 @@
-"""What a server is in every role, whatever its protocol: how far its log is committed, handed out and durable.
+"""Replica state that all protocols and roles share: log indexes, durability, membership and snapshots.
 
-Each protocol has a core that extends this one by its own hard state, and that decides in
-`send` what must be durable before it is spoken.  Raft's and ZAB's extend `log_core`, since
-their logs have no holes.
+Each protocol extends `ReplicaState` with its hard state and with a `send` method, which decides whether a message must
+wait for a disk write. Raft and ZAB do so through `log_state.LogState`, because their logs have no gaps.
+
+Three indexes describe the progress of the log. `commit_index` marks the entries that are known to be committed, and
+`durable_index` marks those on the local disk. Either can be ahead of the other. An entry is delivered for applying only
+when it is both committed and durable, and `delivered_index` marks the last such entry.
 """
 
 from __future__ import annotations
@@ -13,192 +16,208 @@ from typing import Protocol, TypeAlias
 
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.quorums import PhasedQuorum
-from quorate.consensus.api.records import CompactedThrough, Entry, Recovered
+from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState
 from quorate.consensus.api.replica import Effects, InstallSnapshot, Message, NodeId, ReplicaConfig
-from quorate.consensus.common.config_history import recover_configurations
-from quorate.consensus.common.election_timeout import Timing
+from quorate.consensus.common.config_history import recover_config_history
+from quorate.consensus.common.election_timeout import AdaptiveTimeout
 from quorate.runtime.random_source import RandomSource
 
-QuorumOf: TypeAlias = Callable[[Configuration], PhasedQuorum]
+QuorumFactory: TypeAlias = Callable[[Configuration], PhasedQuorum]
 
 
-class Tail(Protocol):
-    """The part of a log that is held in memory."""
+class MemoryLog(Protocol):
+    """The interface of the part of a replicated log that is kept in memory."""
 
-    base_position: int
-    """Of the last entry that is not held any more."""
-    last_position: int
+    base_index: int
+    """The index of the last entry that has been compacted out of memory."""
+    last_index: int
 
-    def generation_at(self, position: int) -> int | None: ...
+    def term_at(self, index: int) -> int | None: ...
 
     def between(self, first: int, last: int) -> Sequence[Entry]: ...
 
-    def compact(self, position: int, keep_bytes: int) -> None: ...
+    def compact(self, index: int, keep_bytes: int) -> None: ...
 
 
-class ServerCore:
-    """State that outlives every change of role."""
+class ReplicaState:
+    """Base class for the replica state that survives role changes. It also collects the effects of each step."""
 
     def __init__(
         self,
         config: ReplicaConfig,
-        recovered: Recovered,
+        recovered: RecoveredState,
         random: RandomSource,
         now_ms: int,
-        log: Tail,
-        quorum_of: QuorumOf = Configuration.quorum,
+        log: MemoryLog,
+        quorum_of: QuorumFactory = Configuration.quorum,
     ) -> None:
-        """`quorum_of`: who decides in a configuration, by default majorities."""
+        """Restore the state from `recovered`. `quorum_of` maps a configuration to its quorum rule, by default a
+        majority.
+        """
         self.config = config
         self.node_id = config.node_id
         self.random = random
         self.now_ms = now_ms
         self.quorum_of = quorum_of
-        self.timing = Timing(config.election_timeout_ms, config.max_election_timeout_ms)
+        self.timing = AdaptiveTimeout(config.election_timeout_ms, config.max_election_timeout_ms)
         self.log = log
-        self.compacted_position = recovered.compacted.position
-        self.commit_position = recovered.compacted.position
-        """What is known to be committed.  It may be ahead of what is durable here."""
-        self.handed_position = recovered.compacted.position
-        """What was handed out to be applied: committed and durable here."""
-        self.durable_position = recovered.compacted.position
-        """Everything through here is held, durably."""
+        self.compacted_index = recovered.compacted.index
+        self.commit_index = recovered.compacted.index
+        """The highest index that is known to be committed. It may be ahead of `durable_index`."""
+        self.delivered_index = recovered.compacted.index
+        """The highest index that has been delivered for applying. Entries are delivered when they are committed and
+        durable.
+        """
+        self.durable_index = recovered.compacted.index
+        """All entries up to and including this index are durable on this node."""
         self.effects = Effects()
         self.persisted_ticket = 0
         self._last_ticket = 0
         self._promise_ticket = 0
-        """The ticket under which was saved what this server promised last: term and vote, epoch, or ballot."""
+        """The ticket of the write that saved the latest promise: Raft's term and vote, ZAB's accepted epoch or Paxos's
+        ballot.
+        """
         self._promise_changed = False
-        self.configurations = recover_configurations(config.initial, recovered)
+        self.config_history = recover_config_history(config.initial_configuration, recovered)
         self.quorum: PhasedQuorum
-        """Of the latest configuration in the log, like what follows."""
+        """The quorum rule. This and the following attributes are derived from the latest configuration in the log."""
         self.voters: tuple[NodeId, ...]
-        """While joint those of either set."""
+        """All voters. During joint consensus, this includes both the old and the new voters."""
         self.peers: tuple[NodeId, ...]
-        """Everybody else who gets entries."""
-        self.known_as: dict[NodeId, str]
-        """The incarnation of each member.  After it lost its folder it has another one, and has forgotten its word."""
+        """All other members, including learners."""
+        self.incarnations: dict[NodeId, str]
+        """The incarnation of each member. A node that loses its data directory, and with it its votes, gets a new
+        incarnation.
+        """
         self.is_voter: bool
-        """This server, under its present incarnation."""
-        self._configure()
+        """Whether this node is a voter under its current incarnation."""
+        self._apply_latest_config()
 
-    # --- one step ------------------------------------------------------------------------
+    # --- Step lifecycle ------------------------------------------------------------------
 
-    def begin(self, now_ms: int) -> None:
+    def begin_step(self, now_ms: int) -> None:
         self.now_ms = now_ms
         self.effects = Effects()
 
     @abstractmethod
-    def finish(self) -> Effects:
-        """Close the step: number it, and hand out what has become safe to apply."""
+    def finish_step(self) -> Effects:
+        """Assign a ticket to this step's writes, deliver the entries that are safe to apply, and return the effects."""
 
     @abstractmethod
-    def persisted(self, ticket: int) -> None:
-        """Everything under tickets up to `ticket` is durable."""
+    def on_persisted(self, ticket: int) -> None:
+        """Record that all writes up to and including `ticket` are durable."""
 
-    # --- durable before spoken -----------------------------------------------------------
+    # --- Persisting before sending -------------------------------------------------------
 
     @property
     @abstractmethod
-    def generation(self) -> int:
-        """The one that this server is in: its term, accepted epoch or promised ballot."""
+    def current_term(self) -> int:
+        """This server's Raft term, accepted ZAB epoch or promised Paxos ballot."""
 
     def promise_is_durable(self) -> bool:
+        """Return whether the latest term, vote or promise has reached the disk."""
         return not self._promise_changed and self._promise_ticket <= self.persisted_ticket
 
     @abstractmethod
     def send(self, to: NodeId, message: Message) -> None:
-        """Send, as soon as what the message reveals is durable: the only place that decides this."""
+        """Send a message once the state that it reveals is durable. No other method makes this decision."""
 
-    def accepted_position(self) -> int:
-        """As an acceptor of its own entries, a leader counts itself through here."""
-        return self.durable_position
+    def accepted_index(self) -> int:
+        """Return the index up to which a leader may count its own log toward a quorum."""
+        return self.durable_index
 
-    # --- configurations ------------------------------------------------------------------
+    # --- Membership ----------------------------------------------------------------------
 
-    def _configure(self) -> None:
-        """The latest configuration is another one: it counts at once."""
-        latest = self.configurations.latest
+    def _apply_latest_config(self) -> None:
+        """Put the latest configuration into effect immediately, and report it in the effects."""
+        latest = self.config_history.latest
         self.quorum = self.quorum_of(latest)
         self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
         self.peers = tuple([node for node in latest.members if node != self.node_id])
-        self.known_as = {**latest.learners, **latest.old_voters, **latest.voters}
-        self.is_voter = latest.incarnation(self.node_id) == self.config.incarnation
+        self.incarnations = {**latest.learners, **latest.old_voters, **latest.voters}
+        self.is_voter = latest.voter_incarnation(self.node_id) == self.config.incarnation
         self.effects.configuration = latest
 
     @property
     def configuration(self) -> Configuration:
-        return self.configurations.latest
+        return self.config_history.latest
 
-    def is_changing(self) -> bool:
-        """The latest configuration is joint, or not known to be committed."""
-        return self.configuration.is_joint or self.configurations.latest_position > self.commit_position
+    def is_config_change_pending(self) -> bool:
+        """Return whether the latest configuration is joint or is not known to be committed."""
+        return self.configuration.is_joint or self.config_history.latest_index > self.commit_index
 
-    def may_stand(self) -> bool:
-        """Voters stand; so does one whose removal may not be committed, and does not count itself.
+    def can_campaign(self) -> bool:
+        """Return whether this server may start an election.
 
-        Its log may be the only one that holds the removal, and nobody else electable (Raft
-        thesis, section 4.2.2).
+        Voters may, and so may a server whose removal might be uncommitted, although it does not count its own vote. Its
+        log may be the only one that contains the removal, in which case no other server can be elected (Raft thesis,
+        section 4.2.2).
         """
         if self.is_voter:
             return True
-        former = self.configurations.former.incarnation(self.node_id)
-        return self.is_changing() and former == self.config.incarnation
+        previous_incarnation = self.config_history.previous.voter_incarnation(self.node_id)
+        return self.is_config_change_pending() and previous_incarnation == self.config.incarnation
 
-    def decides_alone(self) -> bool:
-        """This server is the only voter, so that nobody else can lead."""
+    def is_sole_voter(self) -> bool:
+        """Return whether this server is the only voter, so that no other server can be the leader."""
         return self.is_voter and self.voters == (self.node_id,)
 
-    # --- log -----------------------------------------------------------------------------
+    # --- Log -----------------------------------------------------------------------------
 
-    def commit(self, position: int) -> bool:
-        """Learn that everything through `position` is committed; whether that was news."""
-        if position <= self.commit_position:
+    def commit(self, index: int) -> bool:
+        """Advance the commit index to `index`, and return whether it changed."""
+        if index <= self.commit_index:
             return False
-        assert position <= self.log.last_position, (position, self.log.last_position)
-        if self.commit_position < self.configurations.latest_position <= position:
+        assert index <= self.log.last_index, (index, self.log.last_index)
+        if self.commit_index < self.config_history.latest_index <= index:
             self.effects.configuration = self.configuration
-        self.commit_position = position
+        self.commit_index = index
         return True
 
-    # --- snapshots -----------------------------------------------------------------------
+    # --- Snapshots -----------------------------------------------------------------------
 
-    def compact(self, position: int) -> None:
-        """The node made a snapshot at `position`; one older than what is known already changes nothing."""
-        assert position <= self.handed_position, (position, self.handed_position)
-        if position <= self.compacted_position:
+    def compact(self, index: int) -> None:
+        """Compact the log after the node saved a snapshot at `index`. A snapshot older than the latest one is
+        ignored.
+        """
+        assert index <= self.delivered_index, (index, self.delivered_index)
+        if index <= self.compacted_index:
             return
-        generation = self.log.generation_at(position)
-        assert generation is not None, position
-        self.compacted_position = position
-        configuration = self.configurations.compact(position)
-        self.effects.records.append(CompactedThrough(position, generation, configuration.encode()))
-        self.log.compact(position, self.config.max_tail_bytes)
+        term = self.log.term_at(index)
+        assert term is not None, index
+        self.compacted_index = index
+        configuration = self.config_history.compact(index)
+        self.effects.records.append(CompactedThrough(index, term, configuration.encode()))
+        self.log.compact(index, self.config.max_log_cache_bytes)
 
-    def install(self, position: int, generation: int, configuration: Configuration) -> None:
-        """Take over a leader's snapshot, with the configuration there, that reaches beyond what is committed here."""
-        assert position > self.commit_position, (position, self.commit_position)
-        former, was_changing = self.configuration, self.is_changing()
-        self._replace_through(position, generation, configuration)
-        self.effects.records.append(CompactedThrough(position, generation, configuration.encode()))
-        self.effects.install = InstallSnapshot(position, generation)
-        self.compacted_position = position
-        self.commit_position = position
-        self.handed_position = position
-        if self.configuration != former or self.is_changing() != was_changing:
-            self._configure()
+    def install_snapshot(self, index: int, term: int, configuration: Configuration) -> None:
+        """Install a leader's snapshot and its configuration. `index` must be beyond the local commit index."""
+        assert index > self.commit_index, (index, self.commit_index)
+        previous_config, was_pending = self.configuration, self.is_config_change_pending()
+        self._replace_through(index, term, configuration)
+        self.effects.records.append(CompactedThrough(index, term, configuration.encode()))
+        self.effects.install = InstallSnapshot(index, term)
+        self.compacted_index = index
+        self.commit_index = index
+        self.delivered_index = index
+        if self.configuration != previous_config or self.is_config_change_pending() != was_pending:
+            self._apply_latest_config()
 
     @abstractmethod
-    def _replace_through(self, position: int, generation: int, configuration: Configuration) -> None:
-        """The snapshot stands for the log through `position`: what of the rest stays, and what is durable now."""
+    def _replace_through(self, index: int, term: int, configuration: Configuration) -> None:
+        """Replace the log up to `index` with a snapshot, decide which later entries to keep, and update
+        `durable_index`.
+        """
 
-    # --- chance --------------------------------------------------------------------------
+    # --- Randomized timeouts -------------------------------------------------------------
 
-    def draw_election_timeout_ms(self) -> int:
-        """Between one and two election timeouts, so that servers seldom stand at the same time."""
+    def random_election_timeout_ms(self) -> int:
+        """Return a random duration of one to two election timeouts, so that servers rarely campaign at the same
+        time.
+        """
         timeout_ms = self.timing.election_timeout_ms
         return self.random.randrange(timeout_ms, 2 * timeout_ms)
 
-    def draw_election_ms(self) -> int:
-        """How long to wait for what comes of an election."""
-        return self.draw_election_timeout_ms() * self.timing.patience()
+    def random_election_duration_ms(self) -> int:
+        """Return a random time limit for an election, extended for slow disks and after failed elections."""
+        return self.random_election_timeout_ms() * self.timing.election_multiplier()

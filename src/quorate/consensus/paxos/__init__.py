@@ -1,121 +1,134 @@
-"""Multi-Paxos, after Paxos Made Simple (Lamport, 2001) and Paxos Made Live (Chandra, Griesemer, Redstone, PODC 2007).
+"""The Multi-Paxos consensus protocol, with a stable leader, pre-vote, joint consensus and flexible quorums.
 
-The protocol
-------------
-A log is a row of *slots* (the papers' instances; the interface's word is position), and each slot
-is decided by Paxos on its own.  A *ballot* is a pair (round, node), and with it the right to
-propose, which its node alone has (the interface's word is generation).  *Phase 1*: a candidate asks
-acceptors to *promise* its ballot, that is to accept nothing under lower ones any more, and to tell
-what they accepted so far.  *Phase 2*: once a quorum has promised, it proposes in each slot the
-value that was told with the highest ballot, and in a slot of which nobody told any, what it likes.
-A value that a quorum has accepted under one ballot is *chosen*.  Every quorum of phase 1 meets
-every quorum of phase 2, so whoever proposes later was told of what was chosen, or of what may be,
-and proposes the same: a chosen value never changes.
+The implementation follows "Paxos Made Simple" (Lamport, 2001) and "Paxos Made Live" (Chandra, Griesemer and Redstone,
+PODC 2007).
 
-The ballot holds for all slots at once (Paxos Made Simple, section 3).  So a stable leader goes
-through phase 1 once, for every slot that is not known to be chosen, and then only through phase 2,
-in many slots at a time; slots are accepted and chosen in any order, and applied in order.
+## The protocol
 
-The package
------------
-Read it in this order:
+The log is a sequence of *slots*, and a separate instance of Paxos chooses the value of each slot. A *ballot* is a pair
+(round, node), and only that node may propose values under it.
 
-- `ballots`    pairs as integers
-- `messages`   what servers say to one another, and which numbers are nonsense
-- `hard_state` the promise, and under which ballots was accepted, as bytes
-- `slots`      the tail of the log in memory, with holes
-- `core`       what a server is in every role: acceptor and learner; **durable before spoken** is decided in `Core.send`
-- `follower`, `candidate`, `leader`   the roles: a candidate is the papers' proposer in phase 1, a leader in phase 2
-- `progress`   what a leader believes of one peer's slots
-- `replica`    events to roles, and the changes of role
+*Phase 1.* A candidate sends `Prepare` with a new ballot. An acceptor responds with a `Promise` to accept nothing under
+a lower ballot, and reports the values that it has accepted so far.
 
-The classes extend those of `quorate.consensus`, where stands, once, what the protocols do alike:
-heartbeats and barriers, how much a leader sends to a peer, members, handing over (`stable_leader`),
-elections with pre-vote (`pre_vote`, with Raft), and the way of an event to a role (`base_replica`).
+*Phase 2.* Once a quorum has promised, the candidate becomes the leader and proposes values in `Accept` messages. In
+each slot it must propose the reported value with the highest ballot. It may propose a value of its own only in a slot
+for which no value was reported. Acceptors respond with `Accepted`, and a value is *chosen* once a quorum has accepted
+it under the same ballot.
 
-A role never changes the role: it tells `replica`, where the changes stand side by side.
+Every phase 1 quorum intersects every phase 2 quorum. A later leader therefore learns of every value that was or might
+still be chosen, and proposes that value again. As a result, a chosen value never changes.
 
-Values, and the order of one leader's proposals
------------------------------------------------
-An entry's generation is the ballot under which its value was *first* proposed.  With its position
-that names the value: a leader that finds it in phase 1 and proposes it again leaves it as it is,
-and every replica hands it out alike.  The ballot under which it was *accepted* is another number,
-which is mostly the same; `hard_state` keeps it where it is not.
+A promise covers all slots at once (Paxos Made Simple, section 3). A stable leader runs phase 1 once for all slots that
+are not known to be chosen, and from then on runs only phase 2, for many slots concurrently. Slots can be accepted and
+chosen in any order, but they are applied in order.
 
-Slots are decided one by one, so a leader's second proposal may be chosen where its first was lost,
-though it was made in the belief that it comes after it (Junqueira, Reed, Serafini: Zab, DSN 2011,
-section 2).  So each entry names its predecessor from the same leadership: a leader proposes in
-consecutive slots, from its opening entry on, so the predecessor of slot p is what the same ballot
-proposed in p - 1, and needs no field.  An entry whose predecessor was not chosen, or is void
-itself, is *void*: every replica finds so alike, from what is chosen, and hands an empty entry out,
-with generation 0.  A leader's client hears of no void entry as done: a leader applies in order, so
-it has seen the predecessor chosen before.
+## Names in the papers and in this package
 
-Durability
-----------
-A message leaves when what it reveals is durable.  Every message reveals the sender's promise (a
-candidate's its own ballot, which it must not use twice), an `Accepted` also entries; `Core.send`
-compares that with what `Persisted` has reported and holds the message back for the ticket of this
-step if needed.  A leader's proposals promise nothing about its own disk, so they go out while it
-writes them itself, and it counts itself only when its own write is durable. The hard state is
-written before the entries of its step, and names entries by position and generation, so that
-whatever a crash leaves of a step is a state in which the server could have been. It also says
-through where the log is known to be chosen, as of a while ago, so that a restart need not learn all
-of that again.  Entries are handed out to be applied when they are chosen *and* durable here.
+```text
+instance                  slot; its number is the log index
+proposal number           ballot; the shared interface calls it a term
+chosen                    committed
+proposer                  Candidate in phase 1, Leader in phase 2
+acceptor, learner         PaxosState
+phase 1a and 1b           Prepare, Promise
+phase 2a and 2b           Accept, Accepted
+```
 
-Where this differs from the papers, and why
--------------------------------------------
-1. *Acceptors, learners and proposers are one server*, and messages concern many slots.  An
-    `Accepted` goes to the leader alone; it counts, and tells the others in what it sends next, or
-    with `Chosen` where there is nothing to send.  A follower believes it as far as it accepted,
-    without a gap, under that leader's ballot: what a leader proposes in a slot is what is chosen
-    there.
-2. *Catching up is accepting.*  What a server missed its leader proposes to it again under its own
-    ballot, also where that is chosen long since, which is safe by the very argument above.  There
-    is one way in which values come to a server, and one in which it learns that they are chosen;
-    what is gone from memory comes as a snapshot.
-3. *A candidate that is too far behind is refused*, where an acceptor does not hold any more what it
-    would have to tell.  Somebody in every quorum knows most, and whoever does is refused by nobody.
-4. *A promise may come in parts*, since what it tells is bounded by memory only.  Of slots that its
-    sender knows to be chosen it need not remember the ballot: their values hold against any other.
-5. *Pre-vote always*, and with it check-quorum (both from Raft, where `quorate.consensus.raft` has
-    the reasons): a candidate first asks whether it would be promised its ballot; a leader steps
-    down when no quorum was heard from for an election timeout; no server answers a candidate while
-    it leads or has heard from a leader within that time. (Paxos Made Live has leases instead, which
-    rest on clocks.)  A server whose ballot is ahead all the same is freed by its `Rejected`.
-6. *A closed connection is a hint*, as in Raft: who follows the peer that is gone stands within a
-    quarter of the election timeout.
-7. *Losses are reported.*  A leader says in each `Accept` how far it has sent; who lacks a slot up
-    to there says `Missing`. Slots after a gap are kept, and not sent again once they are
-    acknowledged.  A heartbeat is an `Accept` without entries, and is answered at once with what is
-    durable by then: a slow disk holds acknowledgements back, not signs of life.
-8. *Barriers* ride on heartbeat rounds, which a phase 2 quorum must answer: it meets every phase 1
-    quorum, so nobody else was elected when the round began.  They take the commit position of then.
-    A follower's barrier goes to the leader and comes back with a position; an answer is matched by
-    a number drawn when the replica was built.
-9. *A leader that starts writes an opening entry*, behind what it found and the no-ops that fill the
-    gaps.  It is ready when that is handed out.
-10. *Members change by joint consensus, behind a drained window.*  The papers let a configuration
-    count from a fixed number of slots later.  Here it counts from its own slot on, and from when it
-    is accepted, as Raft's do, so that the shared steps (learners first, then both sets jointly,
-    then the final one) and their arguments hold: any two configurations that may count at once have
-    quorums that meet. For that nobody may count by a configuration without holding what was chosen
-    before it.  So a leader proposes one only when all before it is chosen (proposals wait
-    meanwhile), and an acceptor takes it only behind slots that are chosen or accepted under the
-    same ballot. Two things follow: no configuration is ever void; and a log that holds one, read
-    back after a crash, is chosen up to there. A candidate wins with promises of a quorum of the
-    latest configuration that it has *or is told of*, each under the incarnation that this names.
-11. *Flexible quorums* (Howard, Malkhi, Spiegelman, OPODIS 2016): phase 1 and phase 2 ask for a
-    quorum separately, and `flexible` makes a protocol with sizes of one's own.  They are those of
-    one set of voters, so changes of members are refused.
-12. *Everybody is heard, members are counted*, under the incarnation that the configuration names; a
-    server outside of its latest configuration stands while that may not be chosen; a removed leader
-    hands over; a transfer says `TimeoutNow` to a voter that acknowledged all that was proposed;
-    election timeouts follow round trips; heartbeats are due at multiples of the interval; snapshots
-    travel beside the protocol; messages are checked before they count.  All this is as in
-    `quorate.consensus.raft`.
-13. *Ballots are integers*, with the node in the low nine decimal digits: 4000000002 is node 2's ballot
-    of round 4.
+## Reading order
+
+1. `ballots` encodes a ballot as an integer.
+2. `messages` defines and validates the messages.
+3. `hard_state` encodes the promise and the ballots under which values were accepted.
+4. `slots` is the in-memory log, which may have gaps.
+5. `state` is the acceptor and learner. `PaxosState.send` decides which messages must wait for the disk.
+6. `follower`, `candidate` and `leader` implement the roles, and `progress` tracks the slots of one peer.
+7. `replica` dispatches messages and performs all role transitions. A role never replaces itself.
+
+These classes extend those in `quorate.consensus.common`. See `base_leader` for heartbeats, reads, flow control,
+membership changes and leadership transfer, `pre_vote` for elections and `base_replica` for event dispatch.
+
+## Value identity and proposal order
+
+An entry's term is the ballot under which its value was *first* proposed. The index and term together identify the
+value. A leader that finds the entry in phase 1 proposes it again unchanged, so all replicas deliver identical entries.
+The ballot under which an entry was *accepted* is a separate number. It usually equals the term, and `hard_state` stores
+it when it does not.
+
+Slots are decided independently, so a leader's second proposal can be chosen while its first is lost, even though the
+second was made on the assumption that it follows the first (Junqueira, Reed and Serafini, "Zab", DSN 2011, section 2).
+Each entry therefore depends on its *predecessor* from the same leader. A leader proposes in consecutive slots, starting
+with its no-op entry, so the predecessor of slot p is the value that the same ballot proposed in slot p - 1, and no
+extra field is needed.
+
+An entry is *void* if its predecessor was not chosen or is itself void. Every replica derives this from the chosen
+values alone, and delivers an empty entry with term 0 instead. A leader never reports a void entry to a client as
+successful, because it applies entries in order and has already seen the outcome of the predecessor.
+
+## Durability
+
+A message is sent only after the state that it reveals is durable. Every message reveals the sender's promise, which for
+a candidate is its own ballot and must never be reused. `Accepted` also acknowledges entries. `PaxosState.send` compares
+this with the writes that `Persisted` events have reported, and if necessary holds the message until the current step's
+ticket is persisted.
+
+`Accept` makes no claim about the leader's disk, so the leader sends proposals in parallel with its own write. It counts
+itself toward the quorum only when that write is durable.
+
+The hard state is written before the entries of the same step, and it identifies entries by both index and term. Any
+prefix of a step's records that survives a crash is therefore a valid state. The hard state also holds a periodic
+checkpoint of the chosen index, so that a restarted server need not learn all chosen values again. Entries are delivered
+for applying when they are both chosen and durable on this server.
+
+## Deviations from the papers
+
+1. *Each server is a proposer, an acceptor and a learner*, and messages cover many slots. `Accepted` goes only to the
+   leader, which counts the responses. The leader announces the commit index in its next `Accept`, or in `Chosen` if it
+   has nothing else to send. A follower commits only as far as it has accepted every slot under that leader's ballot,
+   because only there are its values known to be the leader's.
+2. *A lagging server catches up through phase 2.* The leader proposes the missed values again under its own ballot, even
+   if they were chosen long ago, which is safe by the argument above. There is thus one way for a server to receive
+   values and one way to learn that they are chosen. Compacted slots are sent as a snapshot.
+3. *A candidate that is too far behind is rejected* by acceptors that have compacted slots which they would have to
+   report. Every quorum has a most up-to-date member, and no member of that quorum rejects it for this reason.
+4. *A promise can span several messages*, because only memory limits the number of values that it reports. An acceptor
+   need not remember the ballots of slots that it knows to be chosen, since those values take precedence over all
+   others.
+5. *Pre-vote and check-quorum are always on*, for the reasons given in `quorate.consensus.raft`. A candidate first asks
+   whether the acceptors would promise its ballot. A leader steps down after an election timeout without contact with a
+   quorum. A server ignores candidates while it is the leader or has had contact with one within that time. (Paxos Made
+   Live uses master leases instead, which depend on clocks.) If a server's ballot gets ahead anyway, its `Rejected`
+   response forces a new election, which lets it rejoin.
+6. *A closed connection speeds up failover*, as in Raft. The leader's followers campaign within a quarter of the
+   election timeout.
+7. *Followers report lost messages.* Each `Accept` states the last slot that was sent, and a follower that lacks any
+   slot up to there responds with `Missing`. Slots after a gap are kept, and are not sent again once they are
+   acknowledged. A heartbeat is an `Accept` without entries. A follower responds to it immediately with its durable
+   index, so a slow disk delays acknowledgements but does not make the follower appear dead.
+8. *Linearizable reads use heartbeat rounds.* A phase 2 quorum must acknowledge the round. It intersects every phase 1
+   quorum, so no other leader had been elected when the round began. The read index is the commit index at that time. A
+   follower forwards reads to the leader and matches responses by a nonce that is chosen at startup.
+9. *A new leader proposes a no-op entry* after the values that it recovered and the no-ops that fill the gaps between
+   them. It is ready once that entry has been delivered.
+10. *Membership changes use joint consensus, after draining the pipeline.* In the papers, a configuration takes effect a
+    fixed number of slots later. Here it applies from its own slot and as soon as it is accepted, as in Raft. The shared
+    steps (learners, joint configuration, final configuration) and their safety argument then carry over: any two
+    configurations that can be in effect together have intersecting quorums. This requires that a server use a
+    configuration only if it has all values chosen before it. A leader therefore proposes a configuration only when all
+    earlier slots are chosen, and defers other proposals until then. An acceptor accepts it only if all earlier slots
+    are chosen or were accepted under the same ballot. It follows that a configuration is never void, and that a
+    recovered log is chosen up to the slot before its latest configuration. A candidate needs promises from a quorum of
+    the latest configuration that it has *or learns of in phase 1*, each under the incarnation listed there.
+11. *Flexible quorums are supported* (Howard, Malkhi and Spiegelman, OPODIS 2016). The two phases check their quorums
+    separately, and `flexible` creates a protocol with custom sizes. The sizes apply to one fixed set of voters, so that
+    protocol rejects membership changes.
+12. *Everything else works as in `quorate.consensus.raft`.* Messages from non-members are processed, but only members
+    count toward quorums, under their listed incarnation. A removed server can campaign while its removal may not be
+    chosen, and a removed leader transfers its leadership. A transfer sends `TimeoutNow` to a voter that has
+    acknowledged all proposals. The election timeout adapts to the round-trip time, heartbeats are aligned to multiples
+    of the interval, snapshots are transferred outside the protocol, and messages are validated before use.
+13. *Ballots are integers* whose low nine decimal digits hold the node ID. For example, 4000000002 is node 2's ballot in
+    round 4.
 """
 
 from __future__ import annotations
@@ -123,12 +136,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.quorums import Flexible, Nobody, PhasedQuorum
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.quorums import EmptyQuorum, FlexibleQuorum, PhasedQuorum
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, Replica, ReplicaConfig
-from quorate.consensus.common.state import QuorumOf
-from quorate.consensus.paxos.ballots import describe
-from quorate.consensus.paxos.hard_state import generation_of, state_at
+from quorate.consensus.common.state import QuorumFactory
+from quorate.consensus.paxos.ballots import describe_ballot
+from quorate.consensus.paxos.hard_state import hard_state_for_term, term_of
 from quorate.consensus.paxos.messages import AnyMessage
 from quorate.consensus.paxos.replica import PaxosReplica
 from quorate.runtime.random_source import RandomSource
@@ -137,31 +150,41 @@ PROTOCOL = ConsensusProtocol(
     name="paxos",
     message_type=AnyMessage,
     build=PaxosReplica,
-    generation_of=generation_of,
-    describe_generation=describe,
-    leaves_holes=True,
-    state_at=state_at,
+    term_of=term_of,
+    describe_term=describe_ballot,
+    allows_gaps=True,
+    hard_state_for_term=hard_state_for_term,
 )
 
 
-def quorums_of_size(phase_1_size: int, phase_2_size: int) -> QuorumOf:
-    """Of any such number of voters, instead of majorities."""
+def quorums_of_size(phase_1_size: int, phase_2_size: int) -> QuorumFactory:
+    """Return a function that maps a configuration to a quorum rule with these sizes instead of majorities."""
 
     def quorum_of(configuration: Configuration) -> PhasedQuorum:
         voters = tuple(configuration.voters)
-        return Flexible(voters, phase_1_size, phase_2_size) if voters else Nobody()
+        return FlexibleQuorum(voters, phase_1_size, phase_2_size) if voters else EmptyQuorum()
 
     return quorum_of
 
 
 def flexible(phase_1_size: int, phase_2_size: int) -> ConsensusProtocol:
-    """Multi-Paxos with quorums of these sizes: small ones of phase 2 for fast writes, then large ones of phase 1.
+    """Return a Multi-Paxos protocol with custom quorum sizes (Flexible Paxos).
 
-    Building a replica raises ValueError (`quorums.Flexible`) where quorums of the two phases need not meet.
+    A small phase 2 quorum makes writes faster, but requires a larger phase 1 quorum for elections. Building a replica
+    raises `ValueError` unless the two sizes add up to more than the number of voters.
+
+    Args:
+        phase_1_size: The number of voters that must promise a ballot to elect a leader.
+        phase_2_size: The number of voters that must accept a value to choose it.
+
+    Example:
+        ```python
+        protocol = flexible(phase_1_size=4, phase_2_size=2)  # For five voters.
+        ```
     """
     quorum_of = quorums_of_size(phase_1_size, phase_2_size)
 
-    def build(config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> Replica:
+    def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
         return PaxosReplica(config, recovered, random, now_ms, quorum_of)
 
     return replace(PROTOCOL, build=build)

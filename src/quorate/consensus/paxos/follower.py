@@ -1,87 +1,87 @@
-"""A follower: accepts what a leader proposes, and stands for election when it hears from none.
+"""The Multi-Paxos follower role, which accepts the leader's proposals and campaigns if the leader goes silent.
 
-Learners, and servers that are no members, are followers that do not stand (but see `Core.may_stand`).  Asked to promise
-they do: a server that does not know yet that it was promoted may be needed to elect
-whoever knows, and the promises of others are counted by nobody.
+Learners and non-members are followers that do not campaign (see `ReplicaState.can_campaign` for an exception). They
+still promise when asked, because a server that has not yet learned of its promotion may be needed to elect a server
+that has. Candidates do not count the promises of servers that are not voters.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.replica import NodeId, SnapshotArrived
-from quorate.consensus.common.pre_vote import WaitingFollower
+from quorate.consensus.api.replica import NodeId, SnapshotReceived
+from quorate.consensus.common.pre_vote import PreVoteFollower
 from quorate.consensus.paxos.messages import (
     Accept,
     Accepted,
     AcceptedValue,
-    BarrierRequest,
     Chosen,
     Missing,
     Prepare,
     Promise,
+    ReadIndexRequest,
 )
-from quorate.consensus.paxos.state import Core
+from quorate.consensus.paxos.state import PaxosState
 
 
-class Follower(WaitingFollower[Core]):
-    """Follows `leader` under the promised ballot, or waits to hear of one where it is None."""
+class Follower(PreVoteFollower[PaxosState]):
+    """A Multi-Paxos follower, which accepts the values that the owner of the promised ballot proposes."""
 
-    # --- entries -------------------------------------------------------------------------
+    # --- Phase 2 -------------------------------------------------------------------------
 
     def receive_accept(self, message: Accept) -> None:
-        """Phase 2b for each slot; the caller has seen to the ballot and the leader."""
-        core, entries = self.core, message.entries
-        if core.timing.told(message.round_trip_ms):
-            self.redraw_election_timeout()
-        taken = 0
+        """Run phase 2b for each slot in the message. The caller has already checked the ballot and the sender."""
+        state, entries = self.state, message.entries
+        if state.timing.adopt_leader_estimate(message.round_trip_ms):
+            self.randomize_election_timeout()
+        accepted_count = 0
         for entry in entries:
-            if not core.accept(entry):
+            if not state.accept(entry):
                 break
-            taken += 1
-        core.commit(message.commit_position)
+            accepted_count += 1
+        state.commit(message.commit_index)
         assert self.leader is not None
-        if taken:
-            last_position = entries[taken - 1].position
-            # Said from the first slot on where nothing is missing before: it makes up for lost answers.
-            first_position = 1 if last_position <= core.agreed_position else entries[0].position
-            core.send(self.leader, Accepted(core.promised, message.round, first_position, last_position))
-        if core.agreed_position < message.sent_position:
-            core.send(self.leader, Missing(core.promised, message.round, core.agreed_position + 1))
+        if accepted_count:
+            last_index = entries[accepted_count - 1].index
+            # If there is no gap, acknowledge the whole log from slot 1, which makes up for any lost responses.
+            first_index = 1 if last_index <= state.contiguous_index else entries[0].index
+            state.send(self.leader, Accepted(state.promised, message.round, first_index, last_index))
+        if state.contiguous_index < message.sent_index:
+            state.send(self.leader, Missing(state.promised, message.round, state.contiguous_index + 1))
         elif not entries:
-            # Nothing to wait for: a heartbeat is answered at once, with what is durable
-            # by now, so that a slow disk does not make its leader give up.
-            last_position = min(core.agreed_position, core.accepted_position())
-            core.send(self.leader, Accepted(core.promised, message.round, 1, last_position))
+            # Nothing was written, so respond immediately with the durable index. If heartbeat responses waited for a
+            # slow disk, the leader might step down.
+            last_index = min(state.contiguous_index, state.accepted_index())
+            state.send(self.leader, Accepted(state.promised, message.round, 1, last_index))
 
     def receive_chosen(self, message: Chosen) -> None:
-        self.core.commit(message.commit_position)
+        self.state.commit(message.commit_index)
 
-    def take_snapshot(self, event: SnapshotArrived, configuration: Configuration) -> None:
-        core = self.core
-        if event.position > core.commit_position:
-            core.install(event.position, event.position_generation, configuration)
+    def install_snapshot(self, event: SnapshotReceived, configuration: Configuration) -> None:
+        state = self.state
+        if event.index > state.commit_index:
+            state.install_snapshot(event.index, event.index_term, configuration)
         assert self.leader is not None
-        core.send(self.leader, Accepted(core.promised, 0, 1, core.commit_position))
+        state.send(self.leader, Accepted(state.promised, 0, 1, state.commit_index))
 
-    def _request_barrier(self, leader: NodeId, barrier_id: int) -> None:
-        self.core.send(leader, BarrierRequest(self.core.promised, self.asker, barrier_id))
+    def _send_read_index_request(self, leader: NodeId, read_id: int) -> None:
+        self.state.send(leader, ReadIndexRequest(self.state.promised, self.read_nonce, read_id))
 
 
-def answer_prepare(core: Core, sender: NodeId, message: Prepare) -> None:
-    """Phase 1b: tell the candidate all that was accepted here, in parts of `max_message_bytes`."""
-    assert message.ballot == core.promised and message.first_position > core.log.base_position
-    first_position, end_position = message.first_position, core.log.last_position
-    part: list[AcceptedValue] = []
+def send_promise(state: PaxosState, sender: NodeId, message: Prepare) -> None:
+    """Run phase 1b: report the accepted values to the candidate, in `Promise` messages of up to `max_message_bytes`."""
+    assert message.ballot == state.promised and message.first_index > state.log.base_index
+    first_index, end_index = message.first_index, state.log.last_index
+    chunk: list[AcceptedValue] = []
     size = 0
-    for entry in core.log.between(first_position, end_position):
-        if part and size + len(entry.payload) > core.config.max_message_bytes:
-            last_position = entry.position - 1
-            core.send(
+    for entry in state.log.between(first_index, end_index):
+        if chunk and size + len(entry.payload) > state.config.max_message_bytes:
+            last_index = entry.index - 1
+            state.send(
                 sender,
-                Promise(core.promised, core.commit_position, first_position, last_position, False, tuple(part)),
+                Promise(state.promised, state.commit_index, first_index, last_index, False, tuple(chunk)),
             )
-            first_position, part, size = entry.position, [], 0
-        part.append(AcceptedValue(entry, core.accepted_ballot(entry)))
+            first_index, chunk, size = entry.index, [], 0
+        chunk.append(AcceptedValue(entry, state.accepted_ballot(entry)))
         size += len(entry.payload)
-    last_position = max(end_position, first_position - 1)
-    core.send(sender, Promise(core.promised, core.commit_position, first_position, last_position, True, tuple(part)))
+    last_index = max(end_index, first_index - 1)
+    state.send(sender, Promise(state.promised, state.commit_index, first_index, last_index, True, tuple(chunk)))

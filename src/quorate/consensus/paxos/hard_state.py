@@ -1,10 +1,9 @@
-"""What an acceptor must never forget besides its entries: its promise, and under which ballots it accepted.
+"""Encodes and decodes a Paxos acceptor's hard state: its promise and the ballots under which it accepted values.
 
-An entry's generation is the ballot under which its value was *first* proposed, which is
-the same on every replica.  Mostly it was accepted under that ballot, too, and the entry
-alone says so.  Where a later leader proposed the value again, the ballot is kept here, by
-position *and* generation.  The state is written before the entry, so a crash between the
-two leaves the former entry with its former ballot.
+An entry's term is the ballot under which its value was *first* proposed, which is the same on every replica. Usually
+the value was also accepted under that ballot, and nothing more needs to be stored. If a later leader proposed the value
+again, the hard state stores the new ballot, keyed by the entry's index *and* term. The hard state is written before the
+entry, so a crash between the two writes leaves the slot's previous entry with its previous ballot.
 """
 
 from __future__ import annotations
@@ -14,67 +13,81 @@ from collections.abc import Mapping
 
 import msgspec
 
-from quorate.consensus.api.records import InvalidState, check_state_format
+from quorate.consensus.api.records import InvalidStateError, check_state_format
 
-_HEAD = struct.Struct(">BQQI")
-"""Format version, promised ballot, chosen position, number of runs."""
+_HEADER = struct.Struct(">BQQI")
+"""The format version, the promised ballot, the chosen index and the number of runs."""
 _RUN = struct.Struct(">QQQQ")
-"""First and last position, generation, ballot."""
+"""A run of consecutive entries: the first index, the last index, their term and the ballot under which they were
+accepted.
+"""
 _VERSION = 1
 
 
-class InvalidHardState(InvalidState):
-    """A recovered record does not hold an acceptor's state."""
+class InvalidHardStateError(InvalidStateError):
+    """Raised when a recovered record is not a valid Paxos hard state."""
 
 
 class HardState(msgspec.Struct, frozen=True):
+    """The state that a Paxos acceptor persists in addition to its log entries."""
+
     promised: int = 0
-    """No proposal under a lower ballot is accepted any more."""
-    chosen_position: int = 0
-    """The entries through here are durable, and are the chosen ones.  It lags: it spares work after a restart."""
+    """The acceptor rejects all proposals under lower ballots."""
+    chosen_index: int = 0
+    """The entries up to this index are durable and chosen. This checkpoint lags behind and only saves work after a
+    restart.
+    """
     reaccepted: dict[tuple[int, int], int] = {}
-    """(position, generation) to the ballot under which the entry was accepted, where that is not the generation."""
+    """Maps (index, term) to the ballot under which the entry was accepted, if that differs from its term."""
 
 
-def encode_hard_state(promised: int, chosen_position: int, reaccepted: Mapping[tuple[int, int], int]) -> bytes:
-    """Leaders propose again what stands side by side, so runs of positions are few."""
+def encode_hard_state(promised: int, chosen_index: int, reaccepted: Mapping[tuple[int, int], int]) -> bytes:
+    """Encode a hard state. Leaders propose consecutive slots again, so `reaccepted` compresses to a few runs."""
     runs: list[list[int]] = []
-    for (position, generation), ballot in sorted(reaccepted.items(), key=_by_generation):
-        if runs and runs[-1][1:] == [position - 1, generation, ballot]:
-            runs[-1][1] = position
+    for (index, term), ballot in sorted(reaccepted.items(), key=_by_term):
+        if runs and runs[-1][1:] == [index - 1, term, ballot]:
+            runs[-1][1] = index
         else:
-            runs.append([position, position, generation, ballot])
-    head = _HEAD.pack(_VERSION, promised, chosen_position, len(runs))
-    return head + b"".join([_RUN.pack(*run) for run in runs])
+            runs.append([index, index, term, ballot])
+    header = _HEADER.pack(_VERSION, promised, chosen_index, len(runs))
+    return header + b"".join([_RUN.pack(*run) for run in runs])
 
 
-def _by_generation(item: tuple[tuple[int, int], int]) -> tuple[int, int]:
-    (position, generation), _ = item
-    return generation, position
+def _by_term(item: tuple[tuple[int, int], int]) -> tuple[int, int]:
+    (index, term), _ = item
+    return term, index
 
 
 def decode_hard_state(data: bytes | None) -> HardState:
-    """Of a server that never saved any: nothing promised.  Raises InvalidHardState."""
+    """Decode a hard state. `None` gives the state of an acceptor that has promised nothing.
+
+    Raises:
+        InvalidHardStateError: The data has the wrong length.
+    """
     if data is None:
         return HardState()
     check_state_format("Paxos", data, _VERSION)
-    if len(data) < _HEAD.size:
-        raise InvalidHardState(f"Paxos hard state has {len(data)} bytes, expected at least {_HEAD.size}")
-    _, promised, chosen_position, count = _HEAD.unpack_from(data)
-    if len(data) != _HEAD.size + count * _RUN.size:
-        raise InvalidHardState(f"Paxos hard state of {count} runs has {len(data)} bytes")
+    if len(data) < _HEADER.size:
+        raise InvalidHardStateError(f"Paxos hard state has {len(data)} bytes, expected at least {_HEADER.size}")
+    _, promised, chosen_index, count = _HEADER.unpack_from(data)
+    if len(data) != _HEADER.size + count * _RUN.size:
+        raise InvalidHardStateError(
+            f"Paxos hard state has {len(data)} bytes, which is the wrong length for {count} runs"
+        )
     reaccepted: dict[tuple[int, int], int] = {}
-    for first, last, generation, ballot in _RUN.iter_unpack(data[_HEAD.size :]):
-        for position in range(first, last + 1):
-            reaccepted[position, generation] = ballot
-    return HardState(promised, chosen_position, reaccepted)
+    for first, last, term, ballot in _RUN.iter_unpack(data[_HEADER.size :]):
+        for index in range(first, last + 1):
+            reaccepted[index, term] = ballot
+    return HardState(promised, chosen_index, reaccepted)
 
 
-def generation_of(state: bytes | None) -> int:
-    """The promised ballot.  Raises InvalidHardState."""
+def term_of(state: bytes | None) -> int:
+    """Return the promised ballot in an encoded hard state. Raise `InvalidHardStateError` if the state is invalid."""
     return decode_hard_state(state).promised
 
 
-def state_at(generation: int) -> bytes:
-    """Of a server that accepted nothing again."""
-    return encode_hard_state(generation, 0, {})
+def hard_state_for_term(term: int) -> bytes:
+    """Return the encoded hard state of an acceptor that has promised the ballot `term` and has no reaccepted
+    entries.
+    """
+    return encode_hard_state(term, 0, {})

@@ -1,194 +1,218 @@
-"""A leader: the proposer of every slot from its opening on, and the learner that counts who accepted."""
+"""The Multi-Paxos leader role, which proposes values in phase 2 and determines which slots are chosen."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.quorums import Flexible
+from quorate.consensus.api.quorums import FlexibleQuorum
 from quorate.consensus.api.records import Entry
-from quorate.consensus.api.replica import NodeId, Refusal
-from quorate.consensus.common.base_leader import StableLeader
-from quorate.consensus.common.progress import Flow
-from quorate.consensus.paxos.candidate import Heard
-from quorate.consensus.paxos.messages import Accept, BarrierAnswer, Chosen, Missing, TimeoutNow
+from quorate.consensus.api.replica import NodeId, Rejection
+from quorate.consensus.common.base_leader import BaseLeader
+from quorate.consensus.common.progress import ProgressState
+from quorate.consensus.paxos.candidate import PromiseProgress
+from quorate.consensus.paxos.messages import Accept, Chosen, Missing, ReadIndexResponse, TimeoutNow
 from quorate.consensus.paxos.progress import SlotProgress
-from quorate.consensus.paxos.state import Core
+from quorate.consensus.paxos.state import PaxosState
 
 
-class Leader(StableLeader[Core, SlotProgress]):
-    """Leads under the promised ballot from the moment that it is built.
+class Leader(BaseLeader[PaxosState, SlotProgress]):
+    """A Multi-Paxos leader for one ballot, which proposes values and counts the acceptors of each slot.
 
-    What phase 1 found is proposed again at once, and behind it the opening entry.
+    On creation, it proposes the values that phase 1 recovered, followed by a no-op entry.
     """
 
-    def __init__(self, core: Core, found: Sequence[Entry], commit_position: int, heard: dict[NodeId, Heard]) -> None:
-        """`found`: a value for every open slot; `heard`: what each acceptor that promised is known to hold."""
-        assert core.promise_is_durable()
-        for entry in found:
-            accepted = core.accept(entry)
+    def __init__(
+        self,
+        state: PaxosState,
+        recovered_entries: Sequence[Entry],
+        commit_index: int,
+        promises: dict[NodeId, PromiseProgress],
+    ) -> None:
+        """Start phase 2 with the results of phase 1.
+
+        Args:
+            state: The state that all roles share.
+            recovered_entries: The value to propose in each slot that this server did not know to be chosen.
+            commit_index: The highest index that this server or a promising acceptor knows to be chosen.
+            promises: The promise of each acceptor, which determines where replication to it starts.
+        """
+        assert state.promise_is_durable()
+        for entry in recovered_entries:
+            accepted = state.accept(entry)
             assert accepted, entry
-        core.commit(commit_position)
-        super().__init__(core)
-        if not core.is_voter:
-            self._change_position = self.opening_position
-        self._draining_for: Configuration | None = None
-        """What is to be proposed once all before it is chosen."""
-        self._held: list[bytes] = []
-        """Proposals that wait until then."""
-        for peer in core.peers:
-            known = heard.get(peer)
-            next_position = self.opening_position if known is None else known.commit_position + 1
-            self._progress_by_id[peer] = self._new_progress(peer, min(next_position, self.opening_position))
-        # The first of this leadership: what follows it names it, directly or not, as its predecessor.
+        state.commit(commit_index)
+        super().__init__(state)
+        if not state.is_voter:
+            self._pending_config_index = self.noop_index
+        self._deferred_config: Configuration | None = None
+        """A configuration that will be proposed once all earlier slots are chosen."""
+        self._deferred_payloads: list[bytes] = []
+        """The proposals that are waiting behind the deferred configuration."""
+        for peer in state.peers:
+            promise = promises.get(peer)
+            next_index = self.noop_index if promise is None else promise.commit_index + 1
+            self._progress_by_id[peer] = self._new_progress(peer, min(next_index, self.noop_index))
+        # The no-op entry is the direct or indirect predecessor of all later proposals under this ballot.
         self._append(b"")
         self._begin_round()
         for progress in self._progress_by_id.values():
             self._send_next(progress)
 
-    def _new_progress(self, peer: NodeId, next_position: int) -> SlotProgress:
-        return SlotProgress(peer, next_position, self.core.config.max_bytes_in_flight)
+    def _new_progress(self, peer: NodeId, next_index: int) -> SlotProgress:
+        return SlotProgress(peer, next_index, self.state.config.max_in_flight_bytes)
 
-    # --- entries and heartbeats out ------------------------------------------------------
+    # --- Sending entries and heartbeats --------------------------------------------------
 
     def _append(self, payload: bytes) -> None:
-        """In the next slot; but not while a configuration waits for those before it."""
-        if self._draining_for is not None:
-            self._held.append(payload)
+        """Accept a new value in the next slot, or defer it while a configuration is waiting to be proposed."""
+        if self._deferred_config is not None:
+            self._deferred_payloads.append(payload)
             return
-        core = self.core
-        entry = Entry(core.log.last_position + 1, core.promised, payload)
-        accepted = core.accept(entry)
+        state = self.state
+        entry = Entry(state.log.last_index + 1, state.promised, payload)
+        accepted = state.accept(entry)
         assert accepted, entry
 
     def _send_next(self, progress: SlotProgress) -> None:
-        """Send the entries from `next_position` on, or none; where they are gone, ask for a snapshot."""
-        core = self.core
-        if progress.next_position <= core.log.base_position:
-            self._ask_snapshot(progress)
+        """Send one `Accept` with the next slots that the peer lacks, or request a snapshot if they have been
+        compacted.
+        """
+        state = self.state
+        if progress.next_index <= state.log.base_index:
+            self._request_snapshot(progress)
             return
-        max_bytes = min(core.config.max_message_bytes, progress.window_bytes)
-        first, last = progress.next_run(core.log.last_position)
-        entries, size = core.log.read(first, last, max_bytes)
+        max_bytes = min(state.config.max_message_bytes, progress.window_bytes)
+        first, last = progress.next_run(state.log.last_index)
+        entries, size = state.log.read(first, last, max_bytes)
         if entries:
-            last = entries[-1].position
-            progress.sent(first, last, size)
-            if last > progress.sent_position:
-                progress.sent_position = last
-        elif first > progress.next_position and progress.flow is Flow.REPLICATE:
-            progress.next_position = first  # it holds all the rest
+            last = entries[-1].index
+            progress.on_send(first, last, size)
+            if last > progress.sent_index:
+                progress.sent_index = last
+        elif first > progress.next_index and progress.state is ProgressState.REPLICATE:
+            progress.next_index = first  # The peer already has all remaining slots.
             return
         self._send(progress, entries)
 
     def _send(self, progress: SlotProgress, entries: tuple[Entry, ...]) -> None:
-        core = self.core
-        progress.commit_told = min(core.commit_position, progress.match_position)
-        core.send(
+        state = self.state
+        progress.sent_commit_index = min(state.commit_index, progress.match_index)
+        state.send(
             progress.peer,
             Accept(
-                core.promised,
-                0 if progress.flow is Flow.SNAPSHOT else progress.sent_position,
-                core.commit_position,
+                state.promised,
+                0 if progress.state is ProgressState.SNAPSHOT else progress.sent_index,
+                state.commit_index,
                 self.rounds.current,
                 entries,
-                core.timing.round_trip_ms,
+                state.timing.round_trip_ms,
             ),
         )
 
     def _send_heartbeats(self) -> None:
-        """Without entries: they also find out whether anything that was sent got lost on the way.
+        """Send every peer an empty `Accept`, which also detects whether earlier messages were lost.
 
-        To a peer that is probed or gets a snapshot too: it must go on hearing its leader, and be heard.
+        Peers that are being probed or are receiving a snapshot are included, because they must stay in contact with
+        their leader.
         """
         for progress in self._progress_by_id.values():
             self._send(progress, ())
 
-    def _tell_commit(self, progress: SlotProgress) -> None:
-        """Let the peer commit without waiting for the next entry or heartbeat: clients wait for it there."""
-        reach = min(self.core.commit_position, progress.match_position)
-        if reach > progress.commit_told:
-            progress.commit_told = reach
-            self.core.send(progress.peer, Chosen(self.core.promised, reach))
+    def _send_commit(self, progress: SlotProgress) -> None:
+        """Send `Chosen`, so that the peer's clients need not wait for the next entry or heartbeat."""
+        commit_index = min(self.state.commit_index, progress.match_index)
+        if commit_index > progress.sent_commit_index:
+            progress.sent_commit_index = commit_index
+            self.state.send(progress.peer, Chosen(self.state.promised, commit_index))
 
-    def _answer_barrier(self, node: NodeId, asker: int, barrier_id: int, position: int) -> None:
-        self.core.send(node, BarrierAnswer(self.core.promised, asker, barrier_id, position))
+    def _send_read_index_response(self, node: NodeId, read_nonce: int, read_id: int, index: int) -> None:
+        self.state.send(node, ReadIndexResponse(self.state.promised, read_nonce, read_id, index))
 
-    def _tell_to_stand(self, target: NodeId) -> None:
-        self.core.send(target, TimeoutNow(self.core.promised))
+    def _send_transfer_request(self, target: NodeId) -> None:
+        self.state.send(target, TimeoutNow(self.state.promised))
 
-    # --- answers in ----------------------------------------------------------------------
+    # --- Handling responses --------------------------------------------------------------
 
     def receive_missing(self, sender: NodeId, message: Missing) -> None:
-        """Send again from where the peer says that something is missing."""
-        core = self.core
+        """Resume sending from the first slot that the peer reports as missing."""
+        state = self.state
         progress = self._progress_by_id.get(sender)
-        if progress is None or message.round > self.rounds.current or message.first_position > core.log.last_position:
+        if progress is None or message.round > self.rounds.current or message.first_index > state.log.last_index:
             return
-        self._hear(sender, message.round)
-        first_position = message.first_position
-        if progress.flow is Flow.SNAPSHOT or message.round < progress.match_round:
+        self._record_response(sender, message.round)
+        first_index = message.first_index
+        if progress.state is ProgressState.SNAPSHOT or message.round < progress.match_round:
             return
-        if progress.flow is Flow.PROBE and first_position >= progress.next_position and not progress.probe_due:
-            return  # an answer to an earlier probe, or this one got lost: no faster than heartbeats
-        # It may have acknowledged this: what was chosen before this leadership it forgets to know as
-        # chosen when it restarts.  It is not counted until it has accepted it from this leader.
-        progress.missing(first_position)
-        self._match_positions[sender] = progress.match_position
+        if progress.state is ProgressState.PROBE and first_index >= progress.next_index and not progress.probe_due:
+            # This responds to an earlier probe, or the current probe was lost. Probe at most once per heartbeat.
+            return
+        # The peer may have acknowledged this slot before, because a restart can make it forget that a slot from an
+        # earlier ballot is chosen. It does not count for the slot until it has accepted it from this leader.
+        progress.on_missing(first_index)
+        self._match_indexes[sender] = progress.match_index
         self._send_next(progress)
 
     def _advance_commit(self) -> None:
-        """A slot is chosen when a phase 2 quorum has accepted it under this ballot; all before it must be, too.
+        """Commit the longest prefix of slots that a phase 2 quorum has accepted under this ballot.
 
-        Every slot after the commit position was proposed under this ballot, so there is no
-        entry here that must not be counted (as those of earlier terms in Raft).
+        Every slot after the commit index was proposed under this ballot. Unlike Raft, Paxos therefore needs no special
+        rule for entries from earlier terms.
         """
-        core = self.core
-        former_position = core.commit_position
-        chosen_position = core.quorum.phase_2.highest_quorum_value(self._match_positions)
+        state = self.state
+        previous_commit = state.commit_index
+        chosen_index = state.quorum.phase_2.highest_quorum_value(self._match_indexes)
         for progress in self._progress_by_id.values():
-            if progress.ahead:
-                chosen_position = self._chosen_position(max(chosen_position, former_position))
+            if progress.out_of_order:
+                chosen_index = self._scan_chosen_slots(max(chosen_index, previous_commit))
                 break
-        if chosen_position <= former_position:
+        if chosen_index <= previous_commit:
             return
-        self._commit(chosen_position)
-        if self._draining_for is not None:
-            self._append_drained()
+        self._commit(chosen_index)
+        if self._deferred_config is not None:
+            self._maybe_append_deferred()
 
-    def _chosen_position(self, position: int) -> int:
-        """From `position` on, slot by slot: where slots are accepted out of order, each has acceptors of its own."""
-        core = self.core
-        own_position = core.accepted_position()
+    def _scan_chosen_slots(self, index: int) -> int:
+        """Return the end of the run of chosen slots that follows `index`.
+
+        When slots are accepted out of order, each slot can have a different set of acceptors and must be checked
+        separately.
+        """
+        state = self.state
+        local_index = state.accepted_index()
         while True:
-            holders = [progress.peer for progress in self._progress_by_id.values() if progress.holds(position + 1)]
-            if position < own_position:
-                holders.append(core.node_id)
-            if not core.quorum.phase_2.is_quorum(holders):
-                return position
-            position += 1
+            acceptors = [progress.peer for progress in self._progress_by_id.values() if progress.has_entry(index + 1)]
+            if index < local_index:
+                acceptors.append(state.node_id)
+            if not state.quorum.phase_2.is_quorum(acceptors):
+                return index
+            index += 1
 
-    # --- members -------------------------------------------------------------------------
+    # --- Membership changes --------------------------------------------------------------
 
-    def change(self, goal: Configuration) -> Refusal | None:
-        """Unsupported under flexible quorums too: their sizes are those of one set of voters."""
-        if self.is_ready() and isinstance(self.core.quorum, Flexible):
-            return Refusal.UNSUPPORTED
-        return super().change(goal)
+    def change_members(self, target: Configuration) -> Rejection | None:
+        """Take one step toward `target`. Flexible quorums do not support this, because their sizes assume fixed
+        voters.
+        """
+        if self.is_ready() and isinstance(self.state.quorum, FlexibleQuorum):
+            return Rejection.UNSUPPORTED
+        return super().change_members(target)
 
     def _is_draining(self) -> bool:
-        return self._draining_for is not None
+        return self._deferred_config is not None
 
-    def _introduce(self, configuration: Configuration) -> None:
-        """Propose nothing more until all that was proposed is chosen; then the configuration; then go on."""
-        self._draining_for = configuration
-        self._append_drained()
+    def _propose_configuration(self, configuration: Configuration) -> None:
+        """Defer the configuration, and all later proposals, until every earlier slot is chosen."""
+        self._deferred_config = configuration
+        self._maybe_append_deferred()
 
-    def _append_drained(self) -> None:
-        configuration, core = self._draining_for, self.core
-        if configuration is None or core.commit_position < core.log.last_position:
+    def _maybe_append_deferred(self) -> None:
+        """Propose the deferred configuration and the proposals behind it, if all earlier slots are chosen."""
+        configuration, state = self._deferred_config, self.state
+        if configuration is None or state.commit_index < state.log.last_index:
             return
-        self._draining_for = None
+        self._deferred_config = None
         self._append_configuration(configuration)
-        held, self._held = self._held, []
-        for payload in held:
+        deferred, self._deferred_payloads = self._deferred_payloads, []
+        for payload in deferred:
             self._propose(payload)

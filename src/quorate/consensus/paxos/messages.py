@@ -1,8 +1,8 @@
-"""What Multi-Paxos servers say to one another: the papers' messages, each for many slots at once.
+"""The messages that Multi-Paxos servers exchange, and their validation.
 
-Every message carries a ballot: what a leader or candidate says that of its own, and an
-answer that of what it answers, but for `Rejected` and a `PreVoted` that refuses, which carry
-the one that their sender has promised.
+These are the messages of the papers, extended to cover many slots at once. Every message carries a ballot. A leader or
+candidate sends its own ballot, and a response echoes the ballot of the request. The exceptions are `Rejected` and a
+negative `PreVoteResponse`, which carry the ballot that their sender has promised.
 """
 
 from __future__ import annotations
@@ -12,64 +12,71 @@ from typing import TypeAlias
 
 import msgspec
 
-from quorate.consensus.api.membership import PREFIX
+from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message
 from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
-from quorate.consensus.common.validation import MAX_NUMBER, is_sane_configuration
+from quorate.consensus.common.validation import MAX_TERM_OR_INDEX, is_valid_configuration
 
 
 class PaxosMessage(Message, frozen=True, array_like=True, gc=False):
-    """Base of Multi-Paxos' messages."""
+    """Base class of all Multi-Paxos messages."""
 
     ballot: int
 
 
 class AcceptedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What an acceptor accepted last in a slot, and under which ballot (Paxos Made Simple: its highest-numbered)."""
+    """The value that an acceptor last accepted in a slot, and the ballot under which it did so.
+
+    Paxos Made Simple calls this the acceptor's highest-numbered proposal.
+    """
 
     entry: Entry
     ballot: int
 
 
 class PreVote(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.PreVote"):
-    """Would you promise this ballot?  Nobody's state changes by asking.
+    """A candidate's query whether an acceptor would promise `ballot`. It changes no state.
 
-    `commit_position` is what the candidate knows to be chosen: who cannot tell it what follows refuses.
+    `commit_index` is the candidate's commit index. An acceptor rejects the pre-vote if it has compacted slots after
+    that index.
     """
 
-    commit_position: int
+    commit_index: int
 
 
-class PreVoted(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.PreVoted"):
-    """Answer to `PreVote`.  One that grants echoes the ballot."""
+class PreVoteResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.PreVoted"):
+    """An acceptor's response to `PreVote`. A granted pre-vote echoes the requested ballot."""
 
     granted: bool
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class Prepare(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Prepare"):
-    """Phase 1a, once for all slots from `first_position` on.
+    """A candidate's request for a promise that covers all slots from `first_index` on (phase 1a).
 
-    With `transfer` its leader told the candidate to stand, so nobody need protect that leader.
+    If `transfer` is set, the leader asked the candidate to campaign, so acceptors respond even though that leader is
+    alive.
     """
 
-    first_position: int
+    first_index: int
     transfer: bool = False
 
 
 class Promise(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Promise"):
-    """Phase 1b, in parts: everything that the sender accepted in slots `first_position` ... `last_position`.
+    """An acceptor's promise, with the values that it accepted from `first_index` to `last_index` (phase 1b).
 
-    Entries through `commit_position` are chosen.  The part that is `complete` says that there is nothing after it.
-    Whether a promise counts is up to the candidate: it may hear of another configuration than its own.
+    A promise can span several messages, the last of which has `complete` set. Entries up to `commit_index` are chosen.
+
+    This message is not marked with `is_acknowledgement`. The candidate checks the sender's incarnation itself, because
+    phase 1 may reveal a newer configuration.
     """
 
-    commit_position: int
-    first_position: int
-    last_position: int
+    commit_index: int
+    first_index: int
+    last_index: int
     complete: bool
     accepted: tuple[AcceptedValue, ...] = ()
 
@@ -77,31 +84,32 @@ class Promise(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.P
         return [value.entry.payload for value in self.accepted]
 
     def payload_bytes(self) -> int:
-        return 0  # a candidate hears of them, and is only then to accept them itself
+        return 0  # A candidate only reads these values. It stores them later, if it wins.
 
 
 class Rejected(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Rejected"):
-    """The sender promised `ballot`, which is why it does not follow `rejected_ballot`.
+    """An acceptor's rejection of `rejected_ballot`. The `ballot` field holds the ballot that it has promised.
 
-    Where that is the higher one, its owner knows too little to be told what it asked.
+    If `rejected_ballot` is the higher of the two, the candidate asked for slots that the acceptor has already
+    compacted.
     """
 
     rejected_ballot: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class Accept(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Accept"):
-    """Phase 2a for the slots of `entries`, and heartbeat.
+    """A leader's proposal of values for consecutive slots (phase 2a). Without entries, it serves as a heartbeat.
 
-    `sent_position` is the last slot that the leader ever sent to the receiver, this message
-    included: what is missing before it got lost.  `round` is the leader's newest heartbeat
-    round (see `barriers`), `round_trip_ms` what it measured (see `timing`).
+    `sent_index` is the last slot that the leader has sent to the receiver, including this message, so any gap up to it
+    indicates a lost message. `round` is the leader's current heartbeat round (see `common.read_index`), and
+    `round_trip_ms` is its round-trip estimate (see `common.election_timeout`).
     """
 
-    sent_position: int
-    commit_position: int
+    sent_index: int
+    commit_index: int
     round: int
     entries: tuple[Entry, ...] = ()
     round_trip_ms: int = 0
@@ -111,64 +119,67 @@ class Accept(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Ac
 
 
 class Accepted(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Accepted"):
-    """Phase 2b: slots `first_position` ... `last_position` are durable, accepted under this ballot or known chosen."""
+    """An acceptor's acknowledgement of the slots from `first_index` to `last_index` (phase 2b).
+
+    The slots are durable, and each was accepted under this ballot or is known to be chosen.
+    """
 
     round: int
-    first_position: int
-    last_position: int
+    first_index: int
+    last_index: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class Missing(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Missing"):
-    """The sender follows this ballot, and lacks a slot that was sent to it: `first_position` is the first."""
+    """A follower's report that it lacks slots which the leader has sent, starting at `first_index`."""
 
     round: int
-    first_position: int
+    first_index: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class Chosen(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Chosen"):
-    """Everything through `commit_position` is chosen; the leader knows that the receiver accepted it."""
+    """A leader's notification that all slots up to `commit_index` are chosen. The receiver is known to have them."""
 
-    commit_position: int
+    commit_index: int
 
-    def is_news(self) -> bool:
+    def is_commit_notification(self) -> bool:
         return True
 
 
 class TimeoutNow(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.TimeoutNow"):
-    """The leader of this ballot hands over: the receiver, which accepted all that it proposed, is to stand at once."""
+    """A leader's request that an up-to-date voter campaign immediately, in order to transfer leadership to it."""
 
-    def asks_to_lead(self) -> bool:
+    def is_leadership_transfer(self) -> bool:
         return True
 
 
-class BarrierRequest(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.BarrierRequest"):
-    """A read barrier asked of a follower, forwarded to its leader.
+class ReadIndexRequest(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.BarrierRequest"):
+    """A follower's request to the leader for the read index of a linearizable read.
 
-    Barrier ids begin anew when a process does, so `asker` (drawn at random when the
-    replica was built) keeps an old answer from passing a new barrier.
+    Read IDs are reused after a restart. `read_nonce` is chosen at random when the replica is created, so that an old
+    response cannot confirm a new read.
     """
 
-    asker: int
-    barrier_id: int
+    read_nonce: int
+    read_id: int
 
 
-class BarrierAnswer(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.BarrierAnswer"):
-    """Answer to `BarrierRequest`; position -1 says that the barrier failed."""
+class ReadIndexResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.BarrierAnswer"):
+    """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""
 
-    asker: int
-    barrier_id: int
-    position: int
+    read_nonce: int
+    read_id: int
+    index: int
 
 
 AnyMessage: TypeAlias = (
     PreVote
-    | PreVoted
+    | PreVoteResponse
     | Prepare
     | Promise
     | Rejected
@@ -177,66 +188,68 @@ AnyMessage: TypeAlias = (
     | Missing
     | Chosen
     | TimeoutNow
-    | BarrierRequest
-    | BarrierAnswer
+    | ReadIndexRequest
+    | ReadIndexResponse
 )
 
 
-def is_sane(message: PaxosMessage) -> bool:
-    """Whether the numbers in a message could have come from a server that follows the protocol.
+def is_valid(message: PaxosMessage) -> bool:
+    """Return whether a correct server could have sent the values in `message`.
 
-    Bytes off the network can decode into any integers.  What fails here is ignored.
+    Data from the network can decode to arbitrary integers. The replica ignores messages that fail this check.
     """
-    if not 0 <= message.ballot <= MAX_NUMBER:
+    if not 0 <= message.ballot <= MAX_TERM_OR_INDEX:
         return False
     if isinstance(message, Accept):
-        return _is_sane_accept(message)
+        return _is_valid_accept(message)
     if isinstance(message, Accepted):
-        return message.round >= 0 and 1 <= message.first_position <= message.last_position + 1 <= MAX_NUMBER
+        return message.round >= 0 and 1 <= message.first_index <= message.last_index + 1 <= MAX_TERM_OR_INDEX
     if isinstance(message, Chosen):
-        return 0 <= message.commit_position <= MAX_NUMBER
+        return 0 <= message.commit_index <= MAX_TERM_OR_INDEX
     if isinstance(message, Promise):
-        return _is_sane_promise(message)
+        return _is_valid_promise(message)
     if isinstance(message, Missing):
-        return message.round >= 0 and 1 <= message.first_position <= MAX_NUMBER
+        return message.round >= 0 and 1 <= message.first_index <= MAX_TERM_OR_INDEX
     if isinstance(message, Prepare):
-        return 1 <= message.first_position <= MAX_NUMBER
+        return 1 <= message.first_index <= MAX_TERM_OR_INDEX
     if isinstance(message, PreVote):
-        return 0 <= message.commit_position <= MAX_NUMBER
+        return 0 <= message.commit_index <= MAX_TERM_OR_INDEX
     if isinstance(message, Rejected):
-        return 0 <= message.rejected_ballot <= MAX_NUMBER
-    return not isinstance(message, BarrierAnswer) or message.position <= MAX_NUMBER
+        return 0 <= message.rejected_ballot <= MAX_TERM_OR_INDEX
+    return not isinstance(message, ReadIndexResponse) or message.index <= MAX_TERM_OR_INDEX
 
 
-def _is_sane_accept(message: Accept) -> bool:
-    """Entries stand side by side, and none is newer than its leader."""
-    if not (0 <= message.commit_position <= MAX_NUMBER and 0 <= message.sent_position <= MAX_NUMBER):
+def _is_valid_accept(message: Accept) -> bool:
+    """Check that the entries are contiguous and that no entry's term exceeds the leader's ballot."""
+    if not (0 <= message.commit_index <= MAX_TERM_OR_INDEX and 0 <= message.sent_index <= MAX_TERM_OR_INDEX):
         return False
-    if not (0 <= message.round <= MAX_NUMBER and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS):
+    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS):
         return False
-    position = message.entries[0].position - 1 if message.entries else 0
-    if position < 0 or position + len(message.entries) > message.sent_position:
+    index = message.entries[0].index - 1 if message.entries else 0
+    if index < 0 or index + len(message.entries) > message.sent_index:
         return False
     for entry in message.entries:
-        position += 1
-        if entry.position != position or not 1 <= entry.generation <= message.ballot:
+        index += 1
+        if entry.index != index or not 1 <= entry.term <= message.ballot:
             return False
-        if entry.payload.startswith(PREFIX) and not is_sane_configuration(entry.payload):
+        if entry.payload.startswith(CONFIG_PREFIX) and not is_valid_configuration(entry.payload):
             return False
     return True
 
 
-def _is_sane_promise(message: Promise) -> bool:
-    """Entries are in order within the part, and accepted under a ballot between their own and the promised one."""
-    first, last = message.first_position, message.last_position
-    if not (1 <= first <= last + 1 <= MAX_NUMBER and 0 <= message.commit_position <= MAX_NUMBER):
+def _is_valid_promise(message: Promise) -> bool:
+    """Check that the entries are in order and in range, and that each has
+    `term <= accepted ballot < promised ballot`.
+    """
+    first, last = message.first_index, message.last_index
+    if not (1 <= first <= last + 1 <= MAX_TERM_OR_INDEX and 0 <= message.commit_index <= MAX_TERM_OR_INDEX):
         return False
-    before = first - 1
+    previous_index = first - 1
     for value in message.accepted:
         entry = value.entry
-        if not before < entry.position <= last or not 1 <= entry.generation <= value.ballot < message.ballot:
+        if not previous_index < entry.index <= last or not 1 <= entry.term <= value.ballot < message.ballot:
             return False
-        if entry.payload.startswith(PREFIX) and not is_sane_configuration(entry.payload):
+        if entry.payload.startswith(CONFIG_PREFIX) and not is_valid_configuration(entry.payload):
             return False
-        before = entry.position
+        previous_index = entry.index
     return True

@@ -1,70 +1,70 @@
-"""What a leader believes about one peer's slots: some may be accepted behind others that are missing."""
+"""Tracks a Multi-Paxos leader's replication progress for one peer, which may accept slots out of order."""
 
 from __future__ import annotations
 
 from quorate.consensus.api.replica import NodeId
-from quorate.consensus.common.progress import Flow, Progress
+from quorate.consensus.common.progress import Progress, ProgressState
 
 
 class SlotProgress(Progress):
-    """The peer holds every slot through `match_position`, and those in `ahead`."""
+    """A leader's view of one peer's slots: all slots up to `match_index`, plus those in `out_of_order`."""
 
-    __slots__ = ("ahead", "sent_position")
+    __slots__ = ("out_of_order", "sent_index")
 
-    def __init__(self, peer: NodeId, next_position: int, max_bytes_in_flight: int) -> None:
-        super().__init__(peer, next_position, max_bytes_in_flight)
-        self.ahead: set[int] = set()
-        """Slots after `match_position` that the peer accepted all the same."""
-        self.sent_position = next_position - 1
-        """The last slot that was sent, or that the peer is asked about."""
+    def __init__(self, peer: NodeId, next_index: int, max_bytes_in_flight: int) -> None:
+        super().__init__(peer, next_index, max_bytes_in_flight)
+        self.out_of_order: set[int] = set()
+        """The slots that the peer has accepted beyond a gap after `match_index`."""
+        self.sent_index = next_index - 1
+        """The last slot that was sent to the peer, or that the current probe asks about."""
 
-    def next_run(self, last_position: int) -> tuple[int, int]:
-        """First and last of the slots to send next: those that the peer is not known to hold, side by side."""
-        first = self.next_position
-        if not self.ahead:
-            return first, last_position
-        while first in self.ahead:
+    def next_run(self, last_index: int) -> tuple[int, int]:
+        """Return the first and last index of the next run of consecutive slots that the peer is not known to have."""
+        first = self.next_index
+        if not self.out_of_order:
+            return first, last_index
+        while first in self.out_of_order:
             first += 1
         last = first
-        while last < last_position and last + 1 not in self.ahead:
+        while last < last_index and last + 1 not in self.out_of_order:
             last += 1
-        return first, min(last, last_position)
+        return first, min(last, last_index)
 
-    def acknowledged(self, first_position: int, last_position: int, answered_round: int, end_position: int) -> bool:
-        is_news = super().acknowledged(first_position, last_position, answered_round, end_position)
-        self.sent_position = max(self.sent_position, self.next_position - 1)
-        return is_news
+    def on_ack(self, first_index: int, last_index: int, acked_round: int, leader_last_index: int) -> bool:
+        advanced = super().on_ack(first_index, last_index, acked_round, leader_last_index)
+        self.sent_index = max(self.sent_index, self.next_index - 1)
+        return advanced
 
-    def holds(self, position: int) -> bool:
-        return position <= self.match_position or position in self.ahead
+    def has_entry(self, index: int) -> bool:
+        return index <= self.match_index or index in self.out_of_order
 
-    def _note(self, first_position: int, last_position: int) -> bool:
-        if last_position <= self.match_position:
+    def _update_match(self, first_index: int, last_index: int) -> bool:
+        if last_index <= self.match_index:
             return False
-        if first_position > self.match_position + 1:
-            known = len(self.ahead)
-            self.ahead.update(range(first_position, last_position + 1))
-            return len(self.ahead) > known
-        self.match_position = last_position
-        if self.ahead:
-            while self.match_position + 1 in self.ahead:
-                self.match_position += 1
-            self.ahead = {position for position in self.ahead if position > self.match_position}
+        if first_index > self.match_index + 1:
+            previous_count = len(self.out_of_order)
+            self.out_of_order.update(range(first_index, last_index + 1))
+            return len(self.out_of_order) > previous_count
+        self.match_index = last_index
+        if self.out_of_order:
+            while self.match_index + 1 in self.out_of_order:
+                self.match_index += 1
+            self.out_of_order = {index for index in self.out_of_order if index > self.match_index}
         return True
 
-    def missing(self, first_position: int) -> None:
-        """The peer lacks this slot, which was sent or which it was asked about: go on from there."""
-        if self.flow is Flow.REPLICATE or (self._sent and first_position >= self.next_position):
+    def on_missing(self, first_index: int) -> None:
+        """Record that the peer lacks the slot at `first_index`, and start probing there."""
+        if self.state is ProgressState.REPLICATE or (self._in_flight and first_index >= self.next_index):
             self.window_bytes = 0
-        if first_position <= self.match_position:
-            self.match_position = first_position - 1
-            self.ahead.clear()
-        self.probe(first_position)
+        if first_index <= self.match_index:
+            self.match_index = first_index - 1
+            self.out_of_order.clear()
+        self.become_probe(first_index)
 
-    def probe(self, next_position: int) -> None:
-        super().probe(next_position)
-        self.sent_position = next_position - 1
+    def become_probe(self, next_index: int) -> None:
+        super().become_probe(next_index)
+        self.sent_index = next_index - 1
 
-    def resume(self) -> None:
-        super().resume()
-        self.sent_position = self.match_position
+    def become_replicate(self) -> None:
+        super().become_replicate()
+        self.sent_index = self.match_index

@@ -1,94 +1,100 @@
-"""The replica: takes each event to the role that the server has, and changes the role.
+"""The Multi-Paxos replica, which dispatches messages to the current role and performs the role transitions.
 
-Each change of role is one method here, so that they can be read one after another:
+```text
+          election timeout                 pre-vote won            a quorum promised
+Follower -----------------> pre-candidate -------------> Candidate -----------------> Leader
+  ^  |                           |                         ^   |                        |
+  |  +------- TimeoutNow --------|-------------------------+   |                        |
+  |                              |                             |                        |
+  +------------------------------+-----------------------------+------------------------+
+        another leader or a higher ballot appears, or a quorum rejects or is unreachable
+```
 
-                 no leader heard            a quorum would promise        a quorum promised
-    Follower --------------------> PRE_VOTE -------------------> PREPARE ------------------> Leader
-       ^  |                           |                             ^                          |
-       |  +-- its leader hands over --|-----------------------------+                          |
-       |                              |                             |                          |
-       +---- a leader is heard of, or a higher ballot promised; a quorum refuses or is out of touch
+A pre-candidate is a `Candidate` with `pre_vote` set. The transitions that Multi-Paxos shares with Raft are in
+`PreVoteReplica`.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
 from quorate.consensus.common.pre_vote import PreVoteReplica
-from quorate.consensus.common.state import QuorumOf
+from quorate.consensus.common.state import QuorumFactory
 from quorate.consensus.paxos.ballots import owner_of, round_of
 from quorate.consensus.paxos.candidate import Candidate
-from quorate.consensus.paxos.follower import Follower, answer_prepare
+from quorate.consensus.paxos.follower import Follower, send_promise
 from quorate.consensus.paxos.leader import Leader
 from quorate.consensus.paxos.messages import (
     Accept,
     Accepted,
-    BarrierAnswer,
-    BarrierRequest,
     Chosen,
     Missing,
     PaxosMessage,
     Prepare,
     PreVote,
-    PreVoted,
+    PreVoteResponse,
     Promise,
+    ReadIndexRequest,
+    ReadIndexResponse,
     Rejected,
     TimeoutNow,
-    is_sane,
+    is_valid,
 )
-from quorate.consensus.paxos.state import Core
+from quorate.consensus.paxos.state import PaxosState
 from quorate.runtime.random_source import RandomSource
 
 
-class PaxosReplica(PreVoteReplica[Core]):
-    """One server of one Multi-Paxos group."""
+class PaxosReplica(PreVoteReplica[PaxosState]):
+    """One server's Multi-Paxos state machine for one group."""
 
     _role: Follower | Candidate | Leader
-    _LOWEST_GENERATION = 0  # a void entry's
+    _MIN_SNAPSHOT_TERM = 0  # A snapshot can end at a void entry, which has term 0.
 
     def __init__(
         self,
         config: ReplicaConfig,
-        recovered: Recovered,
+        recovered: RecoveredState,
         random: RandomSource,
         now_ms: int,
-        quorum_of: QuorumOf = Configuration.quorum,
+        quorum_of: QuorumFactory = Configuration.quorum,
     ) -> None:
-        """`quorum_of`: who decides in a configuration, by default majorities."""
-        super().__init__(Core(config, recovered, random, now_ms, quorum_of))
+        """Restore the replica from `recovered`. `quorum_of` maps a configuration to its quorum rule, by default a
+        majority.
+        """
+        super().__init__(PaxosState(config, recovered, random, now_ms, quorum_of))
 
-    def _words(self) -> dict[str, int | str]:
-        core, role = self._core, self._role
-        state = self._leadership().role.value
+    def _protocol_state(self) -> dict[str, int | str]:
+        state, role = self._state, self._role
+        role_name = self._leadership().role.value
         if isinstance(role, Candidate) and role.pre_vote:
-            state = "pre-candidate"
-        return {"ballot": f"{round_of(core.promised)}.{owner_of(core.promised)}", "state": state}
+            role_name = "pre-candidate"
+        return {"ballot": f"{round_of(state.promised)}.{owner_of(state.promised)}", "state": role_name}
 
-    # --- messages ------------------------------------------------------------------------
+    # --- Message dispatch ----------------------------------------------------------------
 
     def _receive(self, event: Receive) -> None:
-        core, sender, message = self._core, event.sender, event.message
+        state, sender, message = self._state, event.sender, event.message
         assert isinstance(message, PaxosMessage), message
-        # Of senders that are no members as well: of whom this server's log does not know yet
-        # may lead it, or need its promise.  What they say is not counted.
-        if sender == core.node_id or not is_sane(message):
+        # Process messages from non-members too. A server that is not yet in the local configuration may be the leader
+        # or may need this promise. Its responses do not count toward quorums.
+        if sender == state.node_id or not is_valid(message):
             return
-        if message.ballot > core.promised and self._leaps(sender, message.ballot):
+        if message.ballot > state.promised and self._is_implausible_term(sender, message.ballot):
             return
-        if message.ballot != core.promised:
-            self._receive_otherwise(sender, message)
+        if message.ballot != state.promised:
+            self._receive_other_ballot(sender, message)
         elif not isinstance(message, Promise):
-            self._receive_under_promise(sender, message)
+            self._receive_current_ballot(sender, message)
         elif isinstance(self._role, Candidate):
             self._role.receive_promise(sender, event.incarnation, message)
-            self._count()
+            self._check_election_result()
 
-    def _receive_under_promise(self, sender: NodeId, message: PaxosMessage) -> None:
-        """Almost every message."""
+    def _receive_current_ballot(self, sender: NodeId, message: PaxosMessage) -> None:
+        """Dispatch a message that carries the promised ballot, which is the common case."""
         if isinstance(message, Accepted):
             if isinstance(self._role, Leader):
-                self._role.acknowledged(sender, message.round, message.last_position, message.first_position)
+                self._role.on_ack(sender, message.round, message.last_index, message.first_index)
         elif isinstance(message, Accept):
             follower = self._follow(sender, message.ballot)
             if follower is not None:
@@ -98,28 +104,32 @@ class PaxosReplica(PreVoteReplica[Core]):
             if follower is not None:
                 follower.receive_chosen(message)
         elif isinstance(message, TimeoutNow):
-            if self._follow(sender, message.ballot) is not None and self._core.is_voter:
-                self._stand(transfer=True)
-        elif isinstance(message, PreVote | PreVoted | Prepare | Rejected):
-            self._receive_of_election(sender, message)
+            if self._follow(sender, message.ballot) is not None and self._state.is_voter:
+                self._campaign(transfer=True)
+        elif isinstance(message, PreVote | PreVoteResponse | Prepare | Rejected):
+            self._receive_election_message(sender, message)
         else:
-            self._receive_answer(sender, message)
+            self._receive_role_message(sender, message)
 
-    def _receive_otherwise(self, sender: NodeId, message: PaxosMessage) -> None:
-        """Of another ballot than the promised one: answers to such are late, and ignored."""
-        core = self._core
-        if isinstance(message, PreVote | PreVoted | Prepare | Rejected):
-            if not (isinstance(message, PreVote) or (isinstance(message, PreVoted) and message.granted)):
-                core.saw(message.ballot)
-            self._receive_of_election(sender, message)
+    def _receive_other_ballot(self, sender: NodeId, message: PaxosMessage) -> None:
+        """Dispatch a message whose ballot is not the promised one. Replication responses and forwarded reads are stale
+        and are ignored.
+        """
+        state = self._state
+        if isinstance(message, PreVote | PreVoteResponse | Prepare | Rejected):
+            if not (isinstance(message, PreVote) or (isinstance(message, PreVoteResponse) and message.granted)):
+                state.observe_ballot(message.ballot)
+            self._receive_election_message(sender, message)
         elif isinstance(message, Accept | Chosen | TimeoutNow):
-            if message.ballot > core.promised:
+            if message.ballot > state.promised:
                 if self._follow(sender, message.ballot) is not None:
-                    self._receive_under_promise(sender, message)
+                    self._receive_current_ballot(sender, message)
             elif isinstance(message, Accept):
-                core.send(sender, Rejected(core.promised, message.ballot))
+                state.send(sender, Rejected(state.promised, message.ballot))
 
-    def _receive_of_election(self, sender: NodeId, message: PreVote | PreVoted | Prepare | Rejected) -> None:
+    def _receive_election_message(
+        self, sender: NodeId, message: PreVote | PreVoteResponse | Prepare | Rejected
+    ) -> None:
         if isinstance(message, PreVote):
             self._receive_pre_vote(sender, message)
         elif isinstance(message, Prepare):
@@ -127,86 +137,93 @@ class PaxosReplica(PreVoteReplica[Core]):
         elif isinstance(message, Rejected):
             self._receive_rejected(sender, message)
         elif isinstance(self._role, Candidate):
-            self._role.receive_pre_voted(sender, message)
-            self._count()
+            self._role.receive_pre_vote_response(sender, message)
+            self._check_election_result()
 
-    def _receive_answer(self, sender: NodeId, message: PaxosMessage) -> None:
-        """Under this very ballot.  One that the role has no use for is late, and ignored."""
+    def _receive_role_message(self, sender: NodeId, message: PaxosMessage) -> None:
+        """Dispatch `Missing` and the read index messages. One that does not apply to the current role is stale and is
+        ignored.
+        """
         role = self._role
         if isinstance(role, Leader):
             if isinstance(message, Missing):
                 role.receive_missing(sender, message)
-            elif isinstance(message, BarrierRequest):
-                role.receive_barrier_request(sender, message.asker, message.barrier_id)
-        elif isinstance(role, Follower) and isinstance(message, BarrierAnswer):
-            role.receive_barrier_answer(message.asker, message.barrier_id, message.position)
+            elif isinstance(message, ReadIndexRequest):
+                role.receive_read_index_request(sender, message.read_nonce, message.read_id)
+        elif isinstance(role, Follower) and isinstance(message, ReadIndexResponse):
+            role.receive_read_index_response(message.read_nonce, message.read_id, message.index)
 
     def _receive_pre_vote(self, sender: NodeId, message: PreVote) -> None:
-        core = self._core
+        state = self._state
         if self._leader_is_alive():
             return
-        granted = message.ballot > core.promised and self._can_tell(message.commit_position + 1)
-        core.send(sender, PreVoted(message.ballot if granted else core.promised, granted))
+        granted = message.ballot > state.promised and self._has_slots_from(message.commit_index + 1)
+        state.send(sender, PreVoteResponse(message.ballot if granted else state.promised, granted))
 
     def _receive_prepare(self, sender: NodeId, message: Prepare) -> None:
-        """Phase 1b: promise, unless a higher ballot was promised (Paxos Made Simple, section 2.2, P1a)."""
-        core, role = self._core, self._role
+        """Promise the ballot unless a higher one has been promised (phase 1b; Paxos Made Simple, section 2.2, P1a)."""
+        state, role = self._state, self._role
         if owner_of(message.ballot) != sender or (not message.transfer and self._leader_is_alive()):
             return
-        is_repeated = message.ballot == core.promised and isinstance(role, Follower) and role.leader is None
-        if (message.ballot <= core.promised and not is_repeated) or not self._can_tell(message.first_position):
-            core.send(sender, Rejected(core.promised, message.ballot))
+        is_duplicate = message.ballot == state.promised and isinstance(role, Follower) and role.leader is None
+        if (message.ballot <= state.promised and not is_duplicate) or not self._has_slots_from(message.first_index):
+            state.send(sender, Rejected(state.promised, message.ballot))
             return
-        if not is_repeated:
-            core.promise(message.ballot)
+        if not is_duplicate:
+            state.promise(message.ballot)
             self._become_follower(None)
         assert isinstance(self._role, Follower)
-        self._role.await_leader()
-        answer_prepare(core, sender, message)
+        self._role.wait_for_election()
+        send_promise(state, sender, message)
 
-    def _can_tell(self, first_position: int) -> bool:
-        """Whether what was accepted from there on is still held: where it is not, the candidate needs a snapshot."""
-        return first_position > self._core.log.base_position
+    def _has_slots_from(self, first_index: int) -> bool:
+        """Return whether the slots from `first_index` on are still in memory. If not, the candidate needs a
+        snapshot.
+        """
+        return first_index > self._state.log.base_index
 
     def _receive_rejected(self, sender: NodeId, message: Rejected) -> None:
-        role, promised = self._role, self._core.promised
+        role, promised = self._role, self._state.promised
         if message.rejected_ballot != promised:
             return
         if isinstance(role, Leader) and message.ballot > promised:
             self._become_follower(None)
         elif isinstance(role, Candidate):
             role.receive_rejected(sender)
-            self._count()
+            self._check_election_result()
 
-    # --- changes of role -----------------------------------------------------------------
+    # --- Role transitions ----------------------------------------------------------------
 
     def _follow(self, sender: NodeId, ballot: int) -> Follower | None:
-        """`sender` speaks as the leader of a ballot not below the promised one.  None where that is not its own."""
-        core, role = self._core, self._role
+        """Accept `sender` as the leader of `ballot`, which is at least the promised ballot.
+
+        Return `None` if the ballot does not belong to the sender.
+        """
+        state, role = self._state, self._role
         if owner_of(ballot) != sender:
             return None
-        if ballot == core.promised and isinstance(role, Follower):
-            role.hear_from(sender)
+        if ballot == state.promised and isinstance(role, Follower):
+            role.on_leader_contact(sender)
             return role
-        if ballot > core.promised:
-            core.promise(ballot)
+        if ballot > state.promised:
+            state.promise(ballot)
         self._become_follower(sender)
         assert isinstance(self._role, Follower)
         return self._role
 
-    def _follow_sender(self, sender: NodeId, generation: int) -> Follower | None:
-        return self._follow(sender, generation) if generation >= self._core.promised else None
+    def _follow_snapshot_sender(self, sender: NodeId, term: int) -> Follower | None:
+        return self._follow(sender, term) if term >= self._state.promised else None
 
-    def _follower(self, leader: NodeId | None) -> Follower:
-        return Follower(self._core, self._asker, leader)
+    def _new_follower(self, leader: NodeId | None) -> Follower:
+        return Follower(self._state, self._read_nonce, leader)
 
-    def _enter_own_generation(self) -> None:
-        self._core.promise(self._core.next_ballot())
+    def _start_new_term(self) -> None:
+        self._state.promise(self._state.next_ballot())
 
-    def _candidate(self, pre_vote: bool, transfer: bool = False) -> Candidate:
-        return Candidate(self._core, pre_vote, transfer)
+    def _new_candidate(self, pre_vote: bool, transfer: bool = False) -> Candidate:
+        return Candidate(self._state, pre_vote, transfer)
 
     def _become_leader(self) -> None:
         candidate = self._role
         assert isinstance(candidate, Candidate) and candidate.has_won()
-        self._role = Leader(self._core, candidate.proposals(), candidate.commit_position(), candidate.heard)
+        self._role = Leader(self._state, candidate.proposals(), candidate.commit_index(), candidate.promises)

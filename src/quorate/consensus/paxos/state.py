@@ -1,8 +1,8 @@
-"""What a server is in every role: acceptor and learner, and what of that is durable.
+"""The Paxos acceptor and learner, and the rule that their state must be durable before a message reveals it.
 
-The durability order lives here and nowhere else.  Roles change the state through `promise`,
-`accept`, `commit` and the snapshot methods, and speak through `send`, which holds a message
-back until what it reveals is durable.
+This module alone orders disk writes and messages. Roles change the state through `promise`, `accept`, `commit` and the
+snapshot methods. They send all messages through `send`, which delays a message until the state that it reveals is
+durable.
 """
 
 from __future__ import annotations
@@ -10,90 +10,99 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from quorate.consensus.api.membership import PREFIX, Configuration
-from quorate.consensus.api.records import Entry, Recovered, SaveEntry, SaveState
+from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
+from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry, SaveState
 from quorate.consensus.api.replica import Effects, Message, NodeId, ReplicaConfig, Send
-from quorate.consensus.common.config_history import Configurations
-from quorate.consensus.common.state import QuorumOf, ServerCore
-from quorate.consensus.paxos.ballots import ballot_of, round_of
+from quorate.consensus.common.config_history import ConfigHistory
+from quorate.consensus.common.state import QuorumFactory, ReplicaState
+from quorate.consensus.paxos.ballots import make_ballot, round_of
 from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_state
 from quorate.consensus.paxos.messages import Accepted
 from quorate.consensus.paxos.slots import Slots
 from quorate.runtime.random_source import RandomSource
 
-MARK_SLOTS: Final = 1024
-MARK_BYTES: Final = 1 << 20
-"""How much is handed out before the hard state says once more what is chosen: what a restart may have to learn anew."""
+CHECKPOINT_SLOTS: Final = 1024
+CHECKPOINT_BYTES: Final = 1 << 20
+"""The chosen index is checkpointed in the hard state after this many delivered slots or bytes. This limits how much a
+restarted server has to learn again.
+"""
 
 
-class Core(ServerCore):
-    """State that outlives every change of role."""
+class PaxosState(ReplicaState):
+    """A Multi-Paxos server's acceptor and learner state, which survives role changes."""
 
     log: Slots
 
     def __init__(
         self,
         config: ReplicaConfig,
-        recovered: Recovered,
+        recovered: RecoveredState,
         random: RandomSource,
         now_ms: int,
-        quorum_of: QuorumOf,
+        quorum_of: QuorumFactory,
     ) -> None:
         compacted = recovered.compacted
-        log = Slots(compacted.position, compacted.generation, recovered.entries)
+        log = Slots(compacted.index, compacted.term, recovered.entries)
         super().__init__(config, recovered, random, now_ms, log, quorum_of)
-        state = decode_hard_state(recovered.state)
-        self.promised = state.promised
-        self.seen_round = round_of(state.promised)
-        """The highest round that was heard of, promised or not: the next candidacy is above it."""
-        self._reaccepted = dict(state.reaccepted)
-        self.commit_position = self._recovered_commit(state.chosen_position)
-        self._handed_generation = compacted.generation
-        """With which the entry at `handed_position` was handed out."""
-        self.agreed_position = self.commit_position
-        """Every slot through here is chosen, or was accepted under the promised ballot: its leader's word for it
-        that they are chosen is enough."""
+        hard_state = decode_hard_state(recovered.state)
+        self.promised = hard_state.promised
+        self.max_seen_round = round_of(hard_state.promised)
+        """The highest ballot round seen in a message, whether or not it was promised. The next campaign uses a higher
+        round.
+        """
+        self._reaccepted = dict(hard_state.reaccepted)
+        self.commit_index = self._recover_commit_index(hard_state.chosen_index)
+        self._delivered_term = compacted.term
+        """The term with which the entry at `delivered_index` was delivered."""
+        self.contiguous_index = self.commit_index
+        """Every slot up to this index is chosen or was accepted under the promised ballot. The leader's commit index is
+        therefore enough to commit these slots.
+        """
         self._ballots_ticket = 0
-        """The ticket under which it was last saved that something was accepted again."""
-        self._base_ticket = 0
-        """That of the last snapshot that was installed."""
+        """The ticket of the latest write that recorded a reaccepted entry."""
+        self._snapshot_ticket = 0
+        """The ticket of the record of the latest installed snapshot."""
         self._ballots_changed = False
         self._state_changed = False
-        """The promise or the ballots, or there is much to mark as chosen."""
-        self._pending: dict[int, int] = {}
-        """Position to the ticket under which its entry is being written."""
+        """Whether this step must save the hard state, because the promise or a ballot changed or a checkpoint is
+        due.
+        """
+        self._write_tickets: dict[int, int] = {}
+        """For each slot with a write in flight, the ticket of that write."""
         self._unpersisted: deque[tuple[int, list[int]]] = deque()
-        """(ticket, positions written under it)."""
-        self._written: list[int] = []
-        """Positions written in this step."""
-        self._unmarked_slots = 0
-        self._unmarked_bytes = 0
-        """Handed out since the hard state was saved."""
-        self._find_durable()
+        """Pending writes as (ticket, slots written under that ticket)."""
+        self._step_writes: list[int] = []
+        """The slots that were written in the current step."""
+        self._slots_since_checkpoint = 0
+        self._bytes_since_checkpoint = 0
+        """The slots and bytes that have been delivered since the hard state was last saved."""
+        self._advance_durable_index()
 
     @property
-    def generation(self) -> int:
+    def current_term(self) -> int:
         return self.promised
 
-    def _recovered_commit(self, chosen_position: int) -> int:
-        """What a log that was read back shows to be chosen: the mark, and all before its latest configuration.
+    def _recover_commit_index(self, chosen_index: int) -> int:
+        """Return the index up to which the recovered log is known to be chosen.
 
-        A configuration is proposed when all before it is chosen, and accepted behind those very entries.
+        This covers the checkpoint and all slots before the latest configuration. A configuration is proposed only when
+        all earlier slots are chosen, and is accepted only after those same entries.
         """
-        shown = max(chosen_position, self.configurations.latest_position - 1)
-        position = self.log.base_position
-        while position < shown and self.log.get(position + 1) is not None:
-            position += 1
-        return position
+        known_chosen = max(chosen_index, self.config_history.latest_index - 1)
+        index = self.log.base_index
+        while index < known_chosen and self.log.get(index + 1) is not None:
+            index += 1
+        return index
 
-    # --- one step ------------------------------------------------------------------------
+    # --- Step lifecycle ------------------------------------------------------------------
 
-    def finish(self) -> Effects:
+    def finish_step(self) -> Effects:
         effects = self.effects
-        if self.commit_position > self.handed_position < self.durable_position:
-            self._hand_out(min(self.commit_position, self.durable_position))
+        if self.commit_index > self.delivered_index < self.durable_index:
+            self._deliver(min(self.commit_index, self.durable_index))
         if self._state_changed:
-            # First: an entry must not survive without the promise and the ballot under which it was accepted.
+            # The hard state goes first, so that an entry never survives a crash without the promise and the ballot
+            # under which it was accepted.
             effects.records.insert(0, SaveState(self._encode_state()))
         if effects.records or effects.messages_after_persist:
             self._last_ticket += 1
@@ -103,194 +112,199 @@ class Core(ServerCore):
             if self._ballots_changed:
                 self._ballots_ticket = self._last_ticket
             self._state_changed = self._promise_changed = self._ballots_changed = False
-            if self._written:
-                self._unpersisted.append((self._last_ticket, self._written))
-                self._written = []
+            if self._step_writes:
+                self._unpersisted.append((self._last_ticket, self._step_writes))
+                self._step_writes = []
         return effects
 
-    def _hand_out(self, through: int) -> None:
-        """Entries in order.  A void one, whose predecessor was not chosen, goes out empty, with generation 0.
+    def _deliver(self, last_index: int) -> None:
+        """Deliver the entries up to `last_index` in order, replacing each void entry with an empty entry of term 0.
 
-        A leader proposes in consecutive slots, and its first proposal is empty.  So an entry's
-        predecessor is what its leader proposed in the slot before, and it was chosen, and is
-        not void itself, if the entry handed out before is of the same generation.
+        An entry is void if its predecessor was not chosen or is void. A leader proposes in consecutive slots and starts
+        with an empty entry, so the predecessor is the same leader's proposal for the previous slot. It was chosen and
+        is not void exactly if the previously delivered entry has the same term.
         """
         committed = self.effects.committed
-        before = self._handed_generation
-        for entry in self.log.between(self.handed_position + 1, through):
+        previous_term = self._delivered_term
+        for entry in self.log.between(self.delivered_index + 1, last_index):
             payload = entry.payload
-            if payload and entry.generation != before and not payload.startswith(PREFIX):
-                self.log.make_void(entry.position)
-                entry = Entry(entry.position, 0, b"")
-            self._unmarked_bytes += len(payload)
-            before = entry.generation
+            if payload and entry.term != previous_term and not payload.startswith(CONFIG_PREFIX):
+                self.log.mark_void(entry.index)
+                entry = Entry(entry.index, 0, b"")
+            self._bytes_since_checkpoint += len(payload)
+            previous_term = entry.term
             committed.append(entry)
-        self._unmarked_slots += through - self.handed_position
-        self.handed_position = through
-        self._handed_generation = before
-        if self._unmarked_slots >= MARK_SLOTS or self._unmarked_bytes >= MARK_BYTES:
+        self._slots_since_checkpoint += last_index - self.delivered_index
+        self.delivered_index = last_index
+        self._delivered_term = previous_term
+        if self._slots_since_checkpoint >= CHECKPOINT_SLOTS or self._bytes_since_checkpoint >= CHECKPOINT_BYTES:
             self._state_changed = True
 
     def _encode_state(self) -> bytes:
-        # Of what is chosen it does not matter any more under which ballot it was accepted; but
-        # only while nobody forgets that it is.  (A snapshot may be handed out before it is durable.)
-        mark = min(self.handed_position, self.durable_position)
-        self._unmarked_slots = self._unmarked_bytes = 0
+        # The ballot of a chosen entry can be dropped, but only if this server cannot forget that the entry is chosen.
+        # `durable_index` matters because a snapshot can be delivered before its record is durable.
+        chosen_index = min(self.delivered_index, self.durable_index)
+        self._slots_since_checkpoint = self._bytes_since_checkpoint = 0
         if self._reaccepted:
-            self._reaccepted = {key: ballot for key, ballot in self._reaccepted.items() if key[0] > mark}
-        return encode_hard_state(self.promised, mark, self._reaccepted)
+            self._reaccepted = {key: ballot for key, ballot in self._reaccepted.items() if key[0] > chosen_index}
+        return encode_hard_state(self.promised, chosen_index, self._reaccepted)
 
-    def persisted(self, ticket: int) -> None:
-        assert ticket <= self._last_ticket, f"ticket {ticket} was never given out"
+    def on_persisted(self, ticket: int) -> None:
+        assert ticket <= self._last_ticket, f"ticket {ticket} was never issued"
         self.persisted_ticket = max(self.persisted_ticket, ticket)
-        unpersisted, pending = self._unpersisted, self._pending
+        unpersisted, write_tickets = self._unpersisted, self._write_tickets
         while unpersisted and unpersisted[0][0] <= ticket:
-            written_under, positions = unpersisted.popleft()
-            for position in positions:
-                if pending.get(position) == written_under:
-                    del pending[position]
-        self._find_durable()
+            write_ticket, indexes = unpersisted.popleft()
+            for index in indexes:
+                if write_tickets.get(index) == write_ticket:
+                    del write_tickets[index]
+        self._advance_durable_index()
 
-    def _find_durable(self) -> None:
-        log, pending, position = self.log, self._pending, self.durable_position
-        if position < log.base_position:
-            if self._base_ticket > self.persisted_ticket:
-                return  # the snapshot's record is under way
-            position = log.base_position
-        while position < log.last_position and position + 1 not in pending and log.get(position + 1) is not None:
-            position += 1
-        self.durable_position = position
+    def _advance_durable_index(self) -> None:
+        log, write_tickets, index = self.log, self._write_tickets, self.durable_index
+        if index < log.base_index:
+            if self._snapshot_ticket > self.persisted_ticket:
+                return  # The snapshot's record is still being written.
+            index = log.base_index
+        while index < log.last_index and index + 1 not in write_tickets and log.get(index + 1) is not None:
+            index += 1
+        self.durable_index = index
 
-    # --- durable before spoken -----------------------------------------------------------
+    # --- Persisting before sending -------------------------------------------------------
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Send, as soon as what the message reveals is durable: the only place that decides this.
+        """Send a message once the state that it reveals is durable. No other method makes this decision.
 
-        Every message reveals the promise: a candidate that forgot its ballot could use it
-        again, and an acceptor that forgot its promise could break it.  An `Accepted` moreover
-        vouches for entries, and that they were accepted under this ballot, which its receiver
-        counts.  Other messages speak of entries that need not be durable: a leader counts
-        itself for an entry only when that is, and what a `Promise` tells of was proposed under
-        its ballot whether its sender forgets it or not.
+        Every message reveals the promise. A candidate that forgot its ballot could reuse it, and an acceptor that
+        forgot its promise could break it. `Accepted` additionally confirms that entries were accepted under this
+        ballot, which the leader counts toward a quorum.
+
+        Other messages may mention entries that are not durable yet. A leader counts itself for an entry only once it is
+        durable, and a value in a `Promise` was really proposed under the reported ballot even if the sender later loses
+        it.
         """
-        if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._holds(message)):
+        if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._is_durable(message)):
             self.effects.messages.append(Send(to, message))
         else:
             self.effects.messages_after_persist.append(Send(to, message))
 
-    def _holds(self, message: Accepted) -> bool:
-        """Whether what it vouches for is durable."""
-        if message.last_position <= self.accepted_position():
+    def _is_durable(self, message: Accepted) -> bool:
+        """Return whether the entries that `message` acknowledges, and their ballots, are durable."""
+        if message.last_index <= self.accepted_index():
             return True
-        if self._ballots_changed or max(self._ballots_ticket, self._base_ticket) > self.persisted_ticket:
+        if self._ballots_changed or max(self._ballots_ticket, self._snapshot_ticket) > self.persisted_ticket:
             return False
-        positions = range(max(message.first_position, self.durable_position + 1), message.last_position + 1)
-        return all(position not in self._pending for position in positions)
+        indexes = range(max(message.first_index, self.durable_index + 1), message.last_index + 1)
+        return all(index not in self._write_tickets for index in indexes)
 
-    def accepted_position(self) -> int:
-        """What is durable, under this ballot.
+    def accepted_index(self) -> int:
+        """Return the index up to which entries are durable, including their acceptance under the promised ballot.
 
-        What a leader held before it led, it accepts again: that it holds the value durably does not
-        say so, as long as the ballot is not durable, and it could fall back behind a value of a
-        ballot in between.
+        A new leader accepts its existing entries again under its own ballot. A durable value is not enough until that
+        ballot is durable too. After a crash, the entry would revert to its old ballot and could lose to a value from an
+        intermediate ballot.
         """
         if self._ballots_changed or self._ballots_ticket > self.persisted_ticket:
-            return min(self.commit_position, self.durable_position)
-        return self.durable_position
+            return min(self.commit_index, self.durable_index)
+        return self.durable_index
 
-    # --- the acceptor --------------------------------------------------------------------
+    # --- Acceptor ------------------------------------------------------------------------
 
     def next_ballot(self) -> int:
-        """Above all that was heard of."""
-        return ballot_of(max(self.seen_round, round_of(self.promised)) + 1, self.node_id)
+        """Return a ballot for this node that is higher than every ballot it has seen."""
+        return make_ballot(max(self.max_seen_round, round_of(self.promised)) + 1, self.node_id)
 
-    def saw(self, ballot: int) -> None:
-        self.seen_round = max(self.seen_round, round_of(ballot))
+    def observe_ballot(self, ballot: int) -> None:
+        self.max_seen_round = max(self.max_seen_round, round_of(ballot))
 
     def promise(self, ballot: int) -> None:
-        """Accept nothing under lower ballots from now on (phase 1b; accepting under a ballot promises it, too)."""
+        """Promise to accept nothing under a lower ballot (phase 1b). Following a new leader also promises its
+        ballot.
+        """
         assert ballot > self.promised, (ballot, self.promised)
         self.promised = ballot
-        self.agreed_position = self.commit_position
+        self.contiguous_index = self.commit_index
         self._state_changed = self._promise_changed = True
 
     def accepted_ballot(self, entry: Entry) -> int:
-        """Under which this server accepted the entry that it holds."""
+        """Return the ballot under which this server accepted `entry`, which must be in its log."""
         if not self._reaccepted:
-            return entry.generation
-        return self._reaccepted.get((entry.position, entry.generation), entry.generation)
+            return entry.term
+        return self._reaccepted.get((entry.index, entry.term), entry.term)
 
     def accept(self, entry: Entry) -> bool:
-        """Phase 2b, under the promised ballot; whether the slot counts as accepted now.
+        """Accept `entry` under the promised ballot (phase 2b), and return whether its slot now counts as accepted.
 
-        A configuration is accepted only behind slots that are all chosen or accepted under
-        this ballot: nobody may count by it who does not hold what was chosen before it.
+        A configuration is accepted only if all earlier slots are chosen or were accepted under this ballot, because a
+        server must not use a configuration without having all values that were chosen before it.
         """
-        position, ballot = entry.position, self.promised
-        if position <= self.commit_position:
+        index, ballot = entry.index, self.promised
+        if index <= self.commit_index:
             return True
-        is_configuration = entry.payload.startswith(PREFIX)
-        if is_configuration and position > self.agreed_position + 1:
+        is_configuration = entry.payload.startswith(CONFIG_PREFIX)
+        if is_configuration and index > self.contiguous_index + 1:
             return False
-        held = self.log.get(position)
-        if held is None or held.generation != entry.generation:
+        existing = self.log.get(index)
+        if existing is None or existing.term != entry.term:
             self._write(entry)
-            if position <= self.configurations.latest_position:
-                self.configurations.truncate_from(position)
-                self._configure()
+            if index <= self.config_history.latest_index:
+                self.config_history.truncate_from(index)
+                self._apply_latest_config()
             if is_configuration:
-                self.configurations.append(position, entry.payload)
-                self._configure()
-        if ballot != entry.generation and self.accepted_ballot(entry) != ballot:
-            self._reaccepted[position, entry.generation] = ballot
+                self.config_history.append(index, entry.payload)
+                self._apply_latest_config()
+        if ballot != entry.term and self.accepted_ballot(entry) != ballot:
+            self._reaccepted[index, entry.term] = ballot
             self._state_changed = self._ballots_changed = True
-        if position == self.agreed_position + 1:
-            if position == self.log.last_position:
-                self.agreed_position = position
+        if index == self.contiguous_index + 1:
+            if index == self.log.last_index:
+                self.contiguous_index = index
             else:
-                self._find_agreed()
+                self._advance_contiguous_index()
         return True
 
     def _write(self, entry: Entry) -> None:
-        position = entry.position
+        index = entry.index
         self.log.put(entry)
         self.effects.records.append(SaveEntry(entry))
-        self._pending[position] = self._last_ticket + 1
-        self._written.append(position)
-        if position <= self.durable_position:
-            self.durable_position = position - 1
+        self._write_tickets[index] = self._last_ticket + 1
+        self._step_writes.append(index)
+        if index <= self.durable_index:
+            self.durable_index = index - 1
 
-    def _find_agreed(self) -> None:
-        log, ballot, position = self.log, self.promised, self.agreed_position
-        while position < log.last_position:
-            entry = log.get(position + 1)
+    def _advance_contiguous_index(self) -> None:
+        log, ballot, index = self.log, self.promised, self.contiguous_index
+        while index < log.last_index:
+            entry = log.get(index + 1)
             if entry is None or self.accepted_ballot(entry) != ballot:
                 break
-            position += 1
-        self.agreed_position = position
+            index += 1
+        self.contiguous_index = index
 
-    # --- the learner ---------------------------------------------------------------------
+    # --- Learner -------------------------------------------------------------------------
 
-    def commit(self, position: int) -> bool:
-        """Learn that everything through `position` is chosen, as far as it is agreed on; whether that was news."""
-        if position > self.agreed_position:
-            position = self.agreed_position
-        return position > self.commit_position and super().commit(position)
+    def commit(self, index: int) -> bool:
+        """Advance the commit index to `index`, but not beyond `contiguous_index`, and return whether it changed."""
+        if index > self.contiguous_index:
+            index = self.contiguous_index
+        return index > self.commit_index and super().commit(index)
 
-    # --- snapshots -----------------------------------------------------------------------
+    # --- Snapshots -----------------------------------------------------------------------
 
-    def _replace_through(self, position: int, generation: int, configuration: Configuration) -> None:
-        """What was accepted in slots after the snapshot stays, and may be agreed on already."""
-        later = self.configurations.latest if self.configurations.latest_position > position else None
-        later_position = self.configurations.latest_position
-        self.log.replace_through(position, generation)
-        for written in [written for written in self._pending if written <= position]:
-            del self._pending[written]
-        self.configurations = Configurations(configuration, position)
-        if later is not None:
-            self.configurations.append(later_position, later.encode())
-        self._base_ticket = self._last_ticket + 1
-        self.durable_position = min(self.durable_position, self.handed_position)
-        self._handed_generation = generation
-        self.agreed_position = max(self.agreed_position, position)
-        self._find_agreed()
+    def _replace_through(self, index: int, term: int, configuration: Configuration) -> None:
+        """Replace the slots up to `index` with a snapshot. Later slots are retained and may extend
+        `contiguous_index`.
+        """
+        later_config = self.config_history.latest if self.config_history.latest_index > index else None
+        later_index = self.config_history.latest_index
+        self.log.replace_through(index, term)
+        for slot in [slot for slot in self._write_tickets if slot <= index]:
+            del self._write_tickets[slot]
+        self.config_history = ConfigHistory(configuration, index)
+        if later_config is not None:
+            self.config_history.append(later_index, later_config.encode())
+        self._snapshot_ticket = self._last_ticket + 1
+        self.durable_index = min(self.durable_index, self.delivered_index)
+        self._delivered_term = term
+        self.contiguous_index = max(self.contiguous_index, index)
+        self._advance_contiguous_index()

@@ -1,120 +1,130 @@
-"""Raft, after Diego Ongaro's thesis (Consensus: Bridging Theory and Practice, Stanford 2014).
+"""The Raft consensus protocol, with pre-vote, linearizable reads, joint consensus and leadership transfer.
 
-The protocol
-------------
-Time is cut into *terms* (the interface's word is generation).  In each, at most one server
-*leads*: it was given the votes of a majority, and every server votes once a term, only for
-a candidate whose log is at least as up to date as its own, and remembers it through
-crashes.  The leader alone appends.  Its entries go to the others with the position and term
-of the entry before them, so that a server takes them only where its own log agrees (log
-matching).  An entry is *committed* when a majority holds it durably and it is of the
-leader's own term; what came before it is then committed too.  Any majority that elects a
-later leader contains a server that holds it and votes for no log without it, so a committed
-entry is in every later leader's log (leader completeness), and all stores apply the same.
+The implementation follows Diego Ongaro's thesis, "Consensus: Bridging Theory and Practice" (Stanford, 2014). Section
+numbers refer to the thesis unless they mention the Raft paper (Ongaro and Ousterhout, USENIX ATC 2014).
 
-The package
------------
-Read it in this order:
+## The protocol
 
-- `messages`   what servers say to one another, and which numbers are nonsense
-- `hard_state` term and vote, as bytes
-- `core`       what a server is in every role; **durable before spoken** is decided in `Core.send`
-- `follower`, `candidate`, `leader`   the roles
-- `replica`    events to roles, and the changes of role
+Raft divides time into numbered *terms*, each of which has at most one *leader*. Every message carries a term. A server
+that sees a higher term adopts it and becomes a follower, and a message from a lower term is rejected or ignored.
 
-The classes extend those of `quorate.consensus`, where stands, once, what the protocols do alike:
-heartbeats and barriers, what a leader believes of a peer, members, handing over (`stable_leader`),
-the log (`log_core`), elections with pre-vote (`pre_vote`, with Multi-Paxos), and the way of an
-event to a role (`base_replica`).
+*Leader election.* A follower that stops receiving heartbeats becomes a candidate, starts a new term and sends
+`RequestVote` to the voters. A server grants one vote per term, and only to a candidate whose log is at least as up to
+date as its own. It persists the vote before responding. A candidate with the votes of a majority becomes the leader.
+Election timeouts are randomized to make split votes rare.
 
-A role never changes the role: it tells `replica`, where the changes stand side by side.
+*Log replication.* Only the leader creates entries. It sends them in `AppendEntries`, together with the index and term
+of the preceding entry. A follower accepts them only if its log contains that entry, and it replaces any conflicting
+entries. By induction, two logs that contain the same entry are identical up to that entry (the Log Matching property).
 
-Durability
-----------
-A message leaves when what it reveals is durable.  Every message reveals the sender's term,
-a vote also the vote, an `Appended` also log entries; `Core.send` compares that with what
-`Persisted` has reported and holds the message back for the ticket of this step if needed.
-A leader's entries promise nothing about its own disk, so they go to the peers while it
-writes them itself (thesis 10.2.1), and it counts itself only when its own write is durable.
-A truncation takes back what an earlier, unfinished write would have vouched for.  Entries
-are handed out to be applied when they are committed *and* durable here.
+*Commitment.* An entry of the leader's current term is *committed* once a majority has stored it durably, and all
+earlier entries are committed with it. Any majority that elects a later leader includes a server that has the entry and
+will not vote for a less up-to-date log. Every later leader therefore has all committed entries (the Leader Completeness
+property), and all servers apply the same entries in the same order.
 
-Where this differs from the thesis, and why
--------------------------------------------
-1. *Remote procedure calls are pairs of one-way messages* that may be lost, repeated and
-   reordered.  So answers say what they are about: acknowledgements carry the position, and
-   never move a leader's knowledge back; rejections carry the position rejected.
-2. *Pre-vote always* (section 9.6, there an option), and with it check-quorum: a leader that
-   has not heard from a majority for an election timeout steps down, and no server answers
-   a request for a vote in a later term while it leads or has heard from a leader within
-   the minimum election timeout (section 4.2.3).  A server that lost touch so neither
-   raises the term nor deposes a working leader.  A server whose term is ahead all the same
-   (it won a pre-vote and was cut off) is freed by its answer to the leader's append.
-3. *A closed connection is a hint.*  A killed process' connections close at once, so a
-   follower that loses its leader's forgets the leader and asks for pre-votes within a
-   quarter of the election timeout, instead of waiting for all of it.  This is safe because
-   silence towards candidates protects only against disturbance: two leaders in one term
-   are prevented by votes, and reads by rounds, neither of which looks at a clock.  Nor does
-   a false hint disturb: a majority must have lost the same leader for the pre-vote to be
-   granted.  The delay has a lower bound too, so that the others notice before they are
-   asked.
-4. *Rejections carry a hint* (the optimisation that the Raft paper sketches at the end of
-   section 5.3, in etcd's form): the last position where the follower has a term that is
-   not above the leader's, which the leader bounds by the follower's term in turn.  One
-   round trip per run of conflicting terms at most.
-5. *Heartbeats test the pipeline.*  A heartbeat is an empty append behind the last entry
-   that was sent, so it is rejected where anything before it was lost, and a lost
-   acknowledgement is repeated by its answer.  It is answered at once with what is durable
-   by then: a slow disk holds acknowledgements of entries back, not signs of life.
-   A peer that answers heartbeats may lose entries all the same, for one because its disk
-   is full; what that may cost is argued in `consensus.common.progress`.
-6. *`Commit` is a message of its own.*  The thesis lets followers wait for the next append
-   to learn the commit position; their clients wait with them.  When there is nothing to
-   send, a peer is told as soon as the leader knows that it holds what is committed.  It
-   needs no answer, and no check of the log, since it never exceeds what the peer
-   acknowledged in this term; the next append repeats it if it is lost.
-7. *Barriers* (section 6.4) take the commit position when their round begins instead of when
-   they arrive, which is later and so safe, and lets one round serve all that wait.  A
-   follower's barrier goes to the leader and comes back with a position; an answer is
-   matched by a number drawn when the replica was built, because barrier ids begin anew
-   after a restart and an old answer would let a read see the past.
-8. *Snapshots travel beside the protocol* (`SendSnapshot`, `SnapshotArrived`), in chunks on
-   a connection of their own.  Meanwhile the peer gets heartbeats at position 0, where all
-   logs agree.  A failed transfer is tried again when the peer next answers.
-9. *Messages are checked before they count* (`messages.is_sane`).  This is no defence
-   against a server that lies, only against bytes that no server of ours would send: they
-   are ignored and raise nothing.  What contradicts committed entries is never taken over.
-10. *Members change by joint consensus* (section 4.3), never by single servers (4.1), so that
-    one rule covers every change, a replaced server among them.  A configuration is an entry
-    that begins with a byte of its own; the latest in the log counts, committed or not, and
-    the next waits until it is.  `ChangeMembers` takes one step a call: who is new becomes a
-    learner first; once each new voter holds what was committed at the leader's last
-    heartbeat, the joint configuration is appended; and the final one by whoever leads when
-    that is committed.  Where the same servers vote, one entry does.
-11. *Everybody is heard, members are counted.*  A server follows leaders and answers
-    candidates that its log does not know (4.1: it may lag), learners vote when asked, and
-    quorums look only at ids of the latest configuration.  Removed servers are kept from
-    disturbing by pre-vote and the silence towards candidates (4.2.3).  A member counts only
-    under the incarnation that the latest configuration names (`Message.vouches`).
-12. *A server outside of its latest configuration stands* while that may be uncommitted and
-    the one before names it (4.2.2): the entry that removes it may be in its log alone, which
-    then refuses every other candidate.  It does not count itself, as candidate or as leader.
-    A leader that is removed commits the final configuration, then hands over.
-13. *Transfer* (3.10) says `TimeoutNow` only to a voter whose acknowledgements reach the end
-    of the leader's log, once more at each heartbeat.  The target's request for votes says
-    so, which lifts the silence.  After an election timeout the leader takes proposals again.
-    Where the target is found to leave meanwhile, another is asked: should both stand, votes
-    are split as between any two candidates.
-14. *Election timeouts follow round trips*: twenty of them, between two bounds.  The leader
-    measures its rounds, smooths, and says what it found in each `Append`.
-15. *Heartbeats are due at multiples of the interval*, so that those of all groups on a node
-    share a frame.
+## Names in the thesis and in this package
+
+```text
+currentTerm, votedFor     RaftState.term, RaftState.voted_for
+commitIndex               ReplicaState.commit_index
+lastApplied               ReplicaState.delivered_index
+nextIndex, matchIndex     Progress.next_index, Progress.match_index
+RequestVote RPC           RequestVote, RequestVoteResponse
+AppendEntries RPC         AppendEntries, AppendEntriesResponse, AppendEntriesRejection
+InstallSnapshot RPC       the SendSnapshot effect and the SnapshotReceived event
+```
+
+## Reading order
+
+1. `messages` defines and validates the messages.
+2. `hard_state` encodes the term and the vote.
+3. `state` holds the state that all roles share. `RaftState.send` decides which messages must wait for the disk.
+4. `follower`, `candidate` and `leader` implement the roles.
+5. `replica` dispatches messages and performs all role transitions. A role never replaces itself.
+
+These classes extend those in `quorate.consensus.common`. See `base_leader` for heartbeats, reads, membership changes
+and leadership transfer, `log_state` for the log, `pre_vote` for elections and `base_replica` for event dispatch.
+
+## Durability
+
+A message is sent only after the state that it reveals is durable. Every message reveals the sender's term, a vote also
+reveals `voted_for`, and an `AppendEntriesResponse` also acknowledges log entries. `RaftState.send` compares this with
+the writes that `Persisted` events have reported, and if necessary holds the message until the current step's ticket is
+persisted.
+
+`AppendEntries` makes no claim about the leader's disk, so the leader replicates entries in parallel with its own write
+(section 10.2.1). It counts itself toward the quorum only when that write is durable. After a truncation, a write that
+is still in flight no longer marks the truncated indexes as durable. Entries are delivered for applying when they are
+both committed and durable on this server.
+
+## Deviations from the thesis
+
+1. *Each RPC is a pair of one-way messages*, which may be lost, duplicated and reordered. Responses therefore identify
+   their subject. An acknowledgement carries the match index and never lowers the leader's value, and a rejection
+   carries the rejected index.
+2. *Pre-vote and check-quorum are always on* (section 9.6 makes pre-vote optional). A leader steps down if it has had no
+   contact with a majority for an election timeout. A server ignores vote requests for later terms while it is the
+   leader or has had contact with one within the minimum election timeout (section 4.2.3). A partitioned server
+   therefore neither raises the term nor deposes a healthy leader. A server can still get ahead if it wins a pre-vote
+   and is then partitioned. Its rejection of the next `AppendEntries` forces a new election, which lets it rejoin.
+3. *A closed connection speeds up failover.* The connections of a killed process close immediately, so a follower that
+   loses its connection to the leader starts a pre-vote within a quarter of the election timeout. This is safe, because
+   ignoring candidates only prevents disruption. Votes prevent two leaders in one term and heartbeat rounds protect
+   reads, and neither depends on a clock. A false alarm is harmless, because the pre-vote succeeds only if a majority
+   has lost the leader. The delay also has a lower bound, so that the other followers notice the failure before the
+   request arrives.
+4. *Rejections carry a conflict hint.* This is etcd's version of the optimization at the end of section 5.3 of the Raft
+   paper. The follower reports the last index at which its term is not above the leader's, and the leader then skips its
+   own entries whose terms are above the follower's. Finding the match takes at most one round trip per run of
+   conflicting terms.
+5. *Heartbeats detect lost messages.* A heartbeat is an empty `AppendEntries` that follows the last entry sent. It is
+   rejected if an earlier message was lost, and its response replaces any lost acknowledgement. A follower responds
+   immediately with its durable index, so a slow disk delays acknowledgements but does not make the follower appear
+   dead. A peer can respond to heartbeats and still drop entries, for example if its disk is full.
+   `quorate.consensus.common.progress` explains how the leader limits the cost.
+6. *The commit index has its own message, `Commit`.* In the thesis, followers and their clients wait for the next
+   `AppendEntries` to learn of a commit. Here, a leader with nothing else to send notifies a peer as soon as it knows
+   that the peer has the committed entries. The message needs no response and no log check, because it never exceeds the
+   index that the peer acknowledged in this term. If it is lost, the next `AppendEntries` repeats the information.
+7. *The read index is taken when the heartbeat round begins*, instead of when the read arrives (section 6.4). A later
+   index is also safe, and it lets one round serve all waiting reads. A follower forwards reads in a `ReadIndexRequest`
+   and matches responses by a nonce that is chosen at startup. Read IDs are reused after a restart, so without the nonce
+   an old response could cause a stale read.
+8. *Snapshots are transferred outside the protocol* (`SendSnapshot` and `SnapshotReceived`), in chunks over a separate
+   connection. In the meantime, the peer receives heartbeats at index 0, where all logs match. A failed transfer is
+   retried when the peer responds again.
+9. *Messages are validated before use* (`messages.is_valid`). Invalid messages are ignored without raising an exception,
+   and committed entries are never overwritten. This protects against data that no correct server would send, but not
+   against Byzantine servers.
+10. *All membership changes use joint consensus* (section 4.3) instead of single-server changes (section 4.1), so that
+    one rule covers every change, including the replacement of a server. A configuration is an entry with a reserved
+    first byte. The latest one in the log is in effect even if it is uncommitted, and the next change waits for it to be
+    committed. Each `ChangeMembers` event takes one step. New members first become learners. The leader appends the
+    joint configuration once every new voter has the entries that were committed at the last heartbeat. When that is
+    committed, the leader at that time appends the final configuration. A change that does not affect the voters needs
+    only one entry.
+11. *Messages from non-members are processed, but only members count toward quorums.* A server's log may lag, so it
+    follows leaders and responds to candidates that are not in its configuration (section 4.1), and learners vote when
+    asked. Pre-vote and the rule of section 4.2.3 keep removed servers from disrupting the group. A member counts only
+    under the incarnation in the latest configuration (see `Message.is_acknowledgement`).
+12. *A removed server can campaign* while its removal may be uncommitted and it was a voter in the previous
+    configuration (section 4.2.2). Its log may be the only one with the removal entry, in which case it would reject
+    every other candidate. It does not count itself as a candidate or as a leader. A removed leader commits the final
+    configuration and then transfers its leadership.
+13. *Leadership transfer* (section 3.10) sends `TimeoutNow` only to a voter that has acknowledged the leader's whole
+    log, and repeats it with each heartbeat. The target sets the `transfer` flag in its `RequestVote`, so that voters do
+    not ignore it. If the transfer takes longer than an election timeout, the leader accepts proposals again. If the
+    target turns out to be leaving, the leader picks another one. Should both campaign, they compete like any two
+    candidates.
+14. *The election timeout adapts to the network.* It is 20 round trips, within configured bounds. The leader measures
+    and smooths the round-trip time and includes it in each `AppendEntries`.
+15. *Heartbeats are aligned to multiples of the interval*, so that the heartbeats of all groups on a node share a frame.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.consensus.raft.hard_state import generation_of, state_at
+from quorate.consensus.raft.hard_state import hard_state_for_term, term_of
 from quorate.consensus.raft.messages import AnyMessage
 from quorate.consensus.raft.replica import RaftReplica
 
@@ -122,8 +132,8 @@ PROTOCOL = ConsensusProtocol(
     name="raft",
     message_type=AnyMessage,
     build=RaftReplica,
-    generation_of=generation_of,
-    describe_generation="term {}".format,
-    leaves_holes=False,
-    state_at=state_at,
+    term_of=term_of,
+    describe_term="term {}".format,
+    allows_gaps=False,
+    hard_state_for_term=hard_state_for_term,
 )

@@ -1,84 +1,92 @@
-"""A follower: takes a leader's entries, and stands for election when it hears from none.
+"""The Raft follower role, which stores the leader's entries and campaigns if the leader goes silent.
 
-Learners, and servers that are no members, are followers that do not stand (but see `Core.may_stand`).  Asked for their
-vote they give it: a server that does not know yet that it was promoted may be needed to
-elect whoever knows, and the votes of others are counted by nobody.
+Learners and non-members are followers that do not campaign (see `ReplicaState.can_campaign` for an exception). They
+still vote when asked, because a server that has not yet learned of its promotion may be needed to elect a server that
+has. Candidates do not count the votes of servers that are not voters.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.replica import NodeId, SnapshotArrived
-from quorate.consensus.common.pre_vote import WaitingFollower
-from quorate.consensus.raft.messages import Append, Appended, AppendRejected, BarrierRequest, Commit
-from quorate.consensus.raft.state import Core
+from quorate.consensus.api.replica import NodeId, SnapshotReceived
+from quorate.consensus.common.pre_vote import PreVoteFollower
+from quorate.consensus.raft.messages import (
+    AppendEntries,
+    AppendEntriesRejection,
+    AppendEntriesResponse,
+    Commit,
+    ReadIndexRequest,
+)
+from quorate.consensus.raft.state import RaftState
 
 
-class Follower(WaitingFollower[Core]):
-    """Follows `leader` in the current term, or waits to hear of one where it is None."""
+class Follower(PreVoteFollower[RaftState]):
+    """A Raft follower, which appends the leader's entries to its log and acknowledges them."""
 
-    # --- entries -------------------------------------------------------------------------
+    # --- Log replication -----------------------------------------------------------------
 
-    def receive_append(self, message: Append) -> None:
-        """Thesis figure 3.1, AppendEntries; the caller has seen to the term and the leader."""
-        core = self.core
-        if core.timing.told(message.round_trip_ms):
-            self.redraw_election_timeout()
-        previous_position, entries = message.previous_position, message.entries
-        if previous_position < core.commit_position:
-            # Whatever is committed here is in the leader's log as well.
-            entries = entries[core.commit_position - previous_position :]
-            previous_position = core.commit_position
-        elif core.log.generation_at(previous_position) != message.previous_term:
+    def receive_append_entries(self, message: AppendEntries) -> None:
+        """Handle `AppendEntries` (thesis, figure 3.1). The caller has already checked the term and the sender."""
+        state = self.state
+        if state.timing.adopt_leader_estimate(message.round_trip_ms):
+            self.randomize_election_timeout()
+        previous_index, entries = message.previous_index, message.entries
+        if previous_index < state.commit_index:
+            # Committed entries are known to match the leader's log, so skip them.
+            entries = entries[state.commit_index - previous_index :]
+            previous_index = state.commit_index
+        elif state.log.term_at(previous_index) != message.previous_term:
             self._reject(message)
             return
-        last_new_position = previous_position + len(entries)
-        saved = bool(entries) and self._save(previous_position, message, len(entries))
-        core.commit(min(message.commit_position, last_new_position))
-        if not saved:
-            # Nothing to wait for: a heartbeat is answered at once, with what is durable
-            # by now, so that a slow disk does not make its leader give up.
-            last_new_position = min(last_new_position, core.durable_position)
+        last_new_index = previous_index + len(entries)
+        appended = bool(entries) and self._append_new_entries(previous_index, message, len(entries))
+        state.commit(min(message.commit_index, last_new_index))
+        if not appended:
+            # Nothing was written, so respond immediately with the durable index. If heartbeat responses waited for a
+            # slow disk, the leader might step down.
+            last_new_index = min(last_new_index, state.durable_index)
         assert self.leader is not None
-        core.send(self.leader, Appended(core.term, message.round, last_new_position))
+        state.send(self.leader, AppendEntriesResponse(state.term, message.round, last_new_index))
 
-    def _save(self, previous_position: int, message: Append, count: int) -> bool:
-        """Take over the last `count` entries of a message, after `previous_position`; False if all were there."""
-        core = self.core
+    def _append_new_entries(self, previous_index: int, message: AppendEntries, count: int) -> bool:
+        """Store the message's last `count` entries, which follow `previous_index`. Return `False` if all were already
+        present.
+        """
+        state = self.state
         entries = message.entries[len(message.entries) - count :]
-        known = 0
-        if previous_position < core.log.last_position:
-            # Only a real conflict may cut the log: an old message that arrives late is a
-            # prefix of what is here, and what follows it may be acknowledged.
-            while known < count and core.log.generation_at(entries[known].position) == entries[known].generation:
-                known += 1
-            if known < count and entries[known].position <= core.log.last_position:
-                core.truncate_from(entries[known].position)
-        core.append_all(entries[known:])
-        return known < count
+        matched = 0
+        if previous_index < state.log.last_index:
+            # Truncate only on a real conflict. A delayed message can be a prefix of the local log, and the entries
+            # after it may already have been acknowledged.
+            while matched < count and state.log.term_at(entries[matched].index) == entries[matched].term:
+                matched += 1
+            if matched < count and entries[matched].index <= state.log.last_index:
+                state.truncate_from(entries[matched].index)
+        state.append_all(entries[matched:])
+        return matched < count
 
-    def _reject(self, message: Append) -> None:
-        """Say where the logs may agree: skip every entry here that is newer than the leader's at that place."""
-        core = self.core
-        hint_position = core.log.last_position_at_or_before(message.previous_position, message.previous_term)
-        hint_term = core.log.generation_at(hint_position)
+    def _reject(self, message: AppendEntries) -> None:
+        """Reject the message with a conflict hint that skips all local entries whose term is above `previous_term`."""
+        state = self.state
+        hint_index = state.log.find_conflict_by_term(message.previous_index, message.previous_term)
+        hint_term = state.log.term_at(hint_index)
         assert hint_term is not None and self.leader is not None
-        core.send(
+        state.send(
             self.leader,
-            AppendRejected(core.term, message.round, message.previous_position, hint_position, hint_term),
+            AppendEntriesRejection(state.term, message.round, message.previous_index, hint_index, hint_term),
         )
 
     def receive_commit(self, message: Commit) -> None:
-        self.core.commit(min(message.commit_position, self.core.log.last_position))
+        self.state.commit(min(message.commit_index, self.state.log.last_index))
 
-    def take_snapshot(self, event: SnapshotArrived, configuration: Configuration) -> None:
-        core = self.core
-        position = core.commit_position
-        if event.position > position:
-            core.install(event.position, event.position_generation, configuration)
-            position = event.position
+    def install_snapshot(self, event: SnapshotReceived, configuration: Configuration) -> None:
+        state = self.state
+        index = state.commit_index
+        if event.index > index:
+            state.install_snapshot(event.index, event.index_term, configuration)
+            index = event.index
         assert self.leader is not None
-        core.send(self.leader, Appended(core.term, 0, position))
+        state.send(self.leader, AppendEntriesResponse(state.term, 0, index))
 
-    def _request_barrier(self, leader: NodeId, barrier_id: int) -> None:
-        self.core.send(leader, BarrierRequest(self.core.term, self.asker, barrier_id))
+    def _send_read_index_request(self, leader: NodeId, read_id: int) -> None:
+        self.state.send(leader, ReadIndexRequest(self.state.term, self.read_nonce, read_id))

@@ -1,113 +1,117 @@
-"""A leader: appends entries, replicates them, and commits what a quorum holds."""
+"""The Raft leader role, which appends entries, replicates them and commits those that a quorum has stored."""
 
 from __future__ import annotations
 
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import NodeId
-from quorate.consensus.common.base_leader import StableLeader
-from quorate.consensus.common.progress import Flow, Progress
-from quorate.consensus.raft.messages import Append, AppendRejected, BarrierAnswer, Commit, TimeoutNow
-from quorate.consensus.raft.state import Core
+from quorate.consensus.common.base_leader import BaseLeader
+from quorate.consensus.common.progress import Progress, ProgressState
+from quorate.consensus.raft.messages import AppendEntries, AppendEntriesRejection, Commit, ReadIndexResponse, TimeoutNow
+from quorate.consensus.raft.state import RaftState
 
 
-class Leader(StableLeader[Core, Progress]):
-    """Leads the current term from the moment that it is built: the opening entry goes out at once."""
+class Leader(BaseLeader[RaftState, Progress]):
+    """A Raft leader for one term. On creation, it appends a no-op entry and sends it to all peers."""
 
-    def __init__(self, core: Core) -> None:
-        assert core.promise_is_durable() and core.voted_for == core.node_id
-        super().__init__(core)
-        for peer in core.peers:
-            self._progress_by_id[peer] = self._new_progress(peer, self.opening_position)
-        # An entry of the own term, since only such are committed by counting, and with
-        # them all before it (thesis section 6.4, step 1).
+    def __init__(self, state: RaftState) -> None:
+        assert state.promise_is_durable() and state.voted_for == state.node_id
+        super().__init__(state)
+        for peer in state.peers:
+            self._progress_by_id[peer] = self._new_progress(peer, self.noop_index)
+        # Only entries of the current term can be committed by counting replicas. Committing this no-op also commits all
+        # earlier entries (thesis, section 6.4, step 1).
         self._append(b"")
         self._begin_round()
         for progress in self._progress_by_id.values():
             self._send_next(progress)
 
-    def _new_progress(self, peer: NodeId, next_position: int) -> Progress:
-        return Progress(peer, next_position, self.core.config.max_bytes_in_flight)
+    def _new_progress(self, peer: NodeId, next_index: int) -> Progress:
+        return Progress(peer, next_index, self.state.config.max_in_flight_bytes)
 
-    # --- entries and heartbeats out ------------------------------------------------------
+    # --- Sending entries and heartbeats --------------------------------------------------
 
     def _append(self, payload: bytes) -> None:
-        core = self.core
-        core.append(Entry(core.log.last_position + 1, core.term, payload))
+        state = self.state
+        state.append(Entry(state.log.last_index + 1, state.term, payload))
 
     def _send_next(self, progress: Progress, heartbeat: bool = False) -> None:
-        """Send the entries after `next_position`, or none; where the one before is gone, ask for a snapshot."""
-        core = self.core
-        previous_position = progress.next_position - 1
-        previous_term = core.log.generation_at(previous_position)
+        """Send one `AppendEntries` that starts at `next_index`, or request a snapshot if that entry has been
+        compacted.
+        """
+        state = self.state
+        previous_index = progress.next_index - 1
+        previous_term = state.log.term_at(previous_index)
         if previous_term is None:
-            self._ask_snapshot(progress)
+            self._request_snapshot(progress)
             return
         entries: tuple[Entry, ...] = ()
         if not heartbeat:
-            max_bytes = min(core.config.max_message_bytes, progress.window_bytes)
-            entries, size = core.log.read(progress.next_position, max_bytes)
+            max_bytes = min(state.config.max_message_bytes, progress.window_bytes)
+            entries, size = state.log.read(progress.next_index, max_bytes)
             if entries:
-                progress.sent(progress.next_position, entries[-1].position, size)
-        progress.commit_told = min(core.commit_position, previous_position + len(entries))
-        core.send(
+                progress.on_send(progress.next_index, entries[-1].index, size)
+        progress.sent_commit_index = min(state.commit_index, previous_index + len(entries))
+        state.send(
             progress.peer,
-            Append(
-                core.term,
-                previous_position,
+            AppendEntries(
+                state.term,
+                previous_index,
                 previous_term,
-                core.commit_position,
+                state.commit_index,
                 self.rounds.current,
                 entries,
-                core.timing.round_trip_ms,
+                state.timing.round_trip_ms,
             ),
         )
 
     def _send_heartbeats(self) -> None:
-        """Empty appends: they also find out whether anything that was sent got lost on the way.
+        """Send every peer an empty `AppendEntries`, which also detects whether earlier messages were lost.
 
-        To a peer that is probed too: one that loses entries must go on hearing its leader,
-        and be heard.
+        Peers that are being probed are included, because a peer that drops entries must still stay in contact with its
+        leader.
         """
-        core = self.core
+        state = self.state
         for progress in self._progress_by_id.values():
-            if progress.flow is not Flow.SNAPSHOT:
+            if progress.state is not ProgressState.SNAPSHOT:
                 self._send_next(progress, heartbeat=True)
-            if progress.flow is Flow.SNAPSHOT:
-                # Every log agrees with ours at position 0, so this is answered, and with
-                # the peer's commit position: it shows when the snapshot is in place.
-                round_trip_ms = core.timing.round_trip_ms
-                core.send(progress.peer, Append(core.term, 0, 0, 0, self.rounds.current, (), round_trip_ms))
+            if progress.state is ProgressState.SNAPSHOT:
+                # All logs match at index 0, so the peer accepts this and responds with its commit index. The response
+                # shows when the snapshot has been installed.
+                round_trip_ms = state.timing.round_trip_ms
+                state.send(progress.peer, AppendEntries(state.term, 0, 0, 0, self.rounds.current, (), round_trip_ms))
 
-    def _tell_commit(self, progress: Progress) -> None:
-        """Let the peer commit without waiting for the next entry or heartbeat: clients wait for it there."""
-        reach = min(self.core.commit_position, progress.match_position)
-        if reach > progress.commit_told:
-            progress.commit_told = reach
-            self.core.send(progress.peer, Commit(self.core.term, reach))
+    def _send_commit(self, progress: Progress) -> None:
+        """Send `Commit`, so that the peer's clients need not wait for the next entry or heartbeat."""
+        commit_index = min(self.state.commit_index, progress.match_index)
+        if commit_index > progress.sent_commit_index:
+            progress.sent_commit_index = commit_index
+            self.state.send(progress.peer, Commit(self.state.term, commit_index))
 
-    def _answer_barrier(self, node: NodeId, asker: int, barrier_id: int, position: int) -> None:
-        self.core.send(node, BarrierAnswer(self.core.term, asker, barrier_id, position))
+    def _send_read_index_response(self, node: NodeId, read_nonce: int, read_id: int, index: int) -> None:
+        self.state.send(node, ReadIndexResponse(self.state.term, read_nonce, read_id, index))
 
-    def _tell_to_stand(self, target: NodeId) -> None:
-        self.core.send(target, TimeoutNow(self.core.term))
+    def _send_transfer_request(self, target: NodeId) -> None:
+        self.state.send(target, TimeoutNow(self.state.term))
 
-    # --- answers in ----------------------------------------------------------------------
+    # --- Handling responses --------------------------------------------------------------
 
-    def receive_rejected(self, sender: NodeId, message: AppendRejected) -> None:
-        """Step back to where the logs may agree (Raft paper, end of section 5.3)."""
+    def receive_rejected(self, sender: NodeId, message: AppendEntriesRejection) -> None:
+        """Move `next_index` back to where the logs may match, and probe again (Raft paper, end of section 5.3)."""
         progress = self._progress_by_id.get(sender)
         if progress is None or message.round > self.rounds.current:
             return
-        self._hear(sender, message.round)
-        agreed_position = self.core.log.last_position_at_or_before(message.hint_position, message.hint_term)
-        if progress.rejected(message.rejected_position, agreed_position, message.round):
-            self._match_positions[sender] = progress.match_position
+        self._record_response(sender, message.round)
+        hint_index = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
+        if progress.on_reject(message.rejected_index, hint_index, message.round):
+            self._match_indexes[sender] = progress.match_index
             self._send_next(progress)
 
     def _advance_commit(self) -> None:
-        """Commit what a quorum holds, if it is of this term (Raft paper, section 5.4.2 and figure 8)."""
-        core = self.core
-        held_position = core.quorum.highest_quorum_value(self._match_positions)
-        if held_position <= core.commit_position or core.log.generation_at(held_position) != core.term:
+        """Commit the highest entry that a quorum has stored, if it is from this term (Raft paper, section 5.4.2 and
+        figure 8).
+        """
+        state = self.state
+        quorum_index = state.quorum.highest_quorum_value(self._match_indexes)
+        if quorum_index <= state.commit_index or state.log.term_at(quorum_index) != state.term:
             return
-        self._commit(held_position)
+        self._commit(quorum_index)

@@ -1,7 +1,7 @@
-"""What Raft servers say to one another.
+"""The messages that Raft servers exchange, and their validation.
 
-The thesis' remote procedure calls are pairs of one-way messages here, because a network
-may lose, repeat and reorder either half.  Every message carries its sender's term.
+Each RPC in the thesis is a pair of one-way messages here, because the network may lose, duplicate or reorder either
+half. Every message carries a term, which is the sender's own except in pre-votes.
 """
 
 from __future__ import annotations
@@ -9,53 +9,56 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias
 
-from quorate.consensus.api.membership import PREFIX
+from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message
 from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
-from quorate.consensus.common.validation import MAX_NUMBER, is_sane_configuration
+from quorate.consensus.common.validation import MAX_TERM_OR_INDEX, is_valid_configuration
 
 
 class RaftMessage(Message, frozen=True, array_like=True, gc=False):
-    """Base of Raft's messages."""
+    """Base class of all Raft messages."""
 
     term: int
 
 
 class RequestVote(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.RequestVote"):
-    """Candidate to voters (thesis figure 3.1).
+    """A candidate's request for a vote or a pre-vote (thesis, figure 3.1).
 
-    With `pre_vote` the term is the one that the candidate *would* stand in; nobody's state
-    changes by asking (thesis section 9.6).  With `transfer` its leader told it to stand, so
-    that nobody need protect that leader (section 3.10).
+    If `pre_vote` is set, `term` is the term in which the candidate *would* campaign, and the request changes no state
+    (section 9.6). If `transfer` is set, the leader asked the candidate to campaign, so voters respond even though that
+    leader is alive (section 3.10).
     """
 
-    last_position: int
+    last_index: int
     last_term: int
     pre_vote: bool
     transfer: bool = False
 
 
-class Vote(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Vote"):
-    """Answer to `RequestVote`.  A granted pre-vote echoes the term asked for; all else has the voter's own term."""
+class RequestVoteResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Vote"):
+    """A voter's response to `RequestVote`.
+
+    A granted pre-vote echoes the requested term. All other responses carry the voter's own term.
+    """
 
     granted: bool
     pre_vote: bool
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
-class Append(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Append"):
-    """Leader to others: entries, heartbeat and probe in one (the thesis' AppendEntries).
+class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Append"):
+    """A leader's request to append entries. Without entries, it serves as a heartbeat or a probe.
 
-    `entries` follow the entry at `previous_position`.  `round` is the leader's newest
-    heartbeat round (see `barriers`), `round_trip_ms` what it measured (see `timing`).
+    `entries` follow the entry at `previous_index`. `round` is the leader's current heartbeat round (see
+    `common.read_index`), and `round_trip_ms` is its round-trip estimate (see `common.election_timeout`).
     """
 
-    previous_position: int
+    previous_index: int
     previous_term: int
-    commit_position: int
+    commit_index: int
     round: int
     entries: tuple[Entry, ...] = ()
     round_trip_ms: int = 0
@@ -64,106 +67,113 @@ class Append(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Appe
         return [entry.payload for entry in self.entries]
 
 
-class Appended(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Appended"):
-    """The sender's log agrees with the leader's, and is durable, through `match_position`."""
+class AppendEntriesResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Appended"):
+    """A follower's acknowledgement that its log matches the leader's and is durable up to `match_index`."""
 
     round: int
-    match_position: int
+    match_index: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
-class AppendRejected(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendRejected"):
-    """The sender has no entry of the leader's at `rejected_position`.
+class AppendEntriesRejection(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendRejected"):
+    """A follower's response to `AppendEntries` when its log lacks the leader's entry at `rejected_index`.
 
-    `hint_position` is the last place where the two logs can agree as far as the sender
-    can tell, and `hint_term` the term of its entry there.  From a server of a higher term
-    only the term counts.
+    `hint_index` is the last index at which the follower's log could match, and `hint_term` is the term of its entry
+    there. If the sender's term is higher than the receiver's, only `term` is meaningful.
     """
 
     round: int
-    rejected_position: int
-    hint_position: int
+    rejected_index: int
+    hint_index: int
     hint_term: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class Commit(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Commit"):
-    """Everything through `commit_position` is committed; the leader knows that the receiver holds it."""
+    """A leader's notification that the log is committed up to `commit_index`, which the receiver is known to have."""
 
-    commit_position: int
+    commit_index: int
 
-    def is_news(self) -> bool:
+    def is_commit_notification(self) -> bool:
         return True
 
 
 class TimeoutNow(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.TimeoutNow"):
-    """The leader of this term hands over: the receiver, which holds its whole log, is to stand at once."""
+    """A leader's request that an up-to-date voter campaign immediately, in order to transfer leadership to it."""
 
-    def asks_to_lead(self) -> bool:
+    def is_leadership_transfer(self) -> bool:
         return True
 
 
-class BarrierRequest(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierRequest"):
-    """A read barrier asked of a follower, forwarded to its leader.
+class ReadIndexRequest(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierRequest"):
+    """A follower's request to the leader for the read index of a linearizable read.
 
-    Barrier ids begin anew when a process does, so `asker` (drawn at random when the
-    replica was built) keeps an old answer from passing a new barrier.
+    Read IDs are reused after a restart. `read_nonce` is chosen at random when the replica is created, so that an old
+    response cannot confirm a new read.
     """
 
-    asker: int
-    barrier_id: int
+    read_nonce: int
+    read_id: int
 
 
-class BarrierAnswer(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierAnswer"):
-    """Answer to `BarrierRequest`; position -1 says that the barrier failed."""
+class ReadIndexResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierAnswer"):
+    """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""
 
-    asker: int
-    barrier_id: int
-    position: int
+    read_nonce: int
+    read_id: int
+    index: int
 
 
 AnyMessage: TypeAlias = (
-    RequestVote | Vote | Append | Appended | AppendRejected | Commit | TimeoutNow | BarrierRequest | BarrierAnswer
+    RequestVote
+    | RequestVoteResponse
+    | AppendEntries
+    | AppendEntriesResponse
+    | AppendEntriesRejection
+    | Commit
+    | TimeoutNow
+    | ReadIndexRequest
+    | ReadIndexResponse
 )
 
 
-def is_sane(message: RaftMessage) -> bool:
-    """Whether the numbers in a message could have come from a server that follows the protocol.
+def is_valid(message: RaftMessage) -> bool:
+    """Return whether a correct server could have sent the values in `message`.
 
-    Bytes off the network can decode into any integers.  What fails here is ignored.
+    Data from the network can decode to arbitrary integers. The replica ignores messages that fail this check.
     """
-    if not 0 <= message.term <= MAX_NUMBER:
+    if not 0 <= message.term <= MAX_TERM_OR_INDEX:
         return False
-    if isinstance(message, Append):
-        return _is_sane_append(message)
-    if isinstance(message, Appended):
-        return message.round >= 0 and 0 <= message.match_position <= MAX_NUMBER
-    if isinstance(message, AppendRejected):
-        return message.round >= 0 and 0 <= message.hint_position <= message.rejected_position <= MAX_NUMBER
+    if isinstance(message, AppendEntries):
+        return _is_valid_append(message)
+    if isinstance(message, AppendEntriesResponse):
+        return message.round >= 0 and 0 <= message.match_index <= MAX_TERM_OR_INDEX
+    if isinstance(message, AppendEntriesRejection):
+        return message.round >= 0 and 0 <= message.hint_index <= message.rejected_index <= MAX_TERM_OR_INDEX
     if isinstance(message, RequestVote):
-        return 0 <= message.last_position <= MAX_NUMBER and 0 <= message.last_term < max(message.term, 1)
-    return not isinstance(message, BarrierAnswer) or message.position <= MAX_NUMBER
+        return 0 <= message.last_index <= MAX_TERM_OR_INDEX and 0 <= message.last_term < max(message.term, 1)
+    return not isinstance(message, ReadIndexResponse) or message.index <= MAX_TERM_OR_INDEX
 
 
-def _is_sane_append(message: Append) -> bool:
-    """Entries must be contiguous, their terms must not fall, and none may be newer than its leader."""
-    position = message.previous_position
+def _is_valid_append(message: AppendEntries) -> bool:
+    """Check that the entries are contiguous and that their terms neither decrease nor exceed the leader's term."""
+    index = message.previous_index
     term = message.previous_term
-    if not (0 <= position <= MAX_NUMBER and 0 <= message.commit_position <= MAX_NUMBER):
+    if not (0 <= index <= MAX_TERM_OR_INDEX and 0 <= message.commit_index <= MAX_TERM_OR_INDEX):
         return False
-    if not (0 <= message.round <= MAX_NUMBER and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS):
+    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS):
         return False
-    if term < 0 or (position == 0) != (term == 0):
+    if term < 0 or (index == 0) != (term == 0):
         return False
     for entry in message.entries:
-        position += 1
-        if entry.position != position or entry.generation < term or entry.generation == 0:
+        index += 1
+        if entry.index != index or entry.term < term or entry.term == 0:
             return False
-        if entry.payload.startswith(PREFIX) and not is_sane_configuration(entry.payload):
+        if entry.payload.startswith(CONFIG_PREFIX) and not is_valid_configuration(entry.payload):
             return False
-        term = entry.generation
+        term = entry.term
     return term <= message.term

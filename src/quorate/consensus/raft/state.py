@@ -1,68 +1,72 @@
-"""What a server is in every role: its term and vote, its log, and what of them is durable.
+"""The state that all Raft roles share, and the rule that it must be durable before a message reveals it.
 
-The durability order lives here and nowhere else.  Roles change the hard state through
-`enter_term` and `vote_for`, the log through the methods of `LogCore`, and speak through
-`send`, which holds a message back until what it reveals is durable.
+This module alone orders disk writes and messages. Roles change the hard state through `enter_term` and `vote_for`, and
+the log through the methods of `LogState`. They send all messages through `send`, which delays a message until the state
+that it reveals is durable.
 """
 
 from __future__ import annotations
 
-from quorate.consensus.api.records import Recovered, SaveState
+from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import Message, NodeId, ReplicaConfig, Send
-from quorate.consensus.common.log_state import LogCore
-from quorate.consensus.common.validation import MAX_NUMBER
+from quorate.consensus.common.log_state import LogState
+from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.consensus.raft.hard_state import decode_hard_state, encode_hard_state
-from quorate.consensus.raft.messages import Appended
+from quorate.consensus.raft.messages import AppendEntriesResponse
 from quorate.runtime.random_source import RandomSource
 
 
-class Core(LogCore):
-    """State that outlives every change of role (the "all servers" part of thesis figure 3.1)."""
+class RaftState(LogState):
+    """A Raft server's term, vote and log, which survive role changes ("all servers" in figure 3.1 of the thesis)."""
 
-    def __init__(self, config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> None:
+    def __init__(self, config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> None:
         super().__init__(config, recovered, random, now_ms)
         self.term, self.voted_for = decode_hard_state(recovered.state)
 
     @property
-    def generation(self) -> int:
+    def current_term(self) -> int:
         return self.term
 
-    # --- durable before spoken -----------------------------------------------------------
+    # --- Persisting before sending -------------------------------------------------------
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Send, as soon as what the message reveals is durable: the only place that decides this.
+        """Send a message once the state that it reveals is durable. No other method makes this decision.
 
-        Every message reveals the term, and a vote or a request for votes reveals the
-        vote.  An `Appended` moreover vouches for log entries, which its receiver counts.
-        Other messages speak of entries that need not be durable: a leader counts itself
-        for an entry only when that is (thesis section 10.2.1), and a candidate's claim to
-        have an up-to-date log promises nothing about the time after a crash.
+        Every message reveals the term, and a vote or vote request also reveals `voted_for`. An `AppendEntriesResponse`
+        additionally acknowledges entries that the leader will count toward a quorum.
+
+        Other messages may mention entries that are not durable yet. A leader counts itself for an entry only once it is
+        durable (thesis, section 10.2.1), and a candidate's claim of an up-to-date log is no guarantee about its log
+        after a crash.
         """
         if self.promise_is_durable() and not (
-            isinstance(message, Appended) and message.match_position > self.durable_position
+            isinstance(message, AppendEntriesResponse) and message.match_index > self.durable_index
         ):
             self.effects.messages.append(Send(to, message))
         else:
             self.effects.messages_after_persist.append(Send(to, message))
 
-    # --- hard state ----------------------------------------------------------------------
+    # --- Hard state ----------------------------------------------------------------------
 
     def enter_term(self, term: int) -> None:
-        """Go on to a later term, in which this server has not voted yet."""
-        assert self.term < term <= MAX_NUMBER + 1, (self.term, term)
+        """Advance to a later term, in which this server has not voted yet."""
+        assert self.term < term <= MAX_TERM_OR_INDEX + 1, (self.term, term)
         self.term = term
         self.voted_for = None
         self._save_state()
 
     def vote_for(self, node: NodeId) -> None:
-        """Give the one vote of this term.  Giving it again to the same candidate changes nothing."""
+        """Cast this term's only vote. Voting for the same candidate again has no effect."""
         assert self.voted_for is None or self.voted_for == node, (self.term, self.voted_for, node)
         if self.voted_for is None:
             self.voted_for = node
             self._save_state()
 
     def _save_state(self) -> None:
-        """One record a step, its first: no recovered log is to hold an entry of a term above the recovered one."""
+        """Save the hard state as the first record of this step, replacing one saved earlier in the step.
+
+        It comes first so that a recovered log never contains an entry whose term is above the recovered term.
+        """
         records = self.effects.records
         if self._promise_changed:
             del records[0]

@@ -1,157 +1,164 @@
-"""ZAB, after Junqueira, Reed and Serafini (Zab: High-performance broadcast for primary-backup systems, DSN 2011).
+"""ZAB, the ZooKeeper Atomic Broadcast protocol, with fast leader election and dynamic membership.
 
-The protocol
-------------
-Time is cut into *epochs* (the interface's word is generation), each with one *leader* at
-most.  Who may become it is found out in an election that binds nobody: the best history
-wins, compared as (current epoch, zxid, id).  Then come the paper's three phases:
+The implementation follows "Zab: High-performance broadcast for primary-backup systems" (Junqueira, Reed and Serafini,
+DSN 2011), and ZooKeeper where the paper leaves details open.
 
-1. *Discovery.*  Followers tell the prospective leader which epoch they have accepted
-   (CEPOCH).  Having heard a quorum it proposes a later one (NEWEPOCH).  Whoever accepts it
-   (ACK-E) acknowledges nothing in earlier epochs any more, and says how good its history
-   is.  When a quorum accepted, and none of it has a better history than the leader, then
-   the leader's has everything that can ever have been committed.
-2. *Synchronisation.*  Each follower takes over that *initial history*: what it lacks is
-   sent (DIFF), what the leader has not is cut off (TRUNC), and where the entries are gone
-   it gets a snapshot (SNAP).  NEWLEADER ends it.  Who has accepted the initial history as
-   a whole makes the epoch its current one and says so (ACK-LD); with a quorum of these the
-   initial history is committed, and followers are told (UPTODATE).
-3. *Broadcast.*  The leader proposes entries (PROPOSE), a quorum acknowledges them (ACK),
-   and they are committed in order (COMMIT).
+## The protocol
 
-So all deliver one sequence of entries, epoch by epoch and in each as its leader proposed
-them, and no leader proposes before it has what earlier ones got committed: *primary
-order*, which Paxos does not give by itself (paper, section 2).
+ZAB divides time into *epochs*, each of which has at most one *leader*. A non-binding election first picks a prospective
+leader, which is the server with the most recent *history* (log), compared by (current epoch, zxid, node ID). The
+paper's three phases follow.
 
-zxids.  ZooKeeper writes a zxid as epoch << 32 | counter, counting from 0 in each epoch.
-Here an entry has a generation, its epoch, and a position, which counts over the whole log
-without gaps.  Each epoch's first entry is at one position in every log that has it, so the
-counter is the distance from there, and pairs (generation, position) compare exactly as
-zxids do.  A position has 62 bits: no counter overflows, and no epoch need end for that.
-(The zxids that ZooKeeper's clients see are counted by the store.)
+1. *Discovery.* The followers send their accepted epochs to the prospective leader (CEPOCH). Once it has them from a
+   quorum, it proposes a higher epoch (NEWEPOCH). A follower that accepts this epoch stops acknowledging earlier ones
+   and reports how recent its history is (ACK-E). If a quorum accepts and none of its members has a more recent history,
+   the leader's history contains every entry that can have been committed.
+2. *Synchronization.* Each follower adopts that *initial history*. The leader sends missing entries (DIFF), removes
+   extra entries (TRUNC), or sends a snapshot if the entries have been compacted (SNAP). NEWLEADER marks the end. A
+   follower that has the whole initial history makes the epoch its current epoch and acknowledges it (ACK-LD). When a
+   quorum has done so, the initial history is committed and the leader notifies the followers (UPTODATE).
+3. *Broadcast.* The leader proposes entries (PROPOSE), a quorum acknowledges them (ACK), and they are committed in order
+   (COMMIT).
 
-The package
------------
-Read it in this order:
+All servers thus deliver the same sequence of entries, epoch by epoch and in the order in which each leader proposed
+them. No leader proposes anything before it has all entries that earlier leaders committed. This property is called
+*primary order*, and Paxos alone does not provide it (section 2 of the paper).
 
-- `messages`   what servers say to one another, and which numbers are nonsense
-- `hard_state` accepted epoch, to whom it is promised, and current epoch, as bytes
-- `core`       what a server is in every role; **durable before spoken** is decided in `Core.send`
-- `follower`, `looking`, `discovery`, `leader`   the roles
-- `replica`    events to roles, and the changes of role
+## Names in the paper, in ZooKeeper and in this package
 
-The classes extend those of `quorate.consensus`, where stands, once, what the protocols do alike:
-heartbeats and barriers, what a leader believes of a peer, members, handing over (`stable_leader`),
-the log (`log_core`, with Raft), and the way of an event to a role (`base_replica`).
+```text
+epoch                     the shared interface and Entry call it a term
+zxid                      the pair (term, index) of an entry
+f.p, acceptedEpoch        ZabState.accepted_epoch
+f.a, currentEpoch         ZabState.current_epoch
+CEPOCH, FOLLOWERINFO      FollowerInfo
+NEWEPOCH, LEADERINFO      NewEpoch
+ACK-E, ACKEPOCH           AckEpoch
+DIFF, TRUNC, SNAP         Diff, Truncate, the SendSnapshot effect
+NEWLEADER, ACK-LD         NewLeader, AckLeader
+COMMIT-LD, UPTODATE       UpToDate
+PROPOSE, ACK, COMMIT      Propose, Ack, Commit
+observer                  learner
+```
 
-A role never changes the role: it tells `replica`, where the changes stand side by side.
+ZooKeeper encodes a zxid as `epoch << 32 | counter` and restarts the counter in each epoch. Here an entry has an epoch
+and an index, which counts through the whole log without gaps. An epoch's first entry has the same index in every log
+that contains it, so the counter is the distance from that entry, and (epoch, index) pairs compare exactly like zxids.
+An index has 62 bits, so an epoch never has to end because of a counter overflow. The zxids that ZooKeeper clients see
+are assigned separately by the store.
 
-Durability
-----------
-A message leaves when what it reveals is durable.  Every message reveals the accepted
-epoch, an ACK and an ACK-LD also log entries, an ACK-E all of the log; `Core.send` compares
-that with what `Persisted` has reported and holds the message back for the ticket of this
-step if needed.  A leader's entries promise nothing about its own disk, so they go to the
-followers while it writes them itself, and it counts itself only when its own write is
-durable.  A truncation takes back what an earlier, unfinished write would have vouched for.
-Entries are handed out to be applied when they are committed *and* durable here.
+## Reading order
 
-Of one step's records a crash may keep the first and lose the rest.  So the current epoch is
-saved behind the history that it vouches for, never before, and ACK-LD waits for both
-(ZooKeeper had these the other way round: ZOOKEEPER-4643 and 4646); and a log that ends with an
-epoch's entries counts as of that epoch.
+1. `messages` defines and validates the messages.
+2. `hard_state` encodes the accepted epoch, the leader that it was promised to, and the current epoch.
+3. `state` holds the state that all roles share. `ZabState.send` decides which messages must wait for the disk.
+4. `follower`, `looking`, `discovery` and `leader` implement the roles.
+5. `replica` dispatches messages and performs all role transitions. A role never replaces itself.
 
-Where this differs from the paper, and why
--------------------------------------------
-1. *Messages instead of connections.*  They may be lost, repeated and reordered, where the
-   paper's channels are FIFO.  So every DIFF, NEWLEADER and PROPOSE names the zxid before
-   its entries, a follower takes them only where its history agrees, and else answers with
-   `OutOfSync`; acknowledgements say how far they reach.  With each epoch's first entry at
-   one place, one agreeing zxid means that all before it agrees.
-2. *The leader has the best history already*, as in ZooKeeper; in the paper it fetches the
-   best follower's.  The election finds such a server, and durable state decides: ACK-E from
-   a voter with a better history does not count.
-3. *The election* is ZooKeeper's fast leader election in short: rounds, votes that go over to
-   better ones, a quorum of equal votes.  It is what pre-vote is to Raft: looking changes
-   nobody's state, and who follows a living leader takes no part, so a server that lost
-   touch neither raises the epoch nor deposes a leader; the leader answers it, and it comes
-   back.  So nothing need be waited for either: a server whose leader's connection closed
-   looks at once (`PeerLost`), and a false hint costs a round trip.  Votes are passed on, so
-   where links are cut a server may be the best of all and out of touch with its voters:
-   who found no quorum stands aside for the next elections (`Vote.aside`), behind all
-   others, or those that reach a quorum would never be found.
-4. *Check-quorum*: a leader that has not heard from a quorum for an election timeout looks
-   again.  A server whose accepted epoch is ahead of the leader's (it accepted that of a
-   discovery that failed) could not come back: its CEPOCH makes the leader look again, and
-   the next epoch is beyond all that were seen.
-5. *The accepted epoch is promised to one leader*, whose name is saved with it: NEWEPOCH may
-   come twice and is answered twice, but two leaders that find the same number get no
-   quorum both.  Who heard that a leader is established in the accepted epoch goes over to
-   it, since then nobody else can be.
-6. *The prospective leader's NEWEPOCH waits for its own disk*: it might find the same number
-   again after a crash, and lead twice in one epoch.
-7. *NEWLEADER is an entry*: the opening entry of the epoch, at the place of ZooKeeper's zxid
-   epoch << 32.  Entries are counted from it on alone, so nothing is committed before the
-   synchronisation of a quorum ended, and whoever holds it holds the initial history.  So
-   NEWLEADER, lost, is repeated like any entry, and after it proposals follow at once.
-8. *TRUNC* is said where ACK-E or `OutOfSync` shows that a history goes beyond the leader's.
-   It may be lost or late, so a DIFF that finds another generation in its place cuts the log
-   there itself, and a TRUNC that comes after the history was accepted is ignored.
-9. *DIFF is what the leader's memory holds, SNAP travels beside the protocol* (`SendSnapshot`,
-   `SnapshotArrived`), in chunks on a connection of its own.  Meanwhile the follower gets
-   pings at position 0, where all histories agree.  A failed transfer is tried again when
-   the peer next answers.  There is no fuzzy snapshot: one is of exactly one position.
-10. *Pings test the pipeline*: one names the last entry that was sent, so it is answered with
-    `OutOfSync` where anything before it was lost, and else with what is durable by then: a
-    slow disk holds acknowledgements of entries back, not signs of life.
-11. *Barriers* ride on rounds of pings, where ZooKeeper's `sync` goes through the log.  Whoever
-    answers in an epoch has accepted no later one; so when a quorum has answered a round
-    that began after the barrier was asked, in an epoch whose opening entry is committed, no
-    later leader had got anything committed when it was asked.  A follower's barrier goes to the leader
-    and comes back with a position, matched by a number drawn when the replica was built.
-12. *Members change by joint configurations* that are entries of the log, by the same steps as
-    in `raft`.  As in Shraer et al. (Dynamic reconfiguration of primary/backup clusters,
-    ATC 2012) the old quorum and the new one must both have the change before the new one
-    decides alone, proposals go on meanwhile, and a leader that leaves hands over.  There
-    the change is one entry, which activates itself; here two, so that one rule counts
-    quorums at every position.  The latest configuration in the log counts, committed or not.
-13. *Everybody is heard, members are counted.*  A server follows leaders that its log does not
-    know (it may lag), votes though its log calls it a learner, and quorums look only at ids of the
-    latest configuration.  A member counts only under the incarnation that this names
-    (`Message.vouches`).  A server outside of its latest configuration may be
-    elected while that may be uncommitted and the one before names it: the entry that
-    removes it may be in its log alone.
-14. *Learners* are ZooKeeper's observers.  They do not look for a leader; its pings find them.
-15. *Transfer*: the leader names its successor (`HandOver`) once that has acknowledged the end
-    of its history, and takes no proposals meanwhile.  The successor begins a discovery and
-    calls the followers (`TakeOver`), the former leader among them, so there is no
-    election.  After an election timeout the leader takes proposals again.
-16. *Messages are checked before they count* (`messages.is_sane`).  This is no defence
-    against a server that lies, only against bytes that no server of ours would send: they
-    are ignored and raise nothing.  What contradicts committed entries is never taken over.
-17. *Election timeouts follow round trips*, and *heartbeats are due at multiples of the
-    interval*, as in `raft`.
+These classes extend those in `quorate.consensus.common`. See `base_leader` for heartbeats, reads, membership changes
+and leadership transfer, `log_state` for the log and `base_replica` for event dispatch.
 
-What ZooKeeper's specification notes leave open, and what holds here
----------------------------------------------------------------------
-(zookeeper-specifications/protocol-spec/issues.md in its repository; it found them by model checking.)
+## Durability
 
-1. *To whom is PROPOSE sent while a follower synchronises?*  Sent only to those that said
-   ACK-LD, what is proposed between NEWLEADER and ACK-LD is lost to the follower; sent to all
-   that said ACK-E it may overtake.  Here a follower's entries are one sequence, initial
-   history, NEWLEADER and proposals, sent in that order from one place
-   (`Progress.next_position`), so the set in question does not arise.
-2. *A PROPOSE that the follower has already*, because NEWLEADER's history contained it: a
-   repetition, of which only what is new is taken over.
-3. *Which zxid has the COMMIT that answers ACK-LD?*  That of ACK-LD would leave out what was
-   committed in between.  `UpToDate`, like every COMMIT, names the latest that is committed
-   and that the follower is known to hold.
+A message is sent only after the state that it reveals is durable. Every message reveals the accepted epoch, ACK and
+ACK-LD also acknowledge log entries, and ACK-E describes the whole log. `ZabState.send` compares this with the writes
+that `Persisted` events have reported, and if necessary holds the message until the current step's ticket is persisted.
+
+A proposal makes no claim about the leader's disk, so the leader replicates entries in parallel with its own write. It
+counts itself toward the quorum only when that write is durable. After a truncation, a write that is still in flight no
+longer marks the truncated indexes as durable. Entries are delivered for applying when they are both committed and
+durable on this server.
+
+A crash can preserve the first records of a step and lose the rest. The current epoch is therefore always saved after
+the history that it refers to, and ACK-LD waits for both. (ZooKeeper had these in the wrong order. See ZOOKEEPER-4643
+and ZOOKEEPER-4646.) If only the current epoch is lost, a log that ends with an entry of an epoch still counts as having
+that epoch's history.
+
+## Deviations from the paper
+
+1. *Messages may be lost, duplicated and reordered*, whereas the paper assumes FIFO channels. Every DIFF, NEWLEADER and
+   PROPOSE therefore carries the zxid that precedes its entries. A follower accepts the entries only if its history
+   contains that zxid, and otherwise responds with `OutOfSync`. Acknowledgements are cumulative. Because an epoch starts
+   at the same index in every log, one matching zxid implies that all earlier entries match.
+2. *The leader must already have the most recent history*, as in ZooKeeper. In the paper, it fetches that history from a
+   follower. The election finds a suitable server, and discovery verifies the choice against durable state. An ACK-E
+   from a voter with a more recent history does not count.
+3. *The election is a simplified version of ZooKeeper's fast leader election.* Within a round, servers switch to any
+   better vote that they receive, until a quorum agrees. The election serves the same purpose as Raft's pre-vote. It
+   changes no durable state, and the followers of a live leader do not take part, so a partitioned server neither raises
+   the epoch nor deposes the leader. When it returns, the leader responds to its vote and it rejoins. For the same
+   reason, a server starts an election as soon as its leader's connection closes (`PeerDisconnected`), and a false alarm
+   costs only a round trip. Votes are relayed, so in a partial partition the best server may be unable to reach the
+   servers that voted for it. A server that fails to gather a quorum therefore ranks itself last for a while
+   (`Vote.deprioritized`). Otherwise a server that can reach a quorum would never be elected.
+4. *Check-quorum is always on.* A leader starts a new election if it has had no contact with a quorum for an election
+   timeout. A server that accepted the epoch of a failed discovery can be ahead of the leader and unable to rejoin. Its
+   CEPOCH makes the leader start a new election, and the next epoch is higher than all that were seen.
+5. *The accepted epoch is promised to one specific leader*, whose ID is saved with it. A duplicate NEWEPOCH can then be
+   acknowledged again, while two leaders that pick the same epoch cannot both get a quorum. A server that learns of an
+   established leader in its accepted epoch follows that leader, because no other server can win that epoch.
+6. *The prospective leader persists a new epoch before it sends NEWEPOCH.* Otherwise it could pick the same epoch again
+   after a crash and lead it twice.
+7. *NEWLEADER is a log entry.* It is the epoch's no-op entry and corresponds to ZooKeeper's zxid `epoch << 32`. Only
+   this entry and later ones are committed by counting, so nothing is committed until a quorum has finished
+   synchronization, and any server that has the entry has the initial history. A lost NEWLEADER is retransmitted like
+   any other entry, and proposals can follow it immediately.
+8. *TRUNC may be lost or delayed.* The leader sends it when ACK-E or `OutOfSync` shows that a follower has extra
+   entries. As a fallback, a DIFF that conflicts with the follower's log also truncates it. A TRUNC that arrives after
+   synchronization has finished is ignored.
+9. *DIFF covers the entries in the leader's memory, and SNAP is transferred outside the protocol* (`SendSnapshot` and
+   `SnapshotReceived`), in chunks over a separate connection. In the meantime, the follower receives pings at index 0,
+   where all histories match. A failed transfer is retried when the peer responds again. Snapshots are not fuzzy, so
+   each one corresponds to exactly one index.
+10. *Pings detect lost messages.* A ping carries the zxid of the last entry sent. The follower responds with `OutOfSync`
+    if it lacks that entry, and otherwise responds immediately with its durable index. A slow disk therefore delays
+    acknowledgements but does not make the follower appear dead.
+11. *Linearizable reads use rounds of pings*, whereas ZooKeeper's `sync` goes through the leader's request pipeline. A
+    server that responds in an epoch has not accepted a later one. Suppose that the epoch's no-op entry is committed and
+    a quorum responds to a round that began after the read arrived. Then no later leader can have committed anything
+    before the read arrived. A follower forwards reads to the leader and matches responses by a nonce that is chosen at
+    startup.
+12. *Membership changes use joint consensus*, with the same steps as in `quorate.consensus.raft`. As in Shraer et al.
+    ("Dynamic Reconfiguration of Primary/Backup Clusters", USENIX ATC 2012), both the old and the new quorum must store
+    the change before the new one decides alone, proposals continue during the change, and a departing leader transfers
+    its leadership. That paper uses a single self-activating entry. This implementation uses two entries, so that the
+    same quorum rule applies at every index. The latest configuration in the log is in effect even if it is uncommitted.
+13. *Messages from non-members are processed, but only members count toward quorums.* A server's log may lag, so it
+    follows leaders that are not in its configuration, and it votes even if its log lists it as a learner. A member
+    counts only under the incarnation in the latest configuration (see `Message.is_acknowledgement`). A removed server
+    can be elected while its removal may be uncommitted and it was a voter in the previous configuration, because its
+    log may be the only one with the removal entry.
+14. *Learners do not start elections.* Unlike ZooKeeper's observers, they wait for the leader's pings.
+15. *Leadership transfer skips the election.* The leader stops accepting proposals and sends `TransferRequest` to the
+    target once the target has acknowledged its whole history. The target starts discovery and sends `TakeOver` to all
+    members, including the old leader. If the transfer takes longer than an election timeout, the leader accepts
+    proposals again.
+16. *Messages are validated before use* (`messages.is_valid`). Invalid messages are ignored without raising an
+    exception, and committed entries are never overwritten. This protects against data that no correct server would
+    send, but not against Byzantine servers.
+17. *The election timeout adapts to the round-trip time, and heartbeats are aligned to multiples of the interval*, as in
+    `quorate.consensus.raft`.
+
+## Ambiguities in ZooKeeper's specification
+
+ZooKeeper's repository lists three questions that model checking uncovered
+(`zookeeper-specifications/protocol-spec/issues.md`). This implementation resolves them as follows.
+
+1. *Which followers receive PROPOSE during synchronization?* If only those that sent ACK-LD do, a follower misses the
+   proposals between NEWLEADER and its ACK-LD. If all that sent ACK-E do, a proposal can overtake the initial history.
+   Here the initial history, NEWLEADER and the proposals form one sequence that is sent in order from
+   `Progress.next_index`, so the question does not arise.
+2. *What if a follower receives a PROPOSE that it already got during synchronization?* It treats the message as a
+   duplicate and appends only the entries that are new.
+3. *Which zxid does the COMMIT in response to ACK-LD carry?* The zxid of the ACK-LD would omit the entries that were
+   committed in between. Like every COMMIT, `UpToDate` carries the latest index that is committed and that the follower
+   is known to have.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.consensus.zab.hard_state import generation_of, state_at
+from quorate.consensus.zab.hard_state import hard_state_for_term, term_of
 from quorate.consensus.zab.messages import AnyMessage
 from quorate.consensus.zab.replica import ZabReplica
 
@@ -159,8 +166,8 @@ PROTOCOL = ConsensusProtocol(
     name="zab",
     message_type=AnyMessage,
     build=ZabReplica,
-    generation_of=generation_of,
-    describe_generation="epoch {}".format,
-    leaves_holes=False,
-    state_at=state_at,
+    term_of=term_of,
+    describe_term="epoch {}".format,
+    allows_gaps=False,
+    hard_state_for_term=hard_state_for_term,
 )

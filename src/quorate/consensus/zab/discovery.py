@@ -1,113 +1,124 @@
-"""A prospective leader in the paper's phase 1: finds an epoch that is new to a quorum, and the newest history.
+"""ZAB's discovery phase, in which a prospective leader establishes a new epoch with a quorum.
 
-    CEPOCH     from a quorum: the epoch must be above all that these have accepted
-    NEWEPOCH   to them; whoever accepts it acknowledges nothing to earlier leaders any more
-    ACK-E      from a quorum: no history of theirs is better than the own one, so that has all that is committed
+1. It collects CEPOCH from a quorum and picks an epoch above all of their accepted epochs.
+2. It sends NEWEPOCH. A follower that accepts the epoch stops acknowledging earlier leaders.
+3. It collects ACK-E from a quorum in which no history is more recent than its own. Its own history then contains all
+   committed entries.
 
-In the paper the leader now fetches the best history.  Here it must have it already, as
-leader election sees to (ZooKeeper does so too).  A follower whose history turns out to be
-better is not counted: what is better there was committed by no quorum if one is found
-without it.  Where none can be, the discovery has failed, and another server is found.
+In the paper, the leader now fetches the most recent history. Here, as in ZooKeeper, it must already have that history,
+which the election normally ensures. A follower with a more recent history is not counted. If a quorum can be formed
+without that follower, its extra entries cannot have been committed. Otherwise discovery fails and a new election
+starts.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.replica import NodeId
 from quorate.consensus.zab.messages import AckEpoch, FollowerInfo, NewEpoch, TakeOver, Vote
-from quorate.consensus.zab.state import Core
+from quorate.consensus.zab.state import ZabState
 
 
 class Discovery:
-    """Was voted for by a quorum, or told by the leader to take over (`transfer`)."""
+    """The role of a prospective ZAB leader while it gets a quorum to accept a new epoch.
 
-    def __init__(self, core: Core, vote: Vote, transfer: bool = False) -> None:
-        assert core.may_stand() and vote.node == core.node_id
-        self.core = core
+    A server enters this role when it wins an election or, if `transfer` is set, when the leader asks it to take over.
+    """
+
+    def __init__(self, state: ZabState, vote: Vote, transfer: bool = False) -> None:
+        assert state.can_campaign() and vote.node == state.node_id
+        self.state = state
         self.vote = vote
         self.transfer = transfer
         self.epoch: int | None = None
-        """The one that was promised to this server, once a quorum wants to follow it."""
+        """The proposed epoch, or `None` until a quorum has sent CEPOCH."""
         self.acks: dict[NodeId, AckEpoch] = {}
-        self._infos: dict[NodeId, FollowerInfo] = {}
-        self._better: set[NodeId] = set()
-        """Voters whose history is better than the own one."""
-        self.election_ms = core.now_ms + core.draw_election_ms()
-        """When this is given up."""
-        self.resend_ms = 0
+        self._follower_infos: dict[NodeId, FollowerInfo] = {}
+        self._voters_ahead: set[NodeId] = set()
+        """The voters whose history is more recent than this server's."""
+        self.election_deadline_ms = state.now_ms + state.random_election_duration_ms()
+        """The time at which discovery is abandoned."""
+        self.resend_deadline_ms = 0
         if transfer:
-            self._summon()
+            self._send_take_over()
         self._choose_epoch()
 
     def deadline_ms(self) -> int:
-        return min(self.election_ms, self.resend_ms) if self.transfer else self.election_ms
+        return min(self.election_deadline_ms, self.resend_deadline_ms) if self.transfer else self.election_deadline_ms
 
     def tick(self) -> bool:
-        """Whether to give up.  Followers repeat what gets lost, once they know that they are to follow."""
-        core = self.core
-        if core.now_ms >= self.election_ms:
+        """Return whether discovery has timed out. Only `TakeOver` is resent here, because followers retry CEPOCH
+        themselves.
+        """
+        state = self.state
+        if state.now_ms >= self.election_deadline_ms:
             if not self.transfer:
-                core.stand_aside()
+                state.deprioritize()
             if self.epoch is not None:
-                core.timing.election_timed_out()
+                state.timing.on_election_timeout()
             return True
-        if self.transfer and core.now_ms >= self.resend_ms:
-            self._summon()
+        if self.transfer and state.now_ms >= self.resend_deadline_ms:
+            self._send_take_over()
         return False
 
-    def _summon(self) -> None:
-        """The leader hands over to this server: whoever follows that leader is to come here."""
-        core = self.core
-        self.resend_ms = core.now_ms + core.config.heartbeat_interval_ms
-        for peer in core.peers:
-            if peer not in self._infos:
-                core.send(peer, TakeOver(core.current_epoch))
+    def _send_take_over(self) -> None:
+        """Ask the peers that have not sent CEPOCH yet to follow this server, as part of a leadership transfer."""
+        state = self.state
+        self.resend_deadline_ms = state.now_ms + state.config.heartbeat_interval_ms
+        for peer in state.peers:
+            if peer not in self._follower_infos:
+                state.send(peer, TakeOver(state.current_epoch))
 
-    def receive_info(self, sender: NodeId, message: FollowerInfo) -> None:
-        """CEPOCH.  One that comes again shows that NEWEPOCH or ACK-E was lost."""
-        core = self.core
-        if sender not in core.peers:
+    def receive_follower_info(self, sender: NodeId, message: FollowerInfo) -> None:
+        """Handle CEPOCH. A repeated CEPOCH means that NEWEPOCH or ACK-E was lost."""
+        state = self.state
+        if sender not in state.peers:
             return
-        self._infos[sender] = message
-        core.seen_epoch = max(core.seen_epoch, message.epoch)
-        own = (self.epoch, core.node_id)
-        if self.epoch is None or (message.epoch >= self.epoch and (message.epoch, message.promised_to) != own):
+        self._follower_infos[sender] = message
+        state.max_seen_epoch = max(state.max_seen_epoch, message.epoch)
+        proposed_epoch = (self.epoch, state.node_id)
+        if self.epoch is None or (
+            message.epoch >= self.epoch and (message.epoch, message.promised_to) != proposed_epoch
+        ):
             self._choose_epoch()
         else:
-            core.send(sender, NewEpoch(self.epoch, False))
+            state.send(sender, NewEpoch(self.epoch, False))
 
     def _choose_epoch(self) -> None:
-        """An epoch above all that a quorum has accepted; it must be durable here before anybody hears of it.
+        """Propose an epoch above every accepted epoch seen so far, once a quorum has sent CEPOCH.
 
-        Otherwise this server might, after a crash, find the same number for another leadership.
+        NEWEPOCH waits until the epoch is durable locally. Otherwise this server could pick the same epoch again after a
+        crash.
         """
-        core = self.core
-        if not core.quorum.is_quorum([core.node_id, *self._infos]):
+        state = self.state
+        if not state.quorum.is_quorum([state.node_id, *self._follower_infos]):
             return
-        self.epoch = core.seen_epoch + 1
-        core.promise(self.epoch, core.node_id)
+        self.epoch = state.max_seen_epoch + 1
+        state.promise(self.epoch, state.node_id)
         self.acks = {}
-        for follower in self._infos:
-            core.send(follower, NewEpoch(self.epoch, False))
+        for follower in self._follower_infos:
+            state.send(follower, NewEpoch(self.epoch, False))
 
-    def receive_ack(self, sender: NodeId, message: AckEpoch) -> bool:
-        """ACK-E; False where without those whose history is better than the own one there is no quorum."""
-        core = self.core
-        if message.epoch != self.epoch or sender not in core.peers:
+    def receive_ack_epoch(self, sender: NodeId, message: AckEpoch) -> bool:
+        """Handle ACK-E. Return `False` if so many voters have a more recent history that the rest cannot form a
+        quorum.
+        """
+        state = self.state
+        if message.epoch != self.epoch or sender not in state.peers:
             return True
-        own = core.own_vote()
-        theirs = Vote(message.current_epoch, message.generation, message.position, own.node)
-        if sender in core.voters and theirs > own:
-            self._better.add(sender)
-            if core.quorum.is_quorum([node for node in core.voters if node not in self._better]):
+        local_history = state.vote_for_self()
+        follower_history = Vote(message.current_epoch, message.term, message.index, local_history.node)
+        if sender in state.voters and follower_history > local_history:
+            self._voters_ahead.add(sender)
+            if state.quorum.is_quorum([node for node in state.voters if node not in self._voters_ahead]):
                 return True
-            core.stand_aside()
+            state.deprioritize()
             return False
         self.acks[sender] = message
         return True
 
     def is_complete(self) -> bool:
-        """Its own promise counts like any other, and like any other not before it is durable."""
-        core = self.core
-        if self.epoch is None or not core.promise_is_durable():
+        """Return whether a quorum has accepted the epoch. This server's own promise counts once it is durable."""
+        state = self.state
+        if self.epoch is None or not state.promise_is_durable():
             return False
-        return core.quorum.is_quorum([core.node_id, *self.acks])
+        return state.quorum.is_quorum([state.node_id, *self.acks])

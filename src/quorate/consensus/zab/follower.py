@@ -1,177 +1,183 @@
-"""A follower: finds into its leader's epoch, takes over its history, and acknowledges what it proposes.
+"""The ZAB follower role, which joins a leader's epoch, adopts its history and acknowledges its proposals.
 
-It is in one of these phases, told by what is known:
+A follower goes through four stages:
 
-    no `leader`           waits, for a short time at first, then looks for one
-    not `established`     has chosen a leader and repeats its CEPOCH; that one may still fail in discovery
-    not synchronised      the leader leads the epoch that was accepted; its history comes (DIFF, TRUNC, SNAP)
-    synchronised          the whole log here is a prefix of the leader's history
+1. While `leader` is `None`, it waits for a leader and starts an election if none appears. The wait is short after
+   startup.
+2. While `established` is false, it repeats CEPOCH to its chosen leader, whose discovery may still fail.
+3. Until it is synchronized, it receives the initial history of the accepted epoch (DIFF, TRUNC or SNAP).
+4. Once it is synchronized, its whole log is a prefix of the leader's history.
 
-Learners (ZooKeeper's observers), and servers that are no members, are followers that do not
-look for a leader: it finds them.
+Learners (ZooKeeper's observers) and non-members are followers that do not start elections. They wait for the leader to
+contact them.
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import Entry
-from quorate.consensus.api.replica import NodeId, SnapshotArrived
+from quorate.consensus.api.replica import NodeId, SnapshotReceived
 from quorate.consensus.common.base_follower import BaseFollower
 from quorate.consensus.zab.messages import (
     Ack,
     AckLeader,
-    BarrierRequest,
     Diff,
-    FromLeader,
+    LeaderMessage,
     NewLeader,
     OutOfSync,
     Ping,
     Propose,
+    ReadIndexRequest,
     Truncate,
     Vote,
 )
-from quorate.consensus.zab.state import Core
+from quorate.consensus.zab.state import ZabState
 
 
-class Follower(BaseFollower[Core]):
-    """Follows `leader`, or waits to hear of one where it is None."""
+class Follower(BaseFollower[ZabState]):
+    """A ZAB follower, which synchronizes its log with the leader's history and acknowledges proposals."""
 
     def __init__(
         self,
-        core: Core,
-        asker: int,
+        state: ZabState,
+        read_nonce: int,
         leader: NodeId | None = None,
         vote: Vote | None = None,
         transfer: bool = False,
     ) -> None:
-        """`vote` made this choice, if an election did; with `transfer` its former leader did."""
-        super().__init__(core, asker, leader)
+        """Start following `leader`, if one is given.
+
+        `vote` is the winning vote if an election chose the leader. `transfer` means that the previous leader chose it.
+        """
+        super().__init__(state, read_nonce, leader)
         self.vote = vote
         self.transfer = transfer
         self.established = False
-        """The leader was heard to lead the accepted epoch."""
-        self.resend_ms = 0
-        """When CEPOCH is said again."""
+        """Whether `leader` is confirmed to be the leader of the accepted epoch."""
+        self.resend_deadline_ms = 0
+        """The time at which to resend CEPOCH."""
 
     def known_leader(self) -> NodeId | None:
         return self.leader if self.established else None
 
-    def seek(self) -> None:
-        """CEPOCH: what a server begins to follow with."""
+    def send_follower_info(self) -> None:
+        """Send CEPOCH, which asks to join the chosen leader, and schedule its retransmission."""
         assert self.leader is not None and not self.established
-        self.resend_ms = self.core.now_ms + self.core.config.heartbeat_interval_ms
-        self.core.send_follower_info(self.leader)
+        self.resend_deadline_ms = self.state.now_ms + self.state.config.heartbeat_interval_ms
+        self.state.send_follower_info(self.leader)
 
-    def hear_from_leader(self) -> None:
-        """The leader of the accepted epoch lives."""
+    def on_leader_contact(self) -> None:
+        """Record a message from the leader of the accepted epoch, and restart the election timer."""
         self.established = True
-        self.postpone_election()
+        self.reset_election_timer()
 
     def deadline_ms(self) -> int:
         deadline_ms = super().deadline_ms()
         if self.leader is not None and not self.established:
-            deadline_ms = min(deadline_ms, self.resend_ms)
+            deadline_ms = min(deadline_ms, self.resend_deadline_ms)
         return deadline_ms
 
     def tick(self) -> bool:
-        """Whether it is time to look for a leader."""
+        """Resend CEPOCH if it is due, and return whether it is time to start an election."""
         if super().tick():
             return True
-        if self.leader is not None and not self.established and self.core.now_ms >= self.resend_ms:
-            self.seek()
+        if self.leader is not None and not self.established and self.state.now_ms >= self.resend_deadline_ms:
+            self.send_follower_info()
         return False
 
-    # --- synchronisation and broadcast ---------------------------------------------------
+    # --- Synchronization and broadcast ---------------------------------------------------
 
-    def receive(self, message: FromLeader) -> None:
-        """What the leader of the accepted epoch says of its history; the caller has seen to epoch and sender."""
-        core = self.core
-        if isinstance(message, Ping) and core.timing.told(message.round_trip_ms):
-            self.redraw_election_timeout()
-        position = message.previous_position
-        if position < core.commit_position:
-            # Whatever is committed here is in the leader's history as well.
-            position = core.commit_position
-        elif core.log.generation_at(position) != message.previous_generation:
+    def receive(self, message: LeaderMessage) -> None:
+        """Handle DIFF, TRUNC, NEWLEADER, PROPOSE or a ping. The caller has already checked the epoch and the sender."""
+        state = self.state
+        if isinstance(message, Ping) and state.timing.adopt_leader_estimate(message.round_trip_ms):
+            self.randomize_election_timeout()
+        index = message.previous_index
+        if index < state.commit_index:
+            # Committed entries are known to match the leader's history, so skip them.
+            index = state.commit_index
+        elif state.log.term_at(index) != message.previous_term:
             self._reject(message)
             return
-        saved = False
+        appended = False
         if isinstance(message, Truncate):
-            self._truncate(position)
+            self._truncate(index)
         elif not isinstance(message, Ping):
             assert isinstance(message, Diff | NewLeader | Propose), message
-            saved = self._save(message.entries[position - message.previous_position :])
-            position = max(position, message.previous_position + len(message.entries))
-        ended = not core.is_synchronised() and core.log.generation_at(position) == core.accepted_epoch
-        if ended:
-            core.accept_history()
-        if core.is_synchronised() and isinstance(message, Ping | Propose):
-            core.commit(min(message.commit_position, position))
-        self._acknowledge(message.round, position, ended, saved)
+            appended = self._append_new_entries(message.entries[index - message.previous_index :])
+            index = max(index, message.previous_index + len(message.entries))
+        sync_completed = not state.is_synchronized() and state.log.term_at(index) == state.accepted_epoch
+        if sync_completed:
+            state.accept_history()
+        if state.is_synchronized() and isinstance(message, Ping | Propose):
+            state.commit(min(message.commit_index, index))
+        self._acknowledge(message.round, index, sync_completed, appended)
 
-    def _acknowledge(self, round: int, position: int, ended: bool, saved: bool) -> None:
-        core = self.core
+    def _acknowledge(self, round: int, index: int, sync_completed: bool, appended: bool) -> None:
+        state = self.state
         assert self.leader is not None
-        if ended:
-            core.send(self.leader, AckLeader(core.accepted_epoch, round, position))
+        if sync_completed:
+            state.send(self.leader, AckLeader(state.accepted_epoch, round, index))
             return
-        if not saved:
-            # Nothing to wait for: a heartbeat is answered at once, with what is durable
-            # by now, so that a slow disk does not make its leader give up.
-            position = min(position, core.durable_position)
-        core.send(self.leader, Ack(core.accepted_epoch, round, position))
+        if not appended:
+            # Nothing was written, so respond immediately with the durable index. If ping responses waited for a slow
+            # disk, the leader might step down.
+            index = min(index, state.durable_index)
+        state.send(self.leader, Ack(state.accepted_epoch, round, index))
 
-    def _truncate(self, position: int) -> None:
-        """TRUNC.  One that comes late, when the history was accepted, has nothing to say any more."""
-        core = self.core
-        if not core.is_synchronised() and core.log.last_position > position:
-            core.truncate_from(position + 1)
-
-    def _save(self, entries: tuple[Entry, ...]) -> bool:
-        """Take over entries behind one that agrees; whether any was new.
-
-        Only a real conflict may cut the log: an old message that arrives late is a prefix
-        of what is here, and what follows it may be acknowledged.
+    def _truncate(self, index: int) -> None:
+        """Handle TRUNC by discarding the entries after `index`. It is stale and ignored once synchronization has
+        finished.
         """
-        core, known = self.core, 0
-        while known < len(entries) and core.log.generation_at(entries[known].position) == entries[known].generation:
-            known += 1
-        new = entries[known:]
-        if not new or new[0].generation < (core.log.generation_at(new[0].position - 1) or 0):
-            return False  # nothing new; or what no leader of ours would send
-        if new[0].position <= core.log.last_position:
-            core.truncate_from(new[0].position)
-        core.append_all(new)
+        state = self.state
+        if not state.is_synchronized() and state.log.last_index > index:
+            state.truncate_from(index + 1)
+
+    def _append_new_entries(self, entries: tuple[Entry, ...]) -> bool:
+        """Store entries that follow a matching entry, and return whether any of them was new.
+
+        The log is truncated only on a real conflict. A delayed message can be a prefix of the local log, and the
+        entries after it may already have been acknowledged.
+        """
+        state, matched = self.state, 0
+        while matched < len(entries) and state.log.term_at(entries[matched].index) == entries[matched].term:
+            matched += 1
+        new_entries = entries[matched:]
+        if not new_entries or new_entries[0].term < (state.log.term_at(new_entries[0].index - 1) or 0):
+            return False  # Either nothing is new, or the epochs decrease, which no correct leader would send.
+        if new_entries[0].index <= state.log.last_index:
+            state.truncate_from(new_entries[0].index)
+        state.append_all(new_entries)
         return True
 
-    def _reject(self, message: FromLeader) -> None:
-        """Say where the histories may agree: skip every entry here that is newer than the leader's at that place."""
-        core = self.core
-        hint_position = core.log.last_position_at_or_before(message.previous_position, message.previous_generation)
-        hint_generation = core.log.generation_at(hint_position)
-        assert hint_generation is not None and self.leader is not None
-        core.send(
+    def _reject(self, message: LeaderMessage) -> None:
+        """Send `OutOfSync` with a conflict hint that skips all local entries whose epoch is above `previous_term`."""
+        state = self.state
+        hint_index = state.log.find_conflict_by_term(message.previous_index, message.previous_term)
+        hint_term = state.log.term_at(hint_index)
+        assert hint_term is not None and self.leader is not None
+        state.send(
             self.leader,
-            OutOfSync(core.accepted_epoch, message.round, message.previous_position, hint_position, hint_generation),
+            OutOfSync(state.accepted_epoch, message.round, message.previous_index, hint_index, hint_term),
         )
 
-    def receive_commit(self, commit_position: int) -> None:
-        """COMMIT and UPTODATE."""
-        if self.core.is_synchronised():
-            self.core.commit(min(commit_position, self.core.log.last_position))
+    def receive_commit(self, commit_index: int) -> None:
+        """Handle COMMIT or UPTODATE."""
+        if self.state.is_synchronized():
+            self.state.commit(min(commit_index, self.state.log.last_index))
 
-    def take_snapshot(self, event: SnapshotArrived, configuration: Configuration) -> None:
-        """SNAP: go on from the leader's snapshot, and tell the leader once that is durable."""
-        core = self.core
-        position = core.commit_position
-        ended = False
-        if event.position > position:
-            core.install(event.position, event.position_generation, configuration)
-            position = event.position
-            ended = not core.is_synchronised() and event.position_generation == core.accepted_epoch
-            if ended:
-                core.accept_history()
-        self._acknowledge(0, position, ended, True)
+    def install_snapshot(self, event: SnapshotReceived, configuration: Configuration) -> None:
+        """Handle SNAP by installing the leader's snapshot unless it is stale, and acknowledge it once it is durable."""
+        state = self.state
+        index = state.commit_index
+        sync_completed = False
+        if event.index > index:
+            state.install_snapshot(event.index, event.index_term, configuration)
+            index = event.index
+            sync_completed = not state.is_synchronized() and event.index_term == state.accepted_epoch
+            if sync_completed:
+                state.accept_history()
+        self._acknowledge(0, index, sync_completed, True)
 
-    def _request_barrier(self, leader: NodeId, barrier_id: int) -> None:
-        self.core.send(leader, BarrierRequest(self.core.accepted_epoch, self.asker, barrier_id))
+    def _send_read_index_request(self, leader: NodeId, read_id: int) -> None:
+        self.state.send(leader, ReadIndexRequest(self.state.accepted_epoch, self.read_nonce, read_id))

@@ -1,4 +1,4 @@
-"""An established leader: brings its history to its followers, appends entries, and commits what a quorum holds."""
+"""The ZAB leader role, which synchronizes followers, broadcasts proposals and commits those that a quorum stores."""
 
 from __future__ import annotations
 
@@ -6,190 +6,201 @@ from collections.abc import Collection, Mapping
 
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import NodeId
-from quorate.consensus.common.base_leader import StableLeader
-from quorate.consensus.common.progress import Flow, Progress
+from quorate.consensus.common.base_leader import BaseLeader
+from quorate.consensus.common.progress import Progress, ProgressState
 from quorate.consensus.zab.messages import (
     Ack,
     AckEpoch,
-    BarrierAnswer,
     Commit,
     Diff,
-    HandOver,
     NewEpoch,
     NewLeader,
     OutOfSync,
     Ping,
     Propose,
+    ReadIndexResponse,
+    TransferRequest,
     Truncate,
     UpToDate,
 )
-from quorate.consensus.zab.state import Core
+from quorate.consensus.zab.state import ZabState
 
 
-class Leader(StableLeader[Core, Progress]):
-    """Leads the accepted epoch from the moment that it is built: the opening entry goes out at once.
+class Leader(BaseLeader[ZabState, Progress]):
+    """An established ZAB leader for one epoch, which runs the synchronization and broadcast phases.
 
-    It sends entries to those that have accepted the epoch (ACK-E).
+    On creation, it appends the no-op entry that serves as NEWLEADER. It sends entries only to peers that have accepted
+    the epoch (ACK-E).
     """
 
-    def __init__(self, core: Core, acks: Mapping[NodeId, AckEpoch]) -> None:
-        """`acks` are the ACK-E of its discovery: with them its followers' synchronisation begins."""
-        assert core.promise_is_durable() and core.promised_to == core.node_id
-        super().__init__(core)
-        # The entry that stands for NEWLEADER: it belongs to this epoch, so that with it all
-        # of the initial history is committed.
+    def __init__(self, state: ZabState, acks: Mapping[NodeId, AckEpoch]) -> None:
+        """Start synchronizing the followers whose ACK-E messages were collected in `acks` during discovery."""
+        assert state.promise_is_durable() and state.promised_to == state.node_id
+        super().__init__(state)
+        # This no-op entry is NEWLEADER. It belongs to the new epoch, so committing it commits the whole initial
+        # history.
         self._append(b"")
-        core.accept_history()
+        state.accept_history()
         self._begin_round()
-        for peer in core.peers:
+        for peer in state.peers:
             if peer in acks:
                 self.receive_ack_epoch(peer, acks[peer])
             else:
                 self._send_heartbeat(peer)
 
-    def _new_progress(self, peer: NodeId, next_position: int) -> Progress:
-        return Progress(peer, next_position, self.core.config.max_bytes_in_flight)
+    def _new_progress(self, peer: NodeId, next_index: int) -> Progress:
+        return Progress(peer, next_index, self.state.config.max_in_flight_bytes)
 
-    # --- synchronisation -----------------------------------------------------------------
+    # --- Synchronization -----------------------------------------------------------------
 
     def receive_follower_info(self, sender: NodeId) -> None:
-        """CEPOCH from somebody who found this leader, or came back to it."""
-        if sender in self.core.peers:
-            self.core.send(sender, NewEpoch(self.core.accepted_epoch, True))
+        """Respond to CEPOCH from a member that is joining or rejoining this leader."""
+        if sender in self.state.peers:
+            self.state.send(sender, NewEpoch(self.state.accepted_epoch, True))
 
     def receive_ack_epoch(self, sender: NodeId, message: AckEpoch) -> None:
-        """ACK-E: DIFF, TRUNC or SNAP, by where the follower's history ends; also for one that came back."""
-        if sender not in self.core.peers:
+        """Handle ACK-E from a joining or rejoining follower by choosing DIFF, TRUNC or SNAP based on its last zxid."""
+        if sender not in self.state.peers:
             return
-        self._heard_ms[sender] = self.core.now_ms
+        self._last_contact_ms[sender] = self.state.now_ms
         progress = self._progress_by_id.get(sender)
         if progress is None:
             progress = self._progress_by_id[sender] = self._new_progress(sender, 1)
-        elif progress.flow is Flow.SNAPSHOT:
-            return  # it comes, or will be tried again
-        agreed_position = self.core.log.last_position_at_or_before(message.position, message.generation)
-        progress.probe(max(progress.match_position, agreed_position) + 1)
-        self._synchronise(progress, message.position, message.generation)
+        elif progress.state is ProgressState.SNAPSHOT:
+            return  # The snapshot is in flight or will be retried.
+        hint_index = self.state.log.find_conflict_by_term(message.index, message.term)
+        progress.become_probe(max(progress.match_index, hint_index) + 1)
+        self._synchronize(progress, message.index, message.term)
 
-    def _synchronise(self, progress: Progress, position: int, generation: int) -> None:
-        """Go on behind the last entry that can agree; if the peer has more there, that is cut off first."""
-        core = self.core
-        previous_position = progress.next_position - 1
-        previous_generation = core.log.generation_at(previous_position)
-        if previous_generation is None or (previous_position, previous_generation) >= (position, generation):
+    def _synchronize(self, progress: Progress, index: int, term: int) -> None:
+        """Resume after the last entry that can match. If the peer's entry (`index`, `term`) lies beyond it, send TRUNC
+        first.
+        """
+        state = self.state
+        previous_index = progress.next_index - 1
+        previous_term = state.log.term_at(previous_index)
+        if previous_term is None or (previous_index, previous_term) >= (index, term):
             self._send_next(progress)
         else:
-            epoch, round = core.accepted_epoch, self.rounds.current
-            core.send(progress.peer, Truncate(epoch, round, previous_position, previous_generation))
-            progress.probe_due = True  # its answer lets DIFF or NEWLEADER follow
+            epoch, round = state.accepted_epoch, self.rounds.current
+            state.send(progress.peer, Truncate(epoch, round, previous_index, previous_term))
+            progress.probe_due = True  # The response to TRUNC triggers DIFF or NEWLEADER.
 
-    # --- entries and heartbeats out ------------------------------------------------------
+    # --- Sending entries and heartbeats --------------------------------------------------
 
     def _append(self, payload: bytes) -> None:
-        core = self.core
-        core.append(Entry(core.log.last_position + 1, core.accepted_epoch, payload))
+        state = self.state
+        state.append(Entry(state.log.last_index + 1, state.accepted_epoch, payload))
 
-    def _send_to_members(self, added: Collection[NodeId]) -> None:
-        """New ones have to accept the epoch first."""
+    def _broadcast_configuration(self, added: Collection[NodeId]) -> None:
+        """Send the new configuration to the existing followers, and ping the `added` members, which must accept the
+        epoch first.
+        """
         for progress in self._progress_by_id.values():
             self._send_entries(progress)
         for peer in added:
             self._send_heartbeat(peer)
 
     def _send_next(self, progress: Progress) -> None:
-        """DIFF, NEWLEADER or PROPOSE, by which entries come next; where the one before is gone, ask for a snapshot."""
-        core = self.core
-        first_position = progress.next_position
-        generation = core.log.generation_at(first_position - 1)
-        if generation is None:
-            self._ask_snapshot(progress)
+        """Send the next entries as DIFF, NEWLEADER or PROPOSE, or request a snapshot if they have been compacted."""
+        state = self.state
+        first_index = progress.next_index
+        term = state.log.term_at(first_index - 1)
+        if term is None:
+            self._request_snapshot(progress)
             return
-        max_bytes = min(core.config.max_message_bytes, progress.window_bytes)
-        entries, size = core.log.read(first_position, max_bytes)
+        max_bytes = min(state.config.max_message_bytes, progress.window_bytes)
+        entries, size = state.log.read(first_index, max_bytes)
         if not entries:
             self._send_heartbeat(progress.peer)
             return
-        epoch, round = core.accepted_epoch, self.rounds.current
-        if first_position > self.opening_position:
-            progress.commit_told = min(core.commit_position, entries[-1].position)
-            message = Propose(epoch, round, first_position - 1, generation, core.commit_position, entries)
-            progress.sent(first_position, entries[-1].position, size)
-            core.send(progress.peer, message)
-        elif first_position == self.opening_position:
-            progress.sent(first_position, first_position, 0)
-            core.send(progress.peer, NewLeader(epoch, round, first_position - 1, generation, entries[:1]))
+        epoch, round = state.accepted_epoch, self.rounds.current
+        if first_index > self.noop_index:
+            progress.sent_commit_index = min(state.commit_index, entries[-1].index)
+            message = Propose(epoch, round, first_index - 1, term, state.commit_index, entries)
+            progress.on_send(first_index, entries[-1].index, size)
+            state.send(progress.peer, message)
+        elif first_index == self.noop_index:
+            progress.on_send(first_index, first_index, 0)
+            state.send(progress.peer, NewLeader(epoch, round, first_index - 1, term, entries[:1]))
         else:
-            initial = entries[: self.opening_position - first_position]
-            size = sum([len(entry.payload) for entry in initial])
-            progress.sent(first_position, initial[-1].position, size)
-            core.send(progress.peer, Diff(epoch, round, first_position - 1, generation, initial))
+            diff_entries = entries[: self.noop_index - first_index]
+            size = sum([len(entry.payload) for entry in diff_entries])
+            progress.on_send(first_index, diff_entries[-1].index, size)
+            state.send(progress.peer, Diff(epoch, round, first_index - 1, term, diff_entries))
 
     def _send_heartbeats(self) -> None:
-        for peer in self.core.peers:
+        for peer in self.state.peers:
             self._send_heartbeat(peer)
 
     def _send_heartbeat(self, peer: NodeId) -> None:
-        """A ping behind the last entry sent: it finds out whether anything was lost on the way.
+        """Send a ping that carries the zxid of the last entry sent, which detects whether earlier messages were lost.
 
-        Who has not accepted the epoch, or waits for a snapshot, is pinged at position 0,
-        where all histories agree: it answers with CEPOCH, or with what it has committed,
-        which shows when the snapshot is in place.
+        A peer that has not accepted the epoch or is waiting for a snapshot is pinged at index 0, where all histories
+        match. It responds with CEPOCH or with its commit index, which shows when the snapshot has been installed.
         """
-        core = self.core
+        state = self.state
         progress = self._progress_by_id.get(peer)
-        position, generation, commit_position = 0, 0, 0
-        if progress is not None and progress.flow is not Flow.SNAPSHOT:
-            known = core.log.generation_at(progress.next_position - 1)
-            if known is None:
-                self._ask_snapshot(progress)
+        index, term, commit_index = 0, 0, 0
+        if progress is not None and progress.state is not ProgressState.SNAPSHOT:
+            previous_term = state.log.term_at(progress.next_index - 1)
+            if previous_term is None:
+                self._request_snapshot(progress)
             else:
-                position, generation, commit_position = progress.next_position - 1, known, core.commit_position
-                progress.commit_told = min(commit_position, position)
-        epoch, round, round_trip_ms = core.accepted_epoch, self.rounds.current, core.timing.round_trip_ms
-        core.send(peer, Ping(epoch, round, position, generation, commit_position, round_trip_ms))
+                index, term, commit_index = progress.next_index - 1, previous_term, state.commit_index
+                progress.sent_commit_index = min(commit_index, index)
+        epoch, round, round_trip_ms = state.accepted_epoch, self.rounds.current, state.timing.round_trip_ms
+        state.send(peer, Ping(epoch, round, index, term, commit_index, round_trip_ms))
 
-    def _tell_commit(self, progress: Progress) -> None:
-        """Let the peer commit without waiting for the next entry or heartbeat: clients wait for it there."""
-        core = self.core
-        reach = min(core.commit_position, progress.match_position)
-        if reach > progress.commit_told and reach >= self.opening_position:
-            is_first = progress.commit_told < self.opening_position
-            progress.commit_told = reach
-            message = UpToDate(core.accepted_epoch, reach) if is_first else Commit(core.accepted_epoch, reach)
-            core.send(progress.peer, message)
+    def _send_commit(self, progress: Progress) -> None:
+        """Send COMMIT, or UPTODATE the first time, so that the peer's clients need not wait for the next entry or
+        ping.
+        """
+        state = self.state
+        commit_index = min(state.commit_index, progress.match_index)
+        if commit_index > progress.sent_commit_index and commit_index >= self.noop_index:
+            is_first = progress.sent_commit_index < self.noop_index
+            progress.sent_commit_index = commit_index
+            message = (
+                UpToDate(state.accepted_epoch, commit_index) if is_first else Commit(state.accepted_epoch, commit_index)
+            )
+            state.send(progress.peer, message)
 
-    def _answer_barrier(self, node: NodeId, asker: int, barrier_id: int, position: int) -> None:
-        self.core.send(node, BarrierAnswer(self.core.accepted_epoch, asker, barrier_id, position))
+    def _send_read_index_response(self, node: NodeId, read_nonce: int, read_id: int, index: int) -> None:
+        self.state.send(node, ReadIndexResponse(self.state.accepted_epoch, read_nonce, read_id, index))
 
-    def _tell_to_stand(self, target: NodeId) -> None:
-        self.core.send(target, HandOver(self.core.accepted_epoch))
+    def _send_transfer_request(self, target: NodeId) -> None:
+        self.state.send(target, TransferRequest(self.state.accepted_epoch))
 
-    # --- answers in ----------------------------------------------------------------------
+    # --- Handling responses --------------------------------------------------------------
 
     def receive_ack(self, sender: NodeId, message: Ack) -> None:
-        """ACK and ACK-LD: what counts is how far the peer's history is the leader's."""
+        """Handle ACK and ACK-LD, both of which report how far the peer's history matches the leader's."""
         if sender in self._progress_by_id:
-            self.acknowledged(sender, message.round, message.position)
-        elif sender in self.core.peers and message.round <= self.rounds.current:
-            # It accepted the epoch, and where its history ends was lost on the way.
-            self._hear(sender, message.round)
-            self.core.send(sender, NewEpoch(self.core.accepted_epoch, True))
+            self.on_ack(sender, message.round, message.index)
+        elif sender in self.state.peers and message.round <= self.rounds.current:
+            # The peer accepted the epoch, but its ACK-E was lost. Ask for it again.
+            self._record_response(sender, message.round)
+            self.state.send(sender, NewEpoch(self.state.accepted_epoch, True))
 
     def receive_out_of_sync(self, sender: NodeId, message: OutOfSync) -> None:
-        """Step back to where the histories may agree."""
+        """Move `next_index` back to where the histories may match, and synchronize again."""
         progress = self._progress_by_id.get(sender)
         if progress is None or message.round > self.rounds.current:
             return
-        self._hear(sender, message.round)
-        agreed_position = self.core.log.last_position_at_or_before(message.hint_position, message.hint_generation)
-        if progress.rejected(message.rejected_position, agreed_position, message.round):
-            self._match_positions[sender] = progress.match_position
-            self._synchronise(progress, message.hint_position, message.hint_generation)
+        self._record_response(sender, message.round)
+        hint_index = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
+        if progress.on_reject(message.rejected_index, hint_index, message.round):
+            self._match_indexes[sender] = progress.match_index
+            self._synchronize(progress, message.hint_index, message.hint_term)
 
     def _advance_commit(self) -> None:
-        """Commit what a quorum holds, from the opening entry on: it ends the synchronisation of whoever holds it."""
-        core = self.core
-        held_position = core.quorum.highest_quorum_value(self._match_positions)
-        if held_position <= core.commit_position or held_position < self.opening_position:
+        """Commit the entries that a quorum has stored, provided that they include the NEWLEADER entry.
+
+        Only a follower that has that entry has finished synchronization.
+        """
+        state = self.state
+        quorum_index = state.quorum.highest_quorum_value(self._match_indexes)
+        if quorum_index <= state.commit_index or quorum_index < self.noop_index:
             return
-        self._commit(held_position)
+        self._commit(quorum_index)

@@ -1,20 +1,21 @@
-"""A server that looks for a leader: fast leader election, in which the best history wins.
+"""ZAB's fast leader election, in which the server with the most recent history wins.
 
-Everybody tells everybody whom it votes for, first itself, and goes over to a better vote as
-soon as it hears of one.  Once a quorum votes alike, its choice begins a discovery and the
-others follow it.  Votes count within one *round*; who is behind joins the newer round.
-Nothing here is durable or binds anybody: it only finds somebody whose discovery is likely
-to succeed, so to look disturbs no leader (as Raft's pre-votes do not).
+Each server broadcasts its vote. It first votes for itself, and switches as soon as it receives a better vote. When a
+quorum agrees, the winner starts discovery and the other servers follow it. Votes count only within one *round*, and a
+server in an older round joins the newer one.
 
-Four situations need more than that:
+The election is neither durable nor binding. It only finds a server whose discovery is likely to succeed, so, like a
+Raft pre-vote, it does not disrupt an existing leader.
 
-    not electable     A server whose log does not name it as a voter votes as well, for whom it heard of.  It may
-                      have been promoted without knowing it, and then its vote is needed.
-    voters unknown    A quorum of voters that this log does not know may have elected somebody.  That server says so
-                      itself (`Notification.looking` is false), and is followed.
-    choice lost       Votes for a server that votes for another one by now elect nobody.
-    choice cut off    A server that was chosen and found no quorum stands aside for a while.  The others would choose it
-                      again and again.
+Four cases need special handling:
+
+- A server that is not a voter according to its own log still votes, but only for other servers. It may have been
+  promoted without knowing it, in which case its vote is needed.
+- The winner may have been elected by voters that are not in the local configuration. The winner then announces its
+  election (`Notification.looking` is false), and this server follows it.
+- Votes for a server that has since voted for another server do not elect it.
+- A server that was chosen but could not gather a quorum deprioritizes itself for a while. Otherwise the others would
+  keep choosing it.
 """
 
 from __future__ import annotations
@@ -23,92 +24,108 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.consensus.zab.messages import Notification, Vote
-from quorate.consensus.zab.state import Core
+from quorate.consensus.zab.state import ZabState
 
 
 class Looking:
-    """Takes part in one election, of this round at first.  It says nothing until `tell_all` or `receive`."""
+    """The role of a ZAB server during leader election (ZooKeeper's LOOKING state), which exchanges and counts votes.
 
-    def __init__(self, core: Core, round: int, heard: Vote) -> None:
-        """`heard`: the vote of a server that may not stand.  With no vote it could tell nobody of its round."""
-        self.core = core
+    It sends nothing until `broadcast_vote` or `receive` is called.
+    """
+
+    def __init__(self, state: ZabState, round: int, fallback_vote: Vote) -> None:
+        """Enter the election in `round`.
+
+        `fallback_vote` is the initial vote if this server cannot campaign. Without a vote, it could not announce its
+        round.
+        """
+        self.state = state
         self.vote: Vote
         self._votes: dict[NodeId, Vote]
-        self._elected: Vote | None
-        """The vote for a server that says itself that it was elected."""
-        self.election_ms = core.now_ms + core.draw_election_ms()
-        """When this round is given up for a new one: somebody who was voted for may be gone."""
-        self.resend_ms = 0
-        """When notifications are repeated; 0 before they were sent."""
-        self._enter(round, heard)
+        self._announced_winner: Vote | None
+        """The vote of a server that has announced its own election."""
+        self.election_deadline_ms = state.now_ms + state.random_election_duration_ms()
+        """The time at which to start a new round, since the server with the best vote may have failed."""
+        self.resend_deadline_ms = 0
+        """The time at which to broadcast the vote again, or 0 if it has not been sent yet."""
+        self._enter_round(round, fallback_vote)
 
-    def _enter(self, round: int, heard: Vote) -> None:
-        self.core.election_round = round
+    def _enter_round(self, round: int, fallback_vote: Vote) -> None:
+        self.state.election_round = round
         self._votes = {}
-        self._elected = None
-        self.vote = self._own_vote() if self.core.may_stand() else heard
+        self._announced_winner = None
+        self.vote = self._initial_vote() if self.state.can_campaign() else fallback_vote
 
-    def _own_vote(self) -> Vote:
-        core, vote = self.core, self.core.own_vote()
-        return vote if core.now_ms >= core.aside_until_ms else msgspec.structs.replace(vote, aside=True)
+    def _initial_vote(self) -> Vote:
+        state, vote = self.state, self.state.vote_for_self()
+        return (
+            vote if state.now_ms >= state.deprioritized_until_ms else msgspec.structs.replace(vote, deprioritized=True)
+        )
 
     def deadline_ms(self) -> int:
-        return min(self.election_ms, self.resend_ms)
+        return min(self.election_deadline_ms, self.resend_deadline_ms)
 
     def tick(self) -> bool:
-        """Whether to begin a new round; notifications may be lost, so they are repeated before that."""
-        if self.core.now_ms >= self.election_ms:
-            if self.vote.node == self.core.node_id:
-                self.core.stand_aside()
+        """Resend the vote if that is due, since notifications can be lost, and return whether to start a new round."""
+        if self.state.now_ms >= self.election_deadline_ms:
+            if self.vote.node == self.state.node_id:
+                self.state.deprioritize()
             return True
-        if self.core.now_ms >= self.resend_ms:
-            self.tell_all()
+        if self.state.now_ms >= self.resend_deadline_ms:
+            self.broadcast_vote()
         return False
 
     def receive(self, sender: NodeId, message: Notification) -> None:
-        core = self.core
-        if message.round < core.election_round:
+        """Count a peer's vote, and adopt and broadcast it if it is better than this server's vote."""
+        state = self.state
+        if message.round < state.election_round:
             if message.looking:
-                self.tell(sender)
+                self.send_vote(sender)
             return
-        if not core.may_vote_for(message.vote.node):
+        if not state.can_vote_for(message.vote.node):
             return
-        is_news = message.round > core.election_round
-        if is_news:
-            self._enter(message.round, message.vote)
-        # In a round votes only get better, so an earlier one that comes late is known by that.
+        changed = message.round > state.election_round
+        if changed:
+            self._enter_round(message.round, message.vote)
+        # A server's vote only improves within a round, so a lower vote must be a delayed message.
         self._votes[sender] = max(message.vote, self._votes.get(sender, message.vote))
         if message.vote > self.vote:
             self.vote = message.vote
-            is_news = True
+            changed = True
         if not message.looking and message.vote.node == sender:
-            self._elected = message.vote
-        if is_news or not self.resend_ms:
-            self.tell_all()
+            self._announced_winner = message.vote
+        if changed or not self.resend_deadline_ms:
+            self.broadcast_vote()
         elif message.looking and message.vote < self.vote:
-            self.tell(sender)
+            self.send_vote(sender)
 
-    def elected(self) -> Vote | None:
-        """What a quorum votes for, this server among them."""
-        if self.vote == self._elected:
+    def winning_vote(self) -> Vote | None:
+        """Return this server's vote if it has won, through a quorum or the winner's own announcement, or else
+        `None`.
+        """
+        if self.vote == self._announced_winner:
             return self.vote
         if self._votes.get(self.vote.node, self.vote) != self.vote:
-            return None  # its choice votes for another: those who still follow it would send this server there and back
+            # The chosen server now votes for another server. Its remaining supporters would make this server alternate
+            # between following and looking.
+            return None
         supporters = [node for node, vote in self._votes.items() if vote == self.vote]
-        if self.core.is_voter:
-            supporters.append(self.core.node_id)
-        return self.vote if self.core.quorum.is_quorum(supporters) else None
+        if self.state.is_voter:
+            supporters.append(self.state.node_id)
+        return self.vote if self.state.quorum.is_quorum(supporters) else None
 
-    def tell(self, to: NodeId) -> None:
-        core = self.core
-        core.send(to, Notification(core.accepted_epoch, core.election_round, self.vote, True))
+    def send_vote(self, to: NodeId) -> None:
+        state = self.state
+        state.send(to, Notification(state.accepted_epoch, state.election_round, self.vote, True))
 
-    def tell_all(self) -> None:
-        """The voters that this server knows; and its choice, whom its log may not know yet."""
-        self.resend_ms = self.core.now_ms + max(self.core.timing.election_timeout_ms // 4, 1)
-        voters = self.core.voters
+    def broadcast_vote(self) -> None:
+        """Send the vote to all known voters, and to the chosen server, which may not be in the local configuration
+        yet.
+        """
+        self.resend_deadline_ms = self.state.now_ms + max(self.state.timing.election_timeout_ms // 4, 1)
+        voters = self.state.voters
         for voter in voters:
-            if voter != self.core.node_id:
-                self.tell(voter)
-        if self.vote.node not in voters and self.vote.node != self.core.node_id:
-            self.tell(self.vote.node)
+            if voter != self.state.node_id:
+                self.send_vote(voter)
+        if self.vote.node not in voters and self.vote.node != self.state.node_id:
+            self.send_vote(self.vote.node)

@@ -1,8 +1,8 @@
-"""What ZAB servers say to one another, under the paper's and ZooKeeper's names.
+"""The messages that ZAB servers exchange, named as in the paper and in ZooKeeper, and their validation.
 
-The paper's channels are TCP connections; here each message may be lost, repeated and
-reordered, so what hangs on the order says which entry or round it is about.  Every message
-carries an epoch: its sender's accepted epoch, which for a leader is the one that it leads.
+The paper assumes TCP connections. Here every message may be lost, duplicated or reordered, so messages that depend on
+ordering identify the entry or round that they refer to. Every message carries its sender's accepted epoch, which for a
+leader is the epoch that it leads.
 """
 
 from __future__ import annotations
@@ -12,32 +12,35 @@ from typing import TypeAlias
 
 import msgspec
 
-from quorate.consensus.api.membership import PREFIX
+from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
-from quorate.consensus.common.validation import MAX_NUMBER, is_sane_configuration
+from quorate.consensus.common.validation import MAX_TERM_OR_INDEX, is_valid_configuration
 
 
 class ZabMessage(Message, frozen=True, array_like=True, gc=False):
-    """Base of ZAB's messages."""
+    """Base class of all ZAB messages."""
 
     epoch: int
 
 
-# --- leader election ---------------------------------------------------------------------
+# --- Leader election ---------------------------------------------------------------------
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, repr_omit_defaults=True):
-    """For whom, and how good its history is.  Votes compare as (epoch, zxid, id): the greatest wins."""
+    """A vote for `node` in a leader election, with the current epoch and last zxid of that node.
+
+    Votes are ordered by (current epoch, zxid, node ID), and the greatest vote wins.
+    """
 
     current_epoch: int
-    generation: int
-    position: int
-    """(generation, position) is the zxid of the last entry."""
+    term: int
+    index: int
+    """Together, `term` and `index` are the zxid of the node's last entry."""
     node: NodeId
-    aside: bool = False
-    """Worse than any vote for a node that does not stand aside."""
+    deprioritized: bool = False
+    """If set, this vote ranks below every vote that is not deprioritized."""
 
     def __lt__(self, other: Vote) -> bool:
         return self._rank() < other._rank()
@@ -46,74 +49,83 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, repr_omit_def
         return self._rank() > other._rank()
 
     def _rank(self) -> tuple[bool, int, int, int, NodeId]:
-        return not self.aside, self.current_epoch, self.generation, self.position, self.node
+        return not self.deprioritized, self.current_epoch, self.term, self.index, self.node
 
 
 class Notification(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Notification"):
-    """A vote in an election's `round`.  `looking` is false where the sender follows its choice already."""
+    """A server's vote in one round of leader election.
+
+    `looking` is false if the sender has left the election and settled on this vote.
+    """
 
     round: int
     vote: Vote
     looking: bool
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class Leading(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Leading"):
-    """Answer of an established leader to whoever looks for one."""
+    """An established leader's response to a server that is looking for a leader."""
 
 
-# --- discovery (paper, phase 1) ----------------------------------------------------------
+# --- Discovery (phase 1) -----------------------------------------------------------------
 
 
 class FollowerInfo(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.FollowerInfo"):
-    """CEPOCH: the sender wants to follow the receiver, and has accepted `epoch`, from `promised_to` (-1: nobody)."""
+    """A server's request to follow the receiver, which reports its accepted epoch (CEPOCH).
+
+    `promised_to` is the leader from which it accepted that epoch, or -1 for none.
+    """
 
     promised_to: NodeId
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class NewEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.NewEpoch"):
-    """NEWEPOCH: the sender wants to lead `epoch`, or does where it is `established`: its discovery is over."""
+    """A leader's request that a follower accept `epoch` (NEWEPOCH).
+
+    `established` is true if the sender has finished discovery and already leads the epoch.
+    """
 
     established: bool
 
 
 class AckEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.AckEpoch"):
-    """ACK-E: the sender accepts no earlier epoch any more; `current_epoch` and zxid say how good its history is."""
+    """A follower's promise to reject earlier epochs, with its current epoch and last zxid (ACK-E)."""
 
     current_epoch: int
-    generation: int
-    position: int
+    term: int
+    index: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
-# --- synchronisation and broadcast (phases 2 and 3) ----------------------------------------
+# --- Synchronization and broadcast (phases 2 and 3) ----------------------------------------
 
 
-class FromLeader(ZabMessage, frozen=True, array_like=True, gc=False):
-    """Base of what only an established leader says.
+class LeaderMessage(ZabMessage, frozen=True, array_like=True, gc=False):
+    """Base class of the synchronization, proposal and ping messages, which only an established leader sends.
 
-    It is about the entry with this zxid in the leader's history, and what comes after it.
-    `round` is the leader's newest heartbeat round (see `barriers`).
+    `previous_term` and `previous_index` are the zxid of the leader's entry that precedes the message's contents.
+    `round` is the leader's current heartbeat round (see `common.read_index`).
     """
 
     round: int
-    previous_position: int
-    previous_generation: int
+    previous_index: int
+    previous_term: int
 
 
-class Truncate(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Truncate"):
-    """TRUNC: the history of the receiver goes beyond this entry and the leader's does not: forget the rest."""
+class Truncate(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Truncate"):
+    """A leader's instruction to discard the entries after `previous_index`, which are not in its history (TRUNC)."""
 
 
-class Diff(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Diff"):
-    """DIFF: a part of the initial history, the entries that were there before the leader's epoch."""
+class Diff(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Diff"):
+    """A part of the leader's initial history, which consists of the entries from earlier epochs (DIFF)."""
 
     entries: tuple[Entry, ...]
 
@@ -121,106 +133,114 @@ class Diff(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Diff"):
         return [entry.payload for entry in self.entries]
 
 
-class NewLeader(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.NewLeader"):
-    """NEWLEADER: with the opening entry of the epoch the initial history is complete; accept it as a whole."""
+class NewLeader(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.NewLeader"):
+    """The no-op entry that completes the leader's initial history and asks the follower to accept it (NEWLEADER)."""
 
     entries: tuple[Entry, ...]
-    """The opening entry."""
+    """Contains only the epoch's no-op entry."""
 
 
-class Propose(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Propose"):
-    """PROPOSE: entries of the leader's epoch; and what is committed by now."""
+class Propose(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Propose"):
+    """A leader's proposal of new entries in its epoch, together with its commit index (PROPOSE)."""
 
-    commit_position: int
+    commit_index: int
     entries: tuple[Entry, ...]
 
     def payloads(self) -> Sequence[bytes]:
         return [entry.payload for entry in self.entries]
 
 
-class Ping(FromLeader, frozen=True, array_like=True, gc=False, tag="zab.Ping"):
-    """Heartbeat and probe: no entries.  `round_trip_ms` is what the leader measured (see `timing`)."""
+class Ping(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Ping"):
+    """A leader's heartbeat, which also probes the follower's log.
 
-    commit_position: int
+    `round_trip_ms` is the leader's round-trip estimate (see `common.election_timeout`).
+    """
+
+    commit_index: int
     round_trip_ms: int = 0
 
 
 class UpToDate(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.UpToDate"):
-    """UPTODATE (the paper's COMMIT after ACK-LD): the initial history is committed, and all through here."""
+    """A leader's notification that the initial history and all entries up to `commit_index` are committed (UPTODATE).
 
-    commit_position: int
+    In the paper, this is the commit that follows ACK-LD.
+    """
+
+    commit_index: int
 
 
 class Commit(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Commit"):
-    """COMMIT: everything through `commit_position`; the leader knows that the receiver holds it."""
+    """A leader's notification that the log is committed up to `commit_index`, which the receiver has (COMMIT)."""
 
-    commit_position: int
+    commit_index: int
 
-    def is_news(self) -> bool:
+    def is_commit_notification(self) -> bool:
         return True
 
 
 class Ack(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Ack"):
-    """ACK: the sender's history agrees with the leader's, and is durable, through `position`."""
+    """A follower's acknowledgement that its history matches the leader's and is durable up to `index` (ACK)."""
 
     round: int
-    position: int
+    index: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
 class AckLeader(Ack, frozen=True, array_like=True, gc=False, tag="zab.AckLeader"):
-    """ACK-LD: the `Ack` of a server that accepted the initial history: the epoch is its current one, durably."""
+    """A follower's acknowledgement that it has durably stored the initial history and the new current epoch
+    (ACK-LD).
+    """
 
 
 class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.OutOfSync"):
-    """The sender has no entry of the leader's at `rejected_position`.
+    """A follower's response when its history lacks the leader's entry at `rejected_index`.
 
-    The two histories agree at `hint_position` at most, as far as the sender can tell, whose
-    entry there has `hint_generation`.
+    `hint_index` is the last index at which the follower's history could match, and `hint_term` is the epoch of its
+    entry there.
     """
 
     round: int
-    rejected_position: int
-    hint_position: int
-    hint_generation: int
+    rejected_index: int
+    hint_index: int
+    hint_term: int
 
-    def vouches(self) -> bool:
+    def is_acknowledgement(self) -> bool:
         return True
 
 
-# --- handing over, and read barriers -------------------------------------------------------
+# --- Leadership transfer and linearizable reads --------------------------------------------
 
 
-class HandOver(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.HandOver"):
-    """The leader of this epoch hands over: the receiver, which holds its whole history, is to lead the next."""
+class TransferRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.HandOver"):
+    """A leader's request that a follower with its whole history take over and lead the next epoch."""
 
-    def asks_to_lead(self) -> bool:
+    def is_leadership_transfer(self) -> bool:
         return True
 
 
 class TakeOver(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.TakeOver"):
-    """The leader of this epoch handed over to the sender: follow it without an election."""
+    """A transfer target's request that the receiver follow it without an election."""
 
 
-class BarrierRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierRequest"):
-    """A read barrier asked of a follower, forwarded to its leader.
+class ReadIndexRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierRequest"):
+    """A follower's request to the leader for the read index of a linearizable read.
 
-    Barrier ids begin anew when a process does, so `asker` (drawn at random when the
-    replica was built) keeps an old answer from passing a new barrier.
+    Read IDs are reused after a restart. `read_nonce` is chosen at random when the replica is created, so that an old
+    response cannot confirm a new read.
     """
 
-    asker: int
-    barrier_id: int
+    read_nonce: int
+    read_id: int
 
 
-class BarrierAnswer(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierAnswer"):
-    """Answer to `BarrierRequest`; position -1 says that the barrier failed."""
+class ReadIndexResponse(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierAnswer"):
+    """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""
 
-    asker: int
-    barrier_id: int
-    position: int
+    read_nonce: int
+    read_id: int
+    index: int
 
 
 AnyMessage: TypeAlias = (
@@ -239,71 +259,71 @@ AnyMessage: TypeAlias = (
     | Ack
     | AckLeader
     | OutOfSync
-    | HandOver
+    | TransferRequest
     | TakeOver
-    | BarrierRequest
-    | BarrierAnswer
+    | ReadIndexRequest
+    | ReadIndexResponse
 )
 
 
-# --- sanity ------------------------------------------------------------------------------
+# --- Validation --------------------------------------------------------------------------
 
 
-def is_sane(message: ZabMessage) -> bool:
-    """Whether the numbers in a message could have come from a server that follows the protocol.
+def is_valid(message: ZabMessage) -> bool:
+    """Return whether a correct server could have sent the values in `message`.
 
-    Bytes off the network can decode into any integers.  What fails here is ignored.
+    Data from the network can decode to arbitrary integers. The replica ignores messages that fail this check.
     """
-    if not 0 <= message.epoch <= MAX_NUMBER:
+    if not 0 <= message.epoch <= MAX_TERM_OR_INDEX:
         return False
-    if isinstance(message, FromLeader):
-        return _is_sane_stream(message)
+    if isinstance(message, LeaderMessage):
+        return _is_valid_leader_message(message)
     if isinstance(message, Ack):
-        return message.round >= 0 and 0 <= message.position <= MAX_NUMBER
+        return message.round >= 0 and 0 <= message.index <= MAX_TERM_OR_INDEX
     if isinstance(message, OutOfSync):
-        ordered = 0 <= message.hint_position <= message.rejected_position <= MAX_NUMBER
-        return message.round >= 0 and ordered and 0 <= message.hint_generation <= message.epoch
+        indexes_in_range = 0 <= message.hint_index <= message.rejected_index <= MAX_TERM_OR_INDEX
+        return message.round >= 0 and indexes_in_range and 0 <= message.hint_term <= message.epoch
     if isinstance(message, Commit | UpToDate):
-        return 0 <= message.commit_position <= MAX_NUMBER
+        return 0 <= message.commit_index <= MAX_TERM_OR_INDEX
     if isinstance(message, AckEpoch):
-        return _is_sane_history(message, message.epoch)
+        return _is_valid_history(message, message.epoch)
     if isinstance(message, Notification):
-        return 0 <= message.round <= MAX_NUMBER and _is_sane_history(message.vote, MAX_NUMBER)
-    return not isinstance(message, BarrierAnswer) or message.position <= MAX_NUMBER
+        return 0 <= message.round <= MAX_TERM_OR_INDEX and _is_valid_history(message.vote, MAX_TERM_OR_INDEX)
+    return not isinstance(message, ReadIndexResponse) or message.index <= MAX_TERM_OR_INDEX
 
 
-def _is_sane_history(history: AckEpoch | Vote, epoch: int) -> bool:
-    bounded = 0 <= history.generation <= epoch and 0 <= history.current_epoch <= epoch
-    return bounded and 0 <= history.position <= MAX_NUMBER and (history.position == 0) == (history.generation == 0)
+def _is_valid_history(history: AckEpoch | Vote, epoch: int) -> bool:
+    epochs_in_range = 0 <= history.term <= epoch and 0 <= history.current_epoch <= epoch
+    return epochs_in_range and 0 <= history.index <= MAX_TERM_OR_INDEX and (history.index == 0) == (history.term == 0)
 
 
-def _is_sane_stream(message: FromLeader) -> bool:
-    """Entries are contiguous, epochs along them never fall, and each kind of message has its kind of entries."""
-    position, generation, epoch = message.previous_position, message.previous_generation, message.epoch
-    if not (0 <= message.round <= MAX_NUMBER and 0 <= position <= MAX_NUMBER and 0 <= generation <= epoch):
+def _is_valid_leader_message(message: LeaderMessage) -> bool:
+    """Check that the entries are contiguous and that their epochs never decrease and suit the message type."""
+    index, term, epoch = message.previous_index, message.previous_term, message.epoch
+    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= index <= MAX_TERM_OR_INDEX and 0 <= term <= epoch):
         return False
-    if (position == 0) != (generation == 0) or epoch == 0:
+    if (index == 0) != (term == 0) or epoch == 0:
         return False
     if isinstance(message, NewLeader):
-        return generation < epoch and message.entries == (Entry(position + 1, epoch, b""),)
+        return term < epoch and message.entries == (Entry(index + 1, epoch, b""),)
     if isinstance(message, Truncate):
-        return generation < epoch
+        return term < epoch
     if isinstance(message, Ping):
-        return 0 <= message.commit_position <= MAX_NUMBER and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS
+        return 0 <= message.commit_index <= MAX_TERM_OR_INDEX and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS
     if isinstance(message, Propose):
-        if generation != epoch or not 0 <= message.commit_position <= MAX_NUMBER:
+        if term != epoch or not 0 <= message.commit_index <= MAX_TERM_OR_INDEX:
             return False
-        return _are_sane_entries(message.entries, position, epoch, epoch)
+        return _are_valid_entries(message.entries, index, epoch, epoch)
     assert isinstance(message, Diff), message
-    return _are_sane_entries(message.entries, position, max(generation, 1), epoch - 1)
+    return _are_valid_entries(message.entries, index, max(term, 1), epoch - 1)
 
 
-def _are_sane_entries(entries: tuple[Entry, ...], position: int, lowest: int, highest: int) -> bool:
+def _are_valid_entries(entries: tuple[Entry, ...], index: int, min_epoch: int, max_epoch: int) -> bool:
     for entry in entries:
-        position += 1
-        if entry.position != position or entry.generation < lowest:
+        index += 1
+        if entry.index != index or entry.term < min_epoch:
             return False
-        if entry.payload.startswith(PREFIX) and not is_sane_configuration(entry.payload):
+        if entry.payload.startswith(CONFIG_PREFIX) and not is_valid_configuration(entry.payload):
             return False
-        lowest = entry.generation
-    return bool(entries) and lowest <= highest
+        min_epoch = entry.term
+    return bool(entries) and min_epoch <= max_epoch

@@ -1,21 +1,24 @@
-"""The replica: takes each event to the role that the server has, and changes the role.
+"""The ZAB replica, which dispatches messages to the current role and performs the role transitions.
 
-Each change of role is one method here, so that they can be read one after another:
+```text
+          election timeout           election won             a quorum accepts the epoch
+Follower -----------------> Looking -------------> Discovery ---------------------------> Leader
+  ^  |                         |                     ^   |
+  |  +--- TransferRequest -----|---------------------+   |
+  |                            | another server wins     | an established leader appears
+  +----------------------------+-------------------------+
+```
 
-                no leader heard           a quorum votes for it          a quorum accepted its epoch
-    Follower -------------------> Looking ---------------------> Discovery ------------------------> Leader
-      ^  |                           |                            |   ^                                |
-      |  +-- its leader hands over --|----------------------------|---+                                |
-      |                              | a quorum votes for another |                                    |
-      +------------------------------+----------------------------+ a leader, or a later epoch, is heard of
+A server returns to `Looking` if its discovery fails, or if it is the leader and loses its quorum or learns of a later
+epoch.
 """
 
 from __future__ import annotations
 
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
 from quorate.consensus.common.base_replica import BaseReplica
-from quorate.consensus.common.validation import MAX_LEAP, STRANGERS_LEAP
+from quorate.consensus.common.validation import MAX_NON_MEMBER_TERM_JUMP, MAX_TERM_JUMP
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.follower import Follower
 from quorate.consensus.zab.leader import Leader
@@ -23,52 +26,52 @@ from quorate.consensus.zab.looking import Looking
 from quorate.consensus.zab.messages import (
     Ack,
     AckEpoch,
-    BarrierAnswer,
-    BarrierRequest,
     Commit,
     FollowerInfo,
-    FromLeader,
-    HandOver,
+    LeaderMessage,
     Leading,
     NewEpoch,
     Notification,
     OutOfSync,
     Ping,
+    ReadIndexRequest,
+    ReadIndexResponse,
     TakeOver,
+    TransferRequest,
     UpToDate,
     Vote,
     ZabMessage,
-    is_sane,
+    is_valid,
 )
-from quorate.consensus.zab.state import Core
+from quorate.consensus.zab.state import ZabState
 from quorate.runtime.random_source import RandomSource
 
 
-class ZabReplica(BaseReplica[Core]):
-    """One server of one ZAB group."""
+class ZabReplica(BaseReplica[ZabState]):
+    """One server's ZAB state machine for one group."""
 
     _role: Follower | Looking | Discovery | Leader
 
-    def __init__(self, config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> None:
-        super().__init__(Core(config, recovered, random, now_ms))
+    def __init__(self, config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> None:
+        super().__init__(ZabState(config, recovered, random, now_ms))
 
-    def _first_role(self) -> Follower:
-        """A server that has just started will look soon, since that disturbs nobody."""
-        follower = Follower(self._core, self._asker)
-        follower.hasten_election()
+    def _initial_role(self) -> Follower:
+        """Return a follower that starts an election soon, which is safe because ZAB elections disrupt no leader."""
+        follower = Follower(self._state, self._read_nonce)
+        follower.schedule_early_election()
         return follower
 
-    def _words(self) -> dict[str, int | str]:
-        core = self._core
+    def _protocol_state(self) -> dict[str, int | str]:
+        state = self._state
         return {
-            "accepted_epoch": core.accepted_epoch,
-            "current_epoch": core.current_epoch,
-            "election_round": core.election_round,
-            "state": self._state(),
+            "accepted_epoch": state.accepted_epoch,
+            "current_epoch": state.current_epoch,
+            "election_round": state.election_round,
+            "state": self._state_name(),
         }
 
-    def _state(self) -> str:
-        """In ZooKeeper's words, but for the phase that it leaves out."""
+    def _state_name(self) -> str:
+        """Return the name of the current state, using ZooKeeper's terms where they exist."""
         role = self._role
         if isinstance(role, Looking):
             return "looking"
@@ -80,37 +83,37 @@ class ZabReplica(BaseReplica[Core]):
             return "waiting"
         if not role.established:
             return "joining"
-        name = "following" if self._core.is_voter else "observing"
-        return name if self._core.is_synchronised() else "synchronising"
+        name = "following" if self._state.is_voter else "observing"
+        return name if self._state.is_synchronized() else "synchronising"
 
-    # --- messages ------------------------------------------------------------------------
+    # --- Message dispatch ----------------------------------------------------------------
 
     def _receive(self, event: Receive) -> None:
-        core, sender, message = self._core, event.sender, event.message
+        state, sender, message = self._state, event.sender, event.message
         assert isinstance(message, ZabMessage), message
-        # Of senders that are no members as well: of whom this server's log does not know yet
-        # may lead it, or need its vote.  What they say is not counted.
-        if sender == core.node_id or not is_sane(message):
+        # Process messages from non-members too. A server that is not yet in the local configuration may be the leader
+        # or may need this vote. Its responses do not count toward quorums.
+        if sender == state.node_id or not is_valid(message):
             return
-        if message.epoch > core.accepted_epoch and self._leaps(sender, message.epoch):
+        if message.epoch > state.accepted_epoch and self._is_implausible_term(sender, message.epoch):
             return
-        if isinstance(message, FromLeader):
+        if isinstance(message, LeaderMessage):
             self._receive_from_leader(sender, message)
-        elif isinstance(message, Ack | OutOfSync | BarrierRequest):
+        elif isinstance(message, Ack | OutOfSync | ReadIndexRequest):
             self._receive_from_follower(sender, message)
         elif isinstance(message, Commit | UpToDate):
-            if message.epoch == self._core.accepted_epoch:
+            if message.epoch == self._state.accepted_epoch:
                 follower = self._follow_established(sender)
                 if follower is not None:
-                    follower.receive_commit(message.commit_position)
-        elif isinstance(message, BarrierAnswer):
-            if message.epoch == self._core.accepted_epoch and isinstance(self._role, Follower):
-                self._role.receive_barrier_answer(message.asker, message.barrier_id, message.position)
+                    follower.receive_commit(message.commit_index)
+        elif isinstance(message, ReadIndexResponse):
+            if message.epoch == self._state.accepted_epoch and isinstance(self._role, Follower):
+                self._role.receive_read_index_response(message.read_nonce, message.read_id, message.index)
         else:
-            self._receive_rare(sender, message)
+            self._receive_infrequent(sender, message)
 
-    def _receive_rare(self, sender: NodeId, message: ZabMessage) -> None:
-        """What elections, discoveries and transfers consist of."""
+    def _receive_infrequent(self, sender: NodeId, message: ZabMessage) -> None:
+        """Dispatch the messages of leader election, discovery and leadership transfer."""
         if isinstance(message, Notification):
             self._receive_notification(sender, message)
         elif isinstance(message, Leading):
@@ -121,179 +124,188 @@ class ZabReplica(BaseReplica[Core]):
             self._receive_new_epoch(sender, message)
         elif isinstance(message, AckEpoch):
             self._receive_ack_epoch(sender, message)
-        elif isinstance(message, HandOver):
-            self._receive_hand_over(sender, message)
+        elif isinstance(message, TransferRequest):
+            self._receive_transfer_request(sender, message)
         else:
             assert isinstance(message, TakeOver), message
             self._receive_take_over(sender, message)
 
-    def _receive_from_leader(self, sender: NodeId, message: FromLeader) -> None:
-        """Only who was accepted by a quorum says such things: whoever hears them in a later epoch goes over."""
-        core, role = self._core, self._role
-        if message.epoch == core.accepted_epoch:
+    def _receive_from_leader(self, sender: NodeId, message: LeaderMessage) -> None:
+        """Handle a message from an established leader. A ping from a later epoch makes this server follow its
+        sender.
+        """
+        state, role = self._state, self._role
+        if message.epoch == state.accepted_epoch:
             follower = self._follow_established(sender)
             if follower is not None:
                 follower.receive(message)
         elif not isinstance(message, Ping):
-            return  # late, or the next ping will say the same
-        elif message.epoch < core.accepted_epoch:
-            # A leader of the past; or one whom this server cannot follow unless it finds a later epoch.
-            core.send_follower_info(sender)
+            return  # The message is stale, or the next ping will reveal the same epoch.
+        elif message.epoch < state.accepted_epoch:
+            # The sender is either a deposed leader or one that must move to a later epoch before this server can follow
+            # it.
+            state.send_follower_info(sender)
         elif isinstance(role, Follower) and role.leader == sender and not role.established:
-            role.seek()
+            role.send_follower_info()
         else:
             self._follow(sender)
 
-    def _receive_from_follower(self, sender: NodeId, message: Ack | OutOfSync | BarrierRequest) -> None:
+    def _receive_from_follower(self, sender: NodeId, message: Ack | OutOfSync | ReadIndexRequest) -> None:
         role = self._role
-        if not isinstance(role, Leader) or message.epoch != self._core.accepted_epoch:
+        if not isinstance(role, Leader) or message.epoch != self._state.accepted_epoch:
             return
         if isinstance(message, Ack):
             role.receive_ack(sender, message)
         elif isinstance(message, OutOfSync):
             role.receive_out_of_sync(sender, message)
         else:
-            role.receive_barrier_request(sender, message.asker, message.barrier_id)
+            role.receive_read_index_request(sender, message.read_nonce, message.read_id)
 
-    # --- leader election -----------------------------------------------------------------
+    # --- Leader election -----------------------------------------------------------------
 
     def _receive_notification(self, sender: NodeId, message: Notification) -> None:
-        """Whoever follows a leader, or leads, takes no part in elections: that keeps a working leader its followers."""
-        core, role = self._core, self._role
-        if message.round > (core.election_round + MAX_LEAP if sender in core.known_as else STRANGERS_LEAP):
+        """Handle a vote. A leader and its followers stay out of elections, so that a healthy leader keeps its
+        quorum.
+        """
+        state, role = self._state, self._role
+        if message.round > (
+            state.election_round + MAX_TERM_JUMP if sender in state.incarnations else MAX_NON_MEMBER_TERM_JUMP
+        ):
             return
         if isinstance(role, Looking):
             role.receive(sender, message)
             self._count_votes(role)
         elif isinstance(role, Leader):
             if message.looking:
-                core.send(sender, Leading(core.accepted_epoch))
+                state.send(sender, Leading(state.accepted_epoch))
         elif isinstance(role, Discovery):
             if message.looking:
-                self._tell_choice(sender, role.vote)
+                self._send_final_vote(sender, role.vote)
         elif role.leader is None:
             if message.looking:
                 self._join_election(sender, message)
-        elif role.leader == sender and self._does_not_lead(role, message):
+        elif role.leader == sender and self._shows_leader_gave_up(role, message):
             self._join_election(sender, message)
         elif message.looking and role.vote is not None and not role.established:
-            self._tell_choice(sender, role.vote)
+            self._send_final_vote(sender, role.vote)
 
-    def _does_not_lead(self, role: Follower, message: Notification) -> bool:
-        """Whether this, said by the chosen leader, shows that it leads nobody; and is no late message."""
-        if message.round > self._core.election_round:
+    def _shows_leader_gave_up(self, role: Follower, message: Notification) -> bool:
+        """Return whether a notification from the chosen leader is recent and shows that it is not going to lead."""
+        if message.round > self._state.election_round:
             return True
         if role.established or message.vote.node == role.leader:
             return False
         return not message.looking or role.vote is None or message.vote > role.vote
 
-    def _tell_choice(self, to: NodeId, vote: Vote) -> None:
-        core = self._core
-        core.send(to, Notification(core.accepted_epoch, core.election_round, vote, False))
+    def _send_final_vote(self, to: NodeId, vote: Vote) -> None:
+        state = self._state
+        state.send(to, Notification(state.accepted_epoch, state.election_round, vote, False))
 
     def _receive_leading(self, sender: NodeId, message: Leading) -> None:
         role = self._role
         if isinstance(role, Looking) or (isinstance(role, Follower) and role.leader is None):
-            if message.epoch < self._core.accepted_epoch:
-                self._core.send_follower_info(sender)
+            if message.epoch < self._state.accepted_epoch:
+                self._state.send_follower_info(sender)
             else:
                 self._follow(sender)
 
     def _count_votes(self, looking: Looking) -> None:
-        vote = looking.elected()
+        vote = looking.winning_vote()
         if vote is None:
             return
-        if vote.node == self._core.node_id:
-            self._discover(vote)
+        if vote.node == self._state.node_id:
+            self._begin_discovery(vote)
         else:
             self._follow(vote.node, vote)
 
-    # --- discovery -----------------------------------------------------------------------
+    # --- Discovery -----------------------------------------------------------------------
 
     def _receive_follower_info(self, sender: NodeId, message: FollowerInfo) -> None:
-        core, role = self._core, self._role
+        state, role = self._state, self._role
         if isinstance(role, Discovery):
-            role.receive_info(sender, message)
+            role.receive_follower_info(sender, message)
             self._count_acks(role)
         elif isinstance(role, Leader):
-            if sender not in core.peers:
+            if sender not in state.peers:
                 return
-            core.seen_epoch = max(core.seen_epoch, message.epoch)
-            if message.epoch > core.accepted_epoch:
-                # It cannot come back to this epoch, and a leader of a later one may be at work.
+            state.max_seen_epoch = max(state.max_seen_epoch, message.epoch)
+            if message.epoch > state.accepted_epoch:
+                # The sender cannot rejoin this epoch, and a later epoch may already have a leader.
                 self._begin_election()
             else:
                 role.receive_follower_info(sender)
         elif isinstance(role, Looking):
-            role.tell(sender)
+            role.send_vote(sender)
         elif role.leader is not None:
             vote = role.vote if role.vote is not None else Vote(0, 0, 0, role.leader)
-            self._tell_choice(sender, vote)
+            self._send_final_vote(sender, vote)
 
     def _receive_new_epoch(self, sender: NodeId, message: NewEpoch) -> None:
-        """NEWEPOCH: accepted from the chosen leader alone, once; again only to repeat the answer to it.
+        """Handle NEWEPOCH from the chosen leader. A duplicate is acknowledged again without changing any state.
 
-        An epoch promised to another leader is accepted from one who has it already: a
-        quorum accepted it from him, so the other will never find one.
+        An epoch that was promised to a different leader is acknowledged if the sender is already established in it. A
+        quorum has then accepted it from the sender, so the other leader can never get one.
         """
-        core, role = self._core, self._role
+        state, role = self._state, self._role
         if not isinstance(role, Follower) or role.leader != sender:
             return
-        if message.epoch > core.accepted_epoch:
+        if message.epoch > state.accepted_epoch:
             if role.established:
                 return
-            core.promise(message.epoch, sender)
-            role.await_leader()
-        elif message.epoch < core.accepted_epoch or not (message.established or core.promised_to == sender):
-            core.send_follower_info(sender)
+            state.promise(message.epoch, sender)
+            role.wait_for_election()
+        elif message.epoch < state.accepted_epoch or not (message.established or state.promised_to == sender):
+            state.send_follower_info(sender)
             return
-        last = core.own_vote()
-        core.send(sender, AckEpoch(core.accepted_epoch, last.current_epoch, last.generation, last.position))
+        history = state.vote_for_self()
+        state.send(sender, AckEpoch(state.accepted_epoch, history.current_epoch, history.term, history.index))
 
     def _receive_ack_epoch(self, sender: NodeId, message: AckEpoch) -> None:
         role = self._role
         if isinstance(role, Discovery):
-            if role.receive_ack(sender, message):
+            if role.receive_ack_epoch(sender, message):
                 self._count_acks(role)
             else:
                 self._begin_election()
-        elif isinstance(role, Leader) and message.epoch == self._core.accepted_epoch:
+        elif isinstance(role, Leader) and message.epoch == self._state.accepted_epoch:
             role.receive_ack_epoch(sender, message)
 
-    def _count(self) -> None:
+    def _check_election_result(self) -> None:
         if isinstance(self._role, Discovery):
             self._count_acks(self._role)
 
     def _count_acks(self, discovery: Discovery) -> None:
         if discovery.is_complete():
-            self._role = Leader(self._core, discovery.acks)
+            self._role = Leader(self._state, discovery.acks)
 
-    # --- handing over --------------------------------------------------------------------
+    # --- Leadership transfer -------------------------------------------------------------
 
-    def _receive_hand_over(self, sender: NodeId, message: HandOver) -> None:
-        core, role = self._core, self._role
-        follows = isinstance(role, Follower) and role.established and role.leader == sender
-        if follows and message.epoch == core.accepted_epoch and core.is_synchronised() and core.is_voter:
-            self._discover(core.own_vote(), transfer=True)
+    def _receive_transfer_request(self, sender: NodeId, message: TransferRequest) -> None:
+        state, role = self._state, self._role
+        is_from_leader = isinstance(role, Follower) and role.established and role.leader == sender
+        if is_from_leader and message.epoch == state.accepted_epoch and state.is_synchronized() and state.is_voter:
+            self._begin_discovery(state.vote_for_self(), transfer=True)
 
     def _receive_take_over(self, sender: NodeId, message: TakeOver) -> None:
-        core, role = self._core, self._role
-        if message.epoch != core.accepted_epoch:
+        state, role = self._state, self._role
+        if message.epoch != state.accepted_epoch:
             return
         if isinstance(role, Leader):
-            handed_over = role.successor() == sender
+            should_follow = role.transfer_target() == sender
         else:
-            handed_over = isinstance(role, Follower) and role.established
-        if handed_over:
+            should_follow = isinstance(role, Follower) and role.established
+        if should_follow:
             self._follow(sender, transfer=True)
 
-    # --- changes of role -----------------------------------------------------------------
+    # --- Role transitions ----------------------------------------------------------------
 
     def _step_down(self) -> None:
         self._begin_election()
 
-    def _leader_lost(self, peer: NodeId) -> None:
-        """Of the chosen leader this ends a vain wait: who looks finds it again, should it be there."""
+    def _on_peer_disconnected(self, peer: NodeId) -> None:
+        """Start a new election if `peer` is the chosen leader. If that leader is still alive, the election finds it
+        again.
+        """
         role = self._role
         if isinstance(role, Follower):
             if role.leader == peer:
@@ -302,69 +314,75 @@ class ZabReplica(BaseReplica[Core]):
             self._begin_election()
 
     def _begin_election(self) -> None:
-        """No leader is heard from: take part in the next election; or wait to be found, where this is no voter."""
-        self._leave()
-        if self._core.may_stand():
-            self._role = Looking(self._core, self._core.election_round + 1, self._core.own_vote())
-            self._role.tell_all()
+        """Join the next election round or, if this server cannot campaign, wait for a leader to contact it."""
+        self._exit_role()
+        if self._state.can_campaign():
+            self._role = Looking(self._state, self._state.election_round + 1, self._state.vote_for_self())
+            self._role.broadcast_vote()
             self._count_votes(self._role)
         else:
-            self._role = Follower(self._core, self._asker)
+            self._role = Follower(self._state, self._read_nonce)
 
     def _join_election(self, sender: NodeId, message: Notification) -> None:
-        """Somebody looks for a leader, and there is none: vote, even where this server's log says that it may not.
+        """Join another server's election, even if the local configuration does not list this server as a voter.
 
-        A server that does not know yet that it was promoted may be needed to elect whoever
-        knows, and the votes of others are counted by nobody.
+        A server that has not yet learned of its promotion may be needed to elect a server that has. The votes of
+        servers that are not voters are not counted.
         """
-        core = self._core
-        if not core.may_vote_for(message.vote.node):
+        state = self._state
+        if not state.can_vote_for(message.vote.node):
             return
-        self._leave()
-        self._role = Looking(core, max(core.election_round, message.round), message.vote)
+        self._exit_role()
+        self._role = Looking(state, max(state.election_round, message.round), message.vote)
         self._role.receive(sender, message)
         self._count_votes(self._role)
 
     def _follow(self, leader: NodeId, vote: Vote | None = None, transfer: bool = False) -> None:
-        """Begin to follow a leader that this server has not heard from in its accepted epoch."""
-        self._leave()
-        self._role = Follower(self._core, self._asker, leader, vote, transfer)
-        self._role.seek()
+        """Start following a leader that is not yet confirmed to lead the accepted epoch, and send it CEPOCH."""
+        self._exit_role()
+        self._role = Follower(self._state, self._read_nonce, leader, vote, transfer)
+        self._role.send_follower_info()
 
     def _follow_established(self, sender: NodeId) -> Follower | None:
-        """`sender` leads the accepted epoch.  None where it is not to be followed."""
+        """Accept `sender` as the established leader of the accepted epoch. Return `None` if it must not be followed."""
         role = self._role
         if isinstance(role, Leader):
             return None
         if isinstance(role, Discovery) and role.transfer and role.epoch is None:
-            return None  # the leader that handed over
+            return None  # The sender is the old leader, which is transferring its leadership to this server.
         if isinstance(role, Follower):
             if role.leader == sender:
-                role.hear_from_leader()
+                role.on_leader_contact()
                 return role
             if role.established or role.transfer:
                 return None
-        self._leave()
-        follower = self._role = Follower(self._core, self._asker, sender)
-        follower.hear_from_leader()
+        self._exit_role()
+        follower = self._role = Follower(self._state, self._read_nonce, sender)
+        follower.on_leader_contact()
         return follower
 
-    def _follow_sender(self, sender: NodeId, generation: int) -> Follower | None:
-        """A leader of an epoch that was not accepted cannot know what is lacking here."""
-        return self._follow_established(sender) if generation == self._core.accepted_epoch else None
+    def _follow_snapshot_sender(self, sender: NodeId, term: int) -> Follower | None:
+        """Follow the sender of a snapshot only in the accepted epoch. Any other leader cannot know which entries are
+        missing here.
+        """
+        return self._follow_established(sender) if term == self._state.accepted_epoch else None
 
-    def _discover(self, vote: Vote, transfer: bool = False) -> None:
-        self._leave()
-        self._role = Discovery(self._core, vote, transfer)
+    def _begin_discovery(self, vote: Vote, transfer: bool = False) -> None:
+        self._exit_role()
+        self._role = Discovery(self._state, vote, transfer)
         self._count_acks(self._role)
 
-    # --- leadership, for the node --------------------------------------------------------
+    # --- Reporting leadership to the node ------------------------------------------------
 
     def _may_have_new_leadership(self) -> bool:
-        """Here a role may go on to another epoch, and a follower is told only late who leads."""
+        """Return whether the leadership may have changed.
+
+        In ZAB, a role object can outlast an epoch, and a follower reports its leader only once that leader is
+        established.
+        """
         role = self._role
-        if role is not self._announced_role or self._core.accepted_epoch != self._announced.generation:
+        if role is not self._reported_role or self._state.accepted_epoch != self._reported_leadership.term:
             return True
         if isinstance(role, Leader):
-            return not self._announced.ready and role.is_ready()
-        return isinstance(role, Follower) and role.established and self._announced.leader is None
+            return not self._reported_leadership.ready and role.is_ready()
+        return isinstance(role, Follower) and role.established and self._reported_leadership.leader is None

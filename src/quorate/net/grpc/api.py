@@ -1,15 +1,18 @@
-"""What a gRPC server and the service behind it say to each other.
+"""The interface between the gRPC server and the services that it hosts.
 
-No call is a coroutine: a handler is called with bytes and answers now or later, from the loop's thread, by the
-methods of its `Call`.  So a batch of requests costs no tasks, and a batch of replies leaves in one write: what is
-answered in one turn of the loop is written at the turn's end.  A handler may answer from inside of its own call.
+Handlers are plain callbacks, not coroutines. A handler receives the serialized request and responds through its `Call`,
+either before it returns or later, but always on the event loop's thread. A batch of requests therefore creates no
+tasks. All responses produced in one event loop iteration are sent in a single write at the end of that iteration.
 
+Example:
+    ```python
     methods = {
-        "/etcdserverpb.KV/Put": Unary(door.put),                  # door.put(call, message)
-        "/etcdserverpb.Watch/Watch": Streaming(door.open_watch),  # door.open_watch(call) -> StreamHandler
+        "/etcdserverpb.KV/Put": Unary(frontend.put),  # put(call, message)
+        "/etcdserverpb.Watch/Watch": Streaming(frontend.open_watch),  # open_watch(call) -> StreamHandler
     }
     server = GrpcServer(methods, ServerOptions())
     await server.start(host, port)
+    ```
 """
 
 from __future__ import annotations
@@ -24,98 +27,120 @@ from quorate.security.principal import Principal
 
 
 class Call(Protocol):
-    """One RPC as the service sees it.  Answers of a call that is over (cancelled, connection lost) are dropped.
+    """One RPC, through which a service reads the request metadata and sends its response.
 
-    The server ends a call whose deadline has passed with DEADLINE_EXCEEDED by itself.
+    Responses are discarded once the call has ended, for example because it was cancelled or the connection was lost.
+    The server automatically ends a call with DEADLINE_EXCEEDED when its deadline passes.
+
+    Example:
+        ```python
+        def echo(call: Call, message: bytes) -> None:
+            if message:
+                call.reply(message)
+            else:
+                call.fail(Code.INVALID_ARGUMENT, "the message is empty")
+        ```
     """
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """The request's headers but for HTTP/2's own, names in lower case; several of one name joined by ", "."""
+        """The request headers, without HTTP/2's own. Names are lowercase, and repeated values are joined with ", "."""
         ...
 
     @property
     def peer(self) -> str:
-        """The client's address: one for each connection.  Empty once the call is over."""
+        """The client's address, which identifies its connection. It is empty once the call has ended."""
         ...
 
     @property
     def principal(self) -> Principal:
-        """Who the client is, as far as its connection tells.  ANYBODY once the call is over."""
+        """The client's identity as established by its connection, or `ANONYMOUS` once the call has ended."""
         ...
 
     @property
-    def is_over(self) -> bool: ...
+    def is_done(self) -> bool: ...
 
     def reply(self, message: bytes) -> None:
-        """Answer a unary call: one message, then OK."""
+        """Respond to a unary call with one message and status OK."""
         ...
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
-        """Like `reply`, for a message of any size. It is encoded and sent as the client reads it."""
+    def reply_chunked(self, message: ChunkedMessage) -> None:
+        """Respond like `reply`, with a message of any size that is encoded and sent as the client reads it."""
         ...
 
     def fail(self, code: Code, message: str) -> None:
-        """End any call with an error."""
+        """End a unary or streaming call with an error status."""
         ...
 
     def send(self, message: bytes) -> None:
-        """One message of a streamed answer."""
+        """Send one message of a streaming response."""
         ...
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
-        """Like `send`, for a message of any size. Later messages and the status of the call follow it in order."""
+    def send_chunked(self, message: ChunkedMessage) -> None:
+        """Send a message of any size like `send`. Later messages and the call's status follow it in order."""
         ...
 
     def finish(self) -> None:
-        """End a streamed answer with OK."""
+        """End a streaming response with status OK."""
         ...
 
     def unsent_bytes(self) -> int:
-        """What was sent and waits: for the client's window of HTTP/2, or because its socket is full.
+        """Return the number of response bytes that are blocked by HTTP/2 flow control or by a full socket buffer.
 
-        Where more than `ServerOptions.max_unread_bytes` of the connection wait, it is all of them.
+        If the connection as a whole has more than `ServerOptions.max_unread_bytes` unsent, return that total instead.
         """
         ...
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
-        """Of a unary call that is answered later: whether more than `max_unread_bytes` are unsent on its connection.
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
+        """Check whether a unary call that has not been answered yet must wait for its client to read.
 
-        If so, `resume(call)` is called once the client has read: ask again then.  It is not if the call ends before.
+        Args:
+            resume: Called with this call after the client has caught up, unless the call ends first. It should call
+                this method again.
+
+        Returns:
+            True if the connection has more than `ServerOptions.max_unread_bytes` unsent. Only then is `resume`
+            registered.
         """
         ...
 
 
 class StreamHandler(Protocol):
-    """What a call with a streamed request wants to hear."""
+    """Receives the events of one streaming call on behalf of the service."""
 
-    def message(self, message: bytes) -> None:
-        """One message of the client's."""
+    def on_message(self, message: bytes) -> None:
+        """Handle one request message from the client."""
         ...
 
-    def half_closed(self) -> None:
-        """The client will send no more.  The answer may go on."""
+    def on_half_close(self) -> None:
+        """Handle the end of the request stream. The response stream may continue."""
         ...
 
-    def writable(self) -> None:
-        """There is room again; `Call.unsent_bytes`, when last asked, was more than `ServerOptions.low_water_bytes`."""
+    def on_writable(self) -> None:
+        """Resume sending after `Call.unsent_bytes` last returned more than `ServerOptions.low_water_bytes`."""
         ...
 
-    def closed(self) -> None:
-        """The call is over, however that came; called exactly once."""
+    def on_close(self) -> None:
+        """Release the call's resources. The server calls this exactly once, however the call ended."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Unary:
-    """`handle(call, message)`: it answers with `Call.reply` or `Call.fail`, now or later."""
+    """A gRPC method with one request message and one response message.
+
+    `handle(call, message)` responds with `Call.reply` or `Call.fail`, either immediately or later.
+    """
 
     handle: Callable[[Call, bytes], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Streaming:
-    """Any method with a streamed request or answer.  `open(call)` is called when the headers have come."""
+    """A gRPC method with a streaming request, a streaming response or both.
+
+    `open(call)` is called when the request headers arrive, and returns the handler for the call's events.
+    """
 
     open: Callable[[Call], StreamHandler]
 
@@ -125,19 +150,20 @@ Method: TypeAlias = Unary | Streaming
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """What a server tolerates.  Sizes in bytes, times in seconds."""
+    """Limits and timeouts of a gRPC server. Sizes are in bytes and times are in seconds."""
 
     max_message_bytes: int = 2 << 20
-    """A larger one ends its call with RESOURCE_EXHAUSTED, in grpc-go's words."""
+    """A larger request message ends its call with RESOURCE_EXHAUSTED and the same error text as in grpc-go."""
     max_connections: int = 10_000
     max_streams: int = 1_000
-    """At a time, on one connection."""
+    """Maximum number of concurrent streams per connection."""
     low_water_bytes: int = 64 << 10
-    """A streamed answer that has this much unsent should pause until `StreamHandler.writable`."""
+    """A streaming response with more unsent data than this should pause until `StreamHandler.on_writable`."""
     max_unread_bytes: int = 4 << 20
-    """With more than this unsent, further requests of a connection wait, and streamed answers should.  It is closed
-    where services have streamed so much to its calls all the same."""
-    handshake_s: float = 10.0
-    """From connecting (and TLS) to the end of HTTP/2's preface."""
-    drain_s: float = 5.0
-    """How long `stop` waits for unary calls under way after GOAWAY."""
+    """While a connection has more unsent data than this, its unary requests are deferred and its streaming responses
+    should pause. The connection is closed if services stream this much more to calls that should have paused.
+    """
+    handshake_timeout_s: float = 10.0
+    """Time allowed from connecting (and the TLS handshake) until the HTTP/2 connection preface is complete."""
+    drain_timeout_s: float = 5.0
+    """How long `GrpcServer.stop` waits for in-flight unary calls after sending GOAWAY."""

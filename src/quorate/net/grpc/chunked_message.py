@@ -37,7 +37,7 @@ Part: TypeAlias = bytes | memoryview | DeferredPart
 """A `memoryview` refers to a value that the service already stores, so its content is not counted as held memory."""
 
 
-def held_bytes_of(part: Part) -> int:
+def part_held_bytes(part: Part) -> int:
     """Return the memory that a part occupies until it is sent."""
     if isinstance(part, bytes):
         return len(part)
@@ -49,7 +49,7 @@ def encode_part(part: Part) -> bytes | memoryview:
 
 
 class ChunkedMessage:
-    """The unsent remainder of one message. It can be read once."""
+    """The unsent remainder of a large gRPC message, which can be read once, chunk by chunk."""
 
     __slots__ = ("__weakref__", "_error", "_offset", "_parts", "held_bytes", "size_bytes")
 
@@ -60,7 +60,7 @@ class ChunkedMessage:
         self._error: tuple[Code, str] | None = None
         self.size_bytes = sum(map(len, self._parts))
         """Bytes that remain to be read."""
-        self.held_bytes = sum(map(held_bytes_of, self._parts))
+        self.held_bytes = sum(map(part_held_bytes, self._parts))
         """Memory that the remaining parts occupy."""
 
     def read_chunk(self) -> bytes:
@@ -72,35 +72,37 @@ class ChunkedMessage:
         if self._error is not None:
             raise GrpcError(*self._error)
         parts = self._parts
-        pieces: list[bytes | memoryview] = []
-        room_bytes = CHUNK_BYTES
+        slices: list[bytes | memoryview] = []
+        remaining_bytes = CHUNK_BYTES
         has_encoded = False
-        while parts and room_bytes:
+        while parts and remaining_bytes:
             part = parts[0]
             if isinstance(part, DeferredPart):
                 if has_encoded:
                     break
                 has_encoded = True
                 encoded = part.encode()
-                assert len(encoded) == part.size_bytes > 0, "the announced length of the message would be wrong"
+                assert len(encoded) == part.size_bytes > 0, (
+                    "the encoded part does not match the declared message length"
+                )
                 self.held_bytes += len(encoded) - part.held_bytes
                 parts[0] = part = encoded
-            piece = part[self._offset : self._offset + room_bytes]
-            pieces.append(piece)
-            room_bytes -= len(piece)
-            self._offset += len(piece)
+            part_slice = part[self._offset : self._offset + remaining_bytes]
+            slices.append(part_slice)
+            remaining_bytes -= len(part_slice)
+            self._offset += len(part_slice)
             if self._offset == len(part):
-                self.held_bytes -= held_bytes_of(parts.popleft())
+                self.held_bytes -= part_held_bytes(parts.popleft())
                 self._offset = 0
-        self.size_bytes -= CHUNK_BYTES - room_bytes
-        return b"".join(pieces)
+        self.size_bytes -= CHUNK_BYTES - remaining_bytes
+        return b"".join(slices)
 
     def read_all(self) -> bytes:
-        """Return the whole remainder at once. Use it only for a message that is known to be small."""
+        """Return the whole remainder. Use this only for a message that is known to be small."""
         return b"".join(iter(self.read_chunk, b""))
 
     def abort(self, code: Code, message: str) -> None:
-        """Release the remaining parts. The call ends with this status when the client reads on."""
+        """Release the remaining parts. The call ends with this status when the next chunk is read."""
         if self.size_bytes:
             self._error = (code, message)
             self._parts.clear()

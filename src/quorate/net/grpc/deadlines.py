@@ -1,7 +1,7 @@
-"""The deadlines of calls under way: one timer for all, and nothing to do for the most, which end long before.
+"""Tracks the deadlines of all in-flight calls with a single timer.
 
-Deadlines are rounded up to slots of 10 ms.  A call enters and leaves its slot's dict in constant time; only the slots
-stand in a heap.
+Most calls end long before their deadline, so adding and removing one must be cheap. Deadlines are rounded up to 10 ms
+slots. A call enters and leaves its slot's dict in constant time, and only the slots are kept in a heap.
 """
 
 from __future__ import annotations
@@ -13,34 +13,34 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 SLOTS_PER_S: Final = 100
-MAX_SPARE_SLOTS: Final = 256
+MAX_STALE_SLOTS: Final = 256
 
 
-class Deadlines(Generic[T]):
-    """Calls `expired(item)` for each item whose deadline has passed and that was not removed."""
+class DeadlineQueue(Generic[T]):
+    """Calls `on_expired(item)` for each item whose deadline passes before the item is removed."""
 
-    def __init__(self, expired: Callable[[T], None]) -> None:
-        self._expired = expired
+    def __init__(self, on_expired: Callable[[T], None]) -> None:
+        self._on_expired = on_expired
         self._loop = asyncio.get_running_loop()
         self._slots: dict[int, dict[T, None]] = {}
-        self._order: list[int] = []
-        """Heap of the keys of `_slots`, and of some whose slots are empty and gone."""
+        self._slot_heap: list[int] = []
+        """Min-heap of the keys of `_slots`. It may also contain stale keys of slots that were deleted."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_slot = 0
 
     def add(self, item: T, deadline_s: float) -> None:
-        """`deadline_s` in the loop's time."""
+        """Schedule `item` to expire at `deadline_s`, measured on the event loop's clock."""
         slot = int(deadline_s * SLOTS_PER_S) + 1
         items = self._slots.get(slot)
         if items is None:
             self._slots[slot] = items = {}
-            heapq.heappush(self._order, slot)
+            heapq.heappush(self._slot_heap, slot)
             if self._timer is None or slot < self._timer_slot:
-                self._arm()
+                self._arm_timer()
         items[item] = None
 
     def remove(self, item: T, deadline_s: float) -> None:
-        """No effect where it has expired."""
+        """Remove `item`, which was added with `deadline_s`. Do nothing if it has already expired."""
         slot = int(deadline_s * SLOTS_PER_S) + 1
         items = self._slots.get(slot)
         if items is None:
@@ -48,29 +48,29 @@ class Deadlines(Generic[T]):
         items.pop(item, None)
         if not items:
             del self._slots[slot]
-            # A client may name deadlines that are years away, a different one for each call.
-            if len(self._order) > 2 * len(self._slots) + MAX_SPARE_SLOTS:
-                self._order = list(self._slots)
-                heapq.heapify(self._order)
+            # Drop stale keys. A client may give each call a different deadline that is years away.
+            if len(self._slot_heap) > 2 * len(self._slots) + MAX_STALE_SLOTS:
+                self._slot_heap = list(self._slots)
+                heapq.heapify(self._slot_heap)
 
     def close(self) -> None:
         self._slots.clear()
-        self._order.clear()
+        self._slot_heap.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_slot = self._order[0]
-        self._timer = self._loop.call_at(self._timer_slot / SLOTS_PER_S, self._look)
+        self._timer_slot = self._slot_heap[0]
+        self._timer = self._loop.call_at(self._timer_slot / SLOTS_PER_S, self._expire_due)
 
-    def _look(self) -> None:
+    def _expire_due(self) -> None:
         self._timer = None
         now_s = self._loop.time()
-        while self._order and self._order[0] / SLOTS_PER_S <= now_s:
-            for item in self._slots.pop(heapq.heappop(self._order), ()):
-                self._expired(item)
-        if self._order and self._timer is None:
-            self._arm()
+        while self._slot_heap and self._slot_heap[0] / SLOTS_PER_S <= now_s:
+            for item in self._slots.pop(heapq.heappop(self._slot_heap), ()):
+                self._on_expired(item)
+        if self._slot_heap and self._timer is None:
+            self._arm_timer()

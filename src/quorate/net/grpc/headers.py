@@ -1,6 +1,6 @@
-"""What gRPC says in HTTP/2's headers: timeouts, statuses and their messages.
+"""Parses and formats gRPC's header fields: content type, timeout, status and status message.
 
-Source: "gRPC over HTTP2" of grpc/grpc, under "Requests" and "Responses".
+See "Requests" and "Responses" in the "gRPC over HTTP2" specification.
 """
 
 from __future__ import annotations
@@ -13,45 +13,45 @@ from quorate.net.grpc.status import Code, GrpcError
 
 CONTENT_TYPE: Final = "application/grpc"
 MAX_STATUS_MESSAGE_CHARACTERS: Final = 4096
-"""A longer one is cut: some clients take no more than 8 KiB of headers."""
+"""Longer status messages are truncated, because some clients accept at most 8 KiB of headers."""
 
-_TIMEOUT: Final = re.compile(r"([0-9]{1,8})([HMSmun])")
-_SECONDS: Final = MappingProxyType({"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9})
-_PLAIN_STATUS_MESSAGE: Final = re.compile(r"[ -$&-~]*")
-_ENCODED: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
+_TIMEOUT_PATTERN: Final = re.compile(r"([0-9]{1,8})([HMSmun])")
+_SECONDS_PER_UNIT: Final = MappingProxyType({"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9})
+_SAFE_STATUS_MESSAGE: Final = re.compile(r"[ -$&-~]*")
+_PERCENT_ENCODED: Final = re.compile(r"(?:%[0-9A-Fa-f]{2})+")
 
 
 def parse_timeout(text: str) -> float:
-    """grpc-timeout in seconds.  Raises ValueError."""
-    match = _TIMEOUT.fullmatch(text)
+    """Return a `grpc-timeout` value in seconds. Raise ValueError if it is malformed."""
+    match = _TIMEOUT_PATTERN.fullmatch(text)
     if match is None:
-        raise ValueError(f"grpc-timeout {text[:40]!r} is not at most eight digits and a unit")
-    return int(match[1]) * _SECONDS[match[2]]
+        raise ValueError(f"grpc-timeout {text[:40]!r}: expected at most eight digits followed by a unit")
+    return int(match[1]) * _SECONDS_PER_UNIT[match[2]]
 
 
 def format_timeout(timeout_s: float) -> str:
-    """In the finest unit whose eight digits hold it; a time that is over is one nanosecond."""
+    """Return a `grpc-timeout` value in the finest unit that fits eight digits. An expired timeout becomes 1 ns."""
     for unit in "num":
-        count = round(timeout_s / _SECONDS[unit])
+        count = round(timeout_s / _SECONDS_PER_UNIT[unit])
         if count < 10**8:
             return f"{max(count, 1)}{unit}"
     return f"{min(round(timeout_s), 10**8 - 1)}S"
 
 
-def is_grpc(content_type: str) -> bool:
-    """Also of application/grpc+proto and application/grpc;charset=..., not of application/grpc-web."""
-    rest = content_type.lower().removeprefix(CONTENT_TYPE)
-    return content_type.lower().startswith(CONTENT_TYPE) and rest[:1] in ("", "+", ";")
+def is_grpc_content_type(content_type: str) -> bool:
+    """Return whether this is `application/grpc`, optionally followed by `+proto` or parameters. gRPC-Web is not."""
+    suffix = content_type.lower().removeprefix(CONTENT_TYPE)
+    return content_type.lower().startswith(CONTENT_TYPE) and suffix[:1] in ("", "+", ";")
 
 
 def encode_status_message(message: str) -> str:
-    """Percent-encoded UTF-8, for grpc-message."""
+    """Return `message` as percent-encoded UTF-8 for the `grpc-message` field."""
     message = message[:MAX_STATUS_MESSAGE_CHARACTERS]
-    # Not urllib's quote: that one also encodes what need not be, and some clients show it as it is.
-    if not _PLAIN_STATUS_MESSAGE.fullmatch(message):
+    # `urllib.parse.quote` escapes more than necessary, and some clients display the message without decoding it.
+    if not _SAFE_STATUS_MESSAGE.fullmatch(message):
         data = message.encode("utf-8", "replace")
         message = "".join(chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}" for byte in data)
-    # Spaces at the ends of a header's value are forbidden or lost.
+    # Leading and trailing spaces in a field value are rejected or stripped.
     if message[:1] == " ":
         message = f"%20{message[1:]}"
     if message[-1:] == " ":
@@ -60,24 +60,27 @@ def encode_status_message(message: str) -> str:
 
 
 def decode_status_message(text: str) -> str:
-    """What cannot be decoded stays or becomes replacement characters: it is for people to read."""
-    return _ENCODED.sub(lambda match: bytes.fromhex(match[0].replace("%", "")).decode("utf-8", "replace"), text)
+    """Decode a `grpc-message` value leniently: keep invalid escapes, and replace invalid UTF-8."""
+    return _PERCENT_ENCODED.sub(lambda match: bytes.fromhex(match[0].replace("%", "")).decode("utf-8", "replace"), text)
 
 
 def parse_status(text: str) -> Code:
-    """grpc-status; what is no status of gRPC's is UNKNOWN."""
+    """Return the code for a `grpc-status` value, or UNKNOWN if the value is invalid."""
     try:
         return Code(int(text))
     except ValueError:
         return Code.UNKNOWN
 
 
-def code_of_http_status(status: str) -> Code:
-    """Of an answer without grpc-status, as a proxy gives it ("HTTP to gRPC Status Code Mapping" of grpc/grpc)."""
-    return _CODES_OF_HTTP.get(status, Code.UNKNOWN)
+def code_from_http_status(status: str) -> Code:
+    """Return the code for a response without `grpc-status`, such as an error from a proxy.
+
+    See "HTTP to gRPC Status Code Mapping" in the grpc/grpc repository.
+    """
+    return _HTTP_STATUS_TO_CODE.get(status, Code.UNKNOWN)
 
 
-_CODES_OF_HTTP: Final = MappingProxyType(
+_HTTP_STATUS_TO_CODE: Final = MappingProxyType(
     {
         "400": Code.INTERNAL,
         "401": Code.UNAUTHENTICATED,
@@ -91,8 +94,11 @@ _CODES_OF_HTTP: Final = MappingProxyType(
 )
 
 
-def unknown_path(path: str, services: frozenset[str]) -> GrpcError:
-    """In the words, and with the codes, of the grpc-go that is in etcd 3.4.  `services`: those that have any method."""
+def unknown_path_error(path: str, services: frozenset[str]) -> GrpcError:
+    """Return the error for an unknown path, with the code and text of the grpc-go version in etcd 3.4.
+
+    `services` holds the names of the services that have at least one method.
+    """
     service, slash, method = path.removeprefix("/").rpartition("/")
     if not slash:
         return GrpcError(Code.RESOURCE_EXHAUSTED, f'malformed method name: "{path}"')

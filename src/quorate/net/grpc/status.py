@@ -1,6 +1,6 @@
-"""How a call ends: gRPC's status codes, and the error that carries one.
+"""gRPC status codes and the exception that carries one.
 
-Source: "Status codes and their use in gRPC" of grpc/grpc.
+See "Status codes and their use in gRPC" in the grpc/grpc repository.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import enum
 
 
 class Code(enum.IntEnum):
-    """gRPC's status codes."""
+    """The status code with which a gRPC call ends."""
 
     OK = 0
     CANCELLED = 1
@@ -31,7 +31,7 @@ class Code(enum.IntEnum):
 
 
 class GrpcError(Exception):
-    """A call ended with another status than OK."""
+    """A gRPC call ended with a status other than OK."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(f"{code.name}: {message}")

@@ -1,7 +1,5 @@
-"""HTTP/1.1 for servers, by h11, on any asyncio loop: the admin listener and everything else that speaks JSON or pages.
+"""An HTTP/1.1 server and client for asyncio, used by the admin listener and the other JSON and HTML endpoints.
 
-messages     a request, and what it may be answered with
-plain        what most clients send, and their answers, in a quarter of h11's time
-connection   one client: requests in, answers out, within bounds of time and size
-server       listens, with TLS or without, and counts its connections
+Start with `messages`, which defines requests and responses. `server` serves them with h11 within time and size limits,
+and `fast_path` handles the most common requests in a quarter of h11's time. `client` sends requests.
 """

@@ -1,4 +1,4 @@
-"""Requests to one server, on connections that are kept for the next ones."""
+"""A small HTTP/1.1 client for one server, with a pool of persistent connections."""
 
 from __future__ import annotations
 
@@ -11,31 +11,33 @@ from typing import Final
 
 import h11
 
-from quorate.net.http1.fast_path import read_plain_answer, write_head
+from quorate.net.http1.fast_path import encode_head, parse_simple_response
 
-MAX_ANSWER_BYTES: Final = 64 << 20
+MAX_RESPONSE_BYTES: Final = 64 << 20
 READ_BYTES: Final = 1 << 16
-CONNECT_LIMIT_S: Final = 3.0
-CONTINUE_LIMIT_S: Final = 1.0
-"""For a server to say whether it takes a large body."""
+CONNECT_TIMEOUT_S: Final = 3.0
+CONTINUE_TIMEOUT_S: Final = 1.0
+"""How long to wait for 100 (Continue) before sending a large body anyway."""
 NOT_SENT: Final = "nothing was sent"
-"""Argument of the CancelledError, which is the context of a time limit's TimeoutError."""
+"""The argument of a `CancelledError` raised before the request was sent. After a timeout, that error is the
+`TimeoutError`'s context.
+"""
 MAX_CONNECTIONS: Final = 100
-"""Further requests wait for one."""
+"""Further requests wait for a free connection."""
 
 
 @dataclass(frozen=True, slots=True)
-class Response:
-    """A whole one."""
+class ClientResponse:
+    """A complete HTTP response as received by `HttpClient`."""
 
     status: int
     headers: Mapping[str, str]
-    """By names in lower case."""
+    """Header fields by lowercase name."""
     body: bytes
 
 
 class HttpClient:
-    """Many requests at a time, each on a connection of its own."""
+    """Sends concurrent HTTP/1.1 requests to one server, each on its own pooled connection."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         self.host = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -43,29 +45,31 @@ class HttpClient:
         self._address = (host, port)
         self._tls = tls
         self._idle: list[_Connection] = []
-        self._room = asyncio.Semaphore(MAX_CONNECTIONS)
+        self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
 
-    async def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes = b"") -> Response:
-        """Raises OSError, also where the server is lost before the end of its answer, or speaks no HTTP.
+    async def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes = b"") -> ClientResponse:
+        """Send a request and return the complete response.
 
-        It is a ConnectionRefusedError where nothing was sent.
+        Raises:
+            ConnectionRefusedError: No connection could be established, so nothing was sent.
+            OSError: The connection failed before the response was complete, or the response is not valid HTTP.
         """
-        async with self._room:
+        async with self._connection_slots:
             connection = self._take_idle() or _Connection(*await self._connect())
             try:
                 return await connection.exchange(method, path, {"host": self.host, **headers}, body)
             except h11.RemoteProtocolError as error:
                 raise ConnectionError(f"{self.host}: {error}") from error
             finally:
-                if connection.is_ready:
+                if connection.is_reusable:
                     self._idle.append(connection)
                 else:
                     connection.close()
 
-    async def probe(self, path: str, headers: Mapping[str, str], limit_s: float) -> Response | None:
-        """Send a GET on a new connection, ahead of any queued requests.  Return None if no response comes in time."""
+    async def probe(self, path: str, headers: Mapping[str, str], timeout_s: float) -> ClientResponse | None:
+        """Send a GET on a new connection, ahead of any queued requests. Return None on failure or timeout."""
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 connection = _Connection(*await self._connect())
                 try:
                     return await connection.exchange("GET", path, {"host": self.host, **headers}, b"")
@@ -77,17 +81,17 @@ class HttpClient:
     def _take_idle(self) -> _Connection | None:
         while self._idle:
             connection = self._idle.pop()
-            if not connection.is_gone:
+            if not connection.is_closed:
                 return connection
             connection.close()
         return None
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         try:
-            async with asyncio.timeout(CONNECT_LIMIT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 return await asyncio.open_connection(*self._address, ssl=self._tls, limit=READ_BYTES)
         except OSError as error:
-            raise ConnectionRefusedError(f"no connection: {str(error) or 'no answer'}") from error
+            raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:
             raise asyncio.CancelledError(NOT_SENT) from error
 
@@ -100,46 +104,52 @@ class HttpClient:
 
 
 class _Connection:
+    """One persistent HTTP/1.1 client connection, which carries one request at a time."""
+
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
-        self.is_ready = False
-        """For another request."""
+        self.is_reusable = False
+        """Whether the connection can carry another request."""
         self._reader = reader
 
     @property
-    def is_gone(self) -> bool:
-        """The server has closed it meanwhile."""
+    def is_closed(self) -> bool:
+        """Whether the connection has been closed, typically by the server while it was idle."""
         return self._reader.at_eof() or self.writer.is_closing()
 
     def close(self) -> None:
         self.writer.close()
 
-    async def exchange(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> Response:
-        self.is_ready = False
+    async def exchange(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> ClientResponse:
+        self.is_reusable = False
         fields = [*headers.items(), ("content-length", str(len(body)))]
-        start = f"{method} {path} HTTP/1.1"
+        request_line = f"{method} {path} HTTP/1.1"
         if len(body) <= READ_BYTES:
-            self.writer.write(write_head(start, fields) + body)
+            self.writer.write(encode_head(request_line, fields) + body)
             data = await self._reader.read(READ_BYTES)
         else:
-            self.writer.write(write_head(start, [*fields, ("expect", "100-continue")]))
-            data = await self._send_if_wanted(body)
-        plain = read_plain_answer(data)
-        if plain is not None:
-            self.is_ready = True
-            return Response(*plain)
-        # h11 has to know of the request to read the answer.
-        http = h11.Connection(h11.CLIENT)
+            self.writer.write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
+            data = await self._send_body_after_continue(body)
+        parsed = parse_simple_response(data)
+        if parsed is not None:
+            self.is_reusable = True
+            return ClientResponse(*parsed)
+        # h11 can only parse the response if it has seen the request.
+        parser = h11.Connection(h11.CLIENT)
         for event in (h11.Request(method=method, target=path, headers=fields), h11.Data(data=body), h11.EndOfMessage()):
-            http.send(event)
-        http.receive_data(data)
-        return await self._read(http)
+            parser.send(event)
+        parser.receive_data(data)
+        return await self._read_response(parser)
 
-    async def _send_if_wanted(self, body: bytes) -> bytes:
-        """What the server answers.  One that refuses a large body closes the connection, and its answer may be lost."""
+    async def _send_body_after_continue(self, body: bytes) -> bytes:
+        """Send `body` unless the server rejects it first, and return the first bytes of the final response.
+
+        A server that rejects a large body closes the connection. If the client were still sending, the response could
+        be lost.
+        """
         data = b""
-        with contextlib.suppress(TimeoutError):  # not every server knows this
-            async with asyncio.timeout(CONTINUE_LIMIT_S):
+        with contextlib.suppress(TimeoutError):  # Not every server supports `Expect`.
+            async with asyncio.timeout(CONTINUE_TIMEOUT_S):
                 while b"\r\n\r\n" not in data and not self._reader.at_eof():
                     data += await self._reader.read(READ_BYTES)
         head, _, rest = data.partition(b"\r\n\r\n")
@@ -148,22 +158,22 @@ class _Connection:
         self.writer.write(body)
         return rest or await self._reader.read(READ_BYTES)
 
-    async def _read(self, http: h11.Connection) -> Response:
-        status, headers, answer = 0, {}, bytearray()
+    async def _read_response(self, parser: h11.Connection) -> ClientResponse:
+        status, headers, body = 0, {}, bytearray()
         while True:
-            event = http.next_event()
+            event = parser.next_event()
             if event is h11.NEED_DATA:
-                http.receive_data(await self._reader.read(READ_BYTES))
+                parser.receive_data(await self._reader.read(READ_BYTES))
             elif isinstance(event, h11.Response):
                 status = event.status_code
                 headers = {name.decode("ascii"): value.decode("latin-1") for name, value in event.headers}
             elif isinstance(event, h11.Data):
-                answer += event.data
-                if len(answer) > MAX_ANSWER_BYTES:
-                    raise ConnectionError(f"an answer of more than {MAX_ANSWER_BYTES} bytes")
+                body += event.data
+                if len(body) > MAX_RESPONSE_BYTES:
+                    raise ConnectionError(f"the response is larger than {MAX_RESPONSE_BYTES} bytes")
             elif isinstance(event, h11.EndOfMessage):
                 break
             elif isinstance(event, h11.ConnectionClosed):
                 raise ConnectionError("the server closed the connection")
-        self.is_ready = http.our_state is h11.DONE and http.their_state is h11.DONE
-        return Response(status, headers, bytes(answer))
+        self.is_reusable = parser.our_state is h11.DONE and parser.their_state is h11.DONE
+        return ClientResponse(status, headers, bytes(body))

@@ -1,4 +1,4 @@
-"""A request as its handler sees it, and what it may be answered with."""
+"""The HTTP request that a handler receives and the types of response that it can return."""
 
 from __future__ import annotations
 
@@ -10,31 +10,33 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate.security.principal import ANYBODY, Principal
+from quorate.security.principal import ANONYMOUS, Principal
 
 
 class Request(msgspec.Struct, frozen=True):
-    """It has come whole."""
+    """A complete HTTP request, including its body and the client's identity."""
 
     method: str
     path: str
-    """As it came, percent-encoded, without the query."""
+    """The path as received: percent-encoded and without the query."""
     query: str = ""
     headers: Mapping[str, str] = {}
-    """By names in lower case; of a name that came more than once, all values with ", " between them."""
+    """Header fields by lowercase name. Repeated values are joined with ", "."""
     body: bytes = b""
-    principal: Principal = ANYBODY
-    """As far as TLS tells."""
+    principal: Principal = ANONYMOUS
+    """The client's identity as established by TLS."""
     host: str = ""
     """The client's address."""
     port: int = 0
-    """And its port: one for each connection."""
-    hold: Callable[[int], None] = lambda size_bytes: None
-    """Whoever keeps much for the answer says how much.  Who reads slowest is cut off when it is too much for all."""
+    """The client's port, which distinguishes its connections."""
+    set_held_bytes: Callable[[int], None] = lambda size_bytes: None
+    """A handler calls this to report how much memory it holds for the response. If the total for all clients exceeds
+    the limit, the slowest client is disconnected.
+    """
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
-    """A whole answer."""
+class Response(msgspec.Struct, frozen=True, gc=False):
+    """A complete HTTP response whose body is in memory."""
 
     status: HTTPStatus
     content_type: str
@@ -43,70 +45,76 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
-    """An answer of any length, status 200.
+class StreamingResponse:
+    """An HTTP response with status 200 whose body is streamed from an async iterator.
 
-    An error in the middle cuts the connection, so that the client sees that the end is
-    missing.  A generator is closed in the end, early where the client goes.
+    An error in mid-stream aborts the connection, so the client can tell that the body is incomplete. If `chunks` is a
+    generator, it is always closed, even if the client disconnects early.
     """
 
     content_type: str
     chunks: AsyncIterator[bytes]
     headers: tuple[tuple[str, str], ...] = ()
-    ended: Callable[[], None] = lambda: None
-    """Called in the end.  Where the client has gone before the first chunk, a generator never begins, and cannot see to
-    its end itself."""
+    on_close: Callable[[], None] = lambda: None
+    """Called when the response ends. If the client disconnects before the first chunk, a generator never starts and so
+    cannot clean up by itself.
+    """
 
 
-class Coming:
-    """A whole answer that is told later, once, by whoever has it.  No task waits: one costs more than most answers."""
+class DeferredResponse:
+    """An HTTP response that a handler supplies later through a callback, which avoids the cost of a task.
 
-    __slots__ = ("_answer", "_take")
+    A task costs more than producing most responses. `resolve` must be called exactly once.
+    """
+
+    __slots__ = ("_callback", "_response")
 
     def __init__(self) -> None:
-        self._answer: Answer | None = None
-        self._take: Callable[[Answer], None] | None = None
+        self._response: Response | None = None
+        self._callback: Callable[[Response], None] | None = None
 
-    def tell(self, answer: Answer) -> None:
-        """Raises nothing."""
-        if self._take is None:
-            self._answer = answer
+    def resolve(self, response: Response) -> None:
+        """Supply the response. This never raises."""
+        if self._callback is None:
+            self._response = response
         else:
-            self._take(answer)
+            self._callback(response)
 
-    def give_to(self, take: Callable[[Answer], None]) -> None:
-        """The connection's side.  `take` raises nothing."""
-        if self._answer is None:
-            self._take = take
+    def set_callback(self, callback: Callable[[Response], None]) -> None:
+        """Register the connection's callback, which must not raise. Call it now if the response is already
+        available.
+        """
+        if self._response is None:
+            self._callback = callback
         else:
-            take(self._answer)
+            callback(self._response)
 
-    def __await__(self) -> Generator[Any, None, Answer]:
-        """For servers that have a task for each answer."""
-        told: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self.give_to(lambda answer: None if told.done() else told.set_result(answer))
-        return told.__await__()
-
-
-class BadRequest(Exception):
-    """A handler's: the request makes no sense; the message says what is wrong with it."""
+    def __await__(self) -> Generator[Any, None, Response]:
+        """Wait for the response, for servers that run one task per request."""
+        future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        self.set_callback(lambda response: None if future.done() else future.set_result(response))
+        return future.__await__()
 
 
-Reply: TypeAlias = Answer | Stream
-Answering: TypeAlias = Reply | Awaitable[Reply]
+class BadRequestError(Exception):
+    """Raised by a handler for an invalid request. The client receives the message with status 400."""
 
 
-def json_answer(body: Any, status: HTTPStatus = HTTPStatus.OK) -> Answer:
-    return Answer(status, "application/json", msgspec.json.format(msgspec.json.encode(body), indent=2) + b"\n")
+AnyResponse: TypeAlias = Response | StreamingResponse
+HandlerResult: TypeAlias = AnyResponse | Awaitable[AnyResponse]
 
 
-def text_answer(text: str, status: HTTPStatus = HTTPStatus.OK) -> Answer:
-    return Answer(status, "text/plain; charset=utf-8", text.encode())
+def json_response(body: Any, status: HTTPStatus = HTTPStatus.OK) -> Response:
+    return Response(status, "application/json", msgspec.json.format(msgspec.json.encode(body), indent=2) + b"\n")
 
 
-def bad_request(error: BadRequest) -> Answer:
-    return json_answer({"problem": str(error)}, HTTPStatus.BAD_REQUEST)
+def text_response(text: str, status: HTTPStatus = HTTPStatus.OK) -> Response:
+    return Response(status, "text/plain; charset=utf-8", text.encode())
 
 
-TOO_MANY_CONNECTIONS: Final = text_answer("too many connections; try again\n", HTTPStatus.SERVICE_UNAVAILABLE)
-"""The server has not looked at the request."""
+def bad_request(error: BadRequestError) -> Response:
+    return json_response({"problem": str(error)}, HTTPStatus.BAD_REQUEST)
+
+
+TOO_MANY_CONNECTIONS: Final = text_response("too many connections; try again\n", HTTPStatus.SERVICE_UNAVAILABLE)
+"""Sent without processing the request, so it is safe to retry."""

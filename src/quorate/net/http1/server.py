@@ -1,8 +1,8 @@
-"""Listens for HTTP/1.1, or takes over connections that another listener has accepted.
+"""An HTTP/1.1 server that listens on its own port or adopts connections accepted by another listener.
 
-What a client can make the server hold is bounded: one request, of a size and in a time.  What it sends ahead waits in
-its socket, and the next request waits until the last answer is read.  `HttpServer.unsent` bounds what is held for all
-clients together.
+Each client can make the server hold only one request, which is limited in size and in time. Pipelined requests wait in
+the socket until the client has read the previous response. `HttpServer.output_budget` limits the total memory held for
+all clients.
 """
 
 from __future__ import annotations
@@ -18,94 +18,126 @@ from typing import Final, cast
 
 import h11
 
-from quorate.net.http1.fast_path import PlainReader, write_plain
+from quorate.net.http1.fast_path import SimpleRequestParser, encode_simple_response
 from quorate.net.http1.messages import (
     TOO_MANY_CONNECTIONS,
-    Answer,
-    Answering,
-    BadRequest,
-    Coming,
-    Reply,
+    AnyResponse,
+    BadRequestError,
+    DeferredResponse,
+    HandlerResult,
     Request,
-    Stream,
+    Response,
+    StreamingResponse,
     bad_request,
-    json_answer,
-    text_answer,
+    json_response,
+    text_response,
 )
 from quorate.net.server.acceptor import listen, start_accepting
-from quorate.net.server.error_reporting import report_contained
-from quorate.net.server.input_scheduler import Turns
-from quorate.net.server.output_budget import Unsent
-from quorate.net.server.protocol_sniffer import Newcomers
-from quorate.net.server.standalone_input_scheduler import own_turns
+from quorate.net.server.error_reporting import report_contained_error
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.server.output_budget import BufferBudget
+from quorate.net.server.protocol_sniffer import ProtocolSniffer
+from quorate.net.server.standalone_input_scheduler import default_input_scheduler
 from quorate.net.tls.credentials import Credentials
-from quorate.net.tls.server import Entrance
-from quorate.security.principal import ANYBODY, Principal, principal_of
+from quorate.net.tls.server import TlsAcceptor
+from quorate.security.principal import ANONYMOUS, Principal, principal_of
 
 _log = logging.getLogger(__name__)
 
-HANDSHAKE_S: Final = 10.0
-AHEAD_BYTES: Final = 32 << 10
-"""All sockets that have something are read in one turn of the loop.  If thousands bring a large body at the same time,
-more than this of each would keep the loop busy for longer than a leader may be silent."""
+TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+RECEIVE_BUFFER_BYTES: Final = 32 << 10
+"""Every readable socket is read in each event loop iteration. If thousands of clients upload large bodies at the same
+time, a larger buffer would block the loop for longer than the election timeout.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpOptions:
-    """Times in seconds."""
+    """Limits and timeouts of an HTTP server. Times are in seconds."""
 
     max_connections: int
     max_body_bytes: int
     keep_alive_s: float = 0.0
-    """How long a connection may wait for its next request.  0: every answer closes it."""
-    request_s: float = 10.0
-    """For a whole request to come in."""
-    answer_s: float | None = 900.0
-    """For an awaited answer, so that none is awaited for ever: handlers know better bounds and what to say then."""
-    drain_s: float = 30.0
-    """For a client to take what it was sent, or one chunk of a stream."""
-    answers_half_closed: bool = True
-    """A client that has closed its side still waits for its answer.  False: it has gone, as Go's servers take it."""
+    """How long an idle connection stays open. If 0, the connection is closed after each response."""
+    request_timeout_s: float = 10.0
+    """Time allowed for receiving a complete request."""
+    response_timeout_s: float | None = 900.0
+    """Last-resort timeout for an awaited response. Handlers should apply tighter timeouts with more specific errors."""
+    drain_timeout_s: float = 30.0
+    """Time allowed for a client to read a response, or one chunk of a streaming response."""
+    allow_half_close: bool = True
+    """Whether a client that has shut down its sending side still gets its response. If False, it counts as
+    disconnected, as in Go's servers.
+    """
 
 
 class HttpServer:
-    """Every request is given to `answer`."""
+    """Serves HTTP/1.1 by passing each request to a handler, within limits on connections, memory and time.
+
+    Example:
+        ```python
+        options = HttpOptions(max_connections=100, max_body_bytes=1 << 20)
+        server = HttpServer(lambda request: text_response(request.path), options)
+        await server.start("127.0.0.1", 8080)
+        ```
+    """
 
     def __init__(
-        self, answer: Callable[[Request], Answering], options: HttpOptions, turns: Turns | None = None
+        self,
+        handler: Callable[[Request], HandlerResult],
+        options: HttpOptions,
+        input_scheduler: InputScheduler | None = None,
     ) -> None:
-        """`turns`: shared with the loop's other listeners; without them every request is served as it comes."""
+        """Create a server that does not listen yet.
+
+        Args:
+            handler: Returns the response to a request, or an awaitable for it.
+            options: Limits and timeouts.
+            input_scheduler: The scheduler shared with the other listeners on this event loop. If None, every request is
+                served as soon as it arrives.
+        """
         self.options = options
-        self.turns = turns
-        self.unsent = Unsent()
-        """What is held for clients: bodies that have come in part, and answers that are not read."""
+        self.input_scheduler = input_scheduler
+        self.output_budget = BufferBudget()
+        """Tracks the memory held for clients: request bodies and unread responses."""
         self.connections: OrderedDict[HttpConnection, None] = OrderedDict()
-        """Who has asked for nothing for the longest time stands first."""
+        """Open connections, starting with the one whose last request is oldest."""
         self.is_stopping = False
-        self._answer = answer
+        self._handler = handler
         self._server: asyncio.Server | None = None
-        self._entrance: Entrance | None = None
-        self._newcomers: Newcomers | None = None
-        self._empty = asyncio.Event()
+        self._tls_acceptor: TlsAcceptor | None = None
+        self._sniffer: ProtocolSniffer | None = None
+        self._all_closed = asyncio.Event()
 
     async def start(
         self, host: str, port: int, credentials: Credentials | None = None, *, start_serving: bool = True
     ) -> None:
-        """Raises OSError where the address cannot be listened on.  Without `credentials`, it speaks in the clear.
+        """Listen on `host` and `port`.
 
-        Without `start_serving` the address is taken, and connections are refused until `start_serving()`.
+        Args:
+            host: The address to bind to.
+            port: The port to bind to, or 0 for any free port.
+            credentials: The TLS configuration, or None for plaintext.
+            start_serving: If False, the address is bound but connections are refused until `start_serving()` is called.
+
+        Raises:
+            OSError: The address cannot be bound.
         """
-        turns = self.turns or own_turns()
-        self._newcomers = Newcomers(self.adopt, self._is_crowded, self.options.request_s, turns)
-        arrive = self._newcomers.arrive
+        input_scheduler = self.input_scheduler or default_input_scheduler()
+        self._sniffer = ProtocolSniffer(
+            self.adopt, self._is_over_capacity, self.options.request_timeout_s, input_scheduler
+        )
+        protocol_factory = self._sniffer.create_protocol
         if credentials is not None:
-            self._entrance = Entrance(credentials, turns, arrive, HANDSHAKE_S)
-            arrive = self._entrance.arrive
-        self._server = await listen(arrive, host, port, ahead_bytes=AHEAD_BYTES, start_serving=start_serving)
+            self._tls_acceptor = TlsAcceptor(credentials, input_scheduler, protocol_factory, TLS_HANDSHAKE_TIMEOUT_S)
+            protocol_factory = self._tls_acceptor.create_protocol
+        self._server = await listen(
+            protocol_factory, host, port, receive_buffer_bytes=RECEIVE_BUFFER_BYTES, start_serving=start_serving
+        )
 
     @property
     def port(self) -> int:
-        """Where it listens."""
+        """The port on which the server listens."""
         assert self._server is not None
         port: int = self._server.sockets[0].getsockname()[1]
         return port
@@ -115,145 +147,153 @@ class HttpServer:
         await start_accepting(self._server)
 
     def adopt(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Go on with a connection on which this has come."""
+        """Take over a connection from which `data` has already been read."""
         connection = HttpConnection(self)
         transport.set_protocol(connection)
         connection.connection_made(transport)
         connection.data_received(data)
 
-    async def stop(self, drain_s: float = 0.0) -> None:
-        """Listen no more, and cut off what is not answered after `drain_s`.
+    async def stop(self, drain_timeout_s: float = 0.0) -> None:
+        """Stop listening, and abort the connections that are still busy after `drain_timeout_s`.
 
-        A stream without its end is told from a whole one.
+        Aborting lets a client distinguish a truncated streaming response from a complete one.
         """
         self.is_stopping = True
         if self._server is not None:
             self._server.close()
-        if self._entrance is not None:
-            self._entrance.close()
-        if self._newcomers is not None:
-            self._newcomers.close()
+        if self._tls_acceptor is not None:
+            self._tls_acceptor.close()
+        if self._sniffer is not None:
+            self._sniffer.close()
         for connection in list(self.connections):
-            connection.leave()
-        if self.connections and drain_s:
-            self._empty.clear()
+            connection.close_if_idle()
+        if self.connections and drain_timeout_s:
+            self._all_closed.clear()
             try:
-                await asyncio.wait_for(self._empty.wait(), drain_s)
+                await asyncio.wait_for(self._all_closed.wait(), drain_timeout_s)
             except TimeoutError:
-                _log.info("%d clients wait for their answers in vain", len(self.connections))
+                _log.info("aborting %d connections whose responses did not finish in time", len(self.connections))
         for connection in list(self.connections):
             connection.abort()
 
-    def _is_crowded(self) -> bool:
-        """Some who have said nothing have to leave.  The last one may stay: it hears why it is not served."""
-        assert self._newcomers is not None
-        silent = len(self._newcomers.waiting)
-        return silent > 1 and len(self.connections) + silent > self.options.max_connections
+    def _is_over_capacity(self) -> bool:
+        """Return whether a connection that has sent nothing must be evicted. The last one stays, so that it can get a
+        503.
+        """
+        assert self._sniffer is not None
+        pending_count = len(self._sniffer.pending)
+        return pending_count > 1 and len(self.connections) + pending_count > self.options.max_connections
 
-    # --- its connections' side -----------------------------------------------------------------
+    # --- Called by connections -----------------------------------------------------------------
 
-    def take(self, connection: HttpConnection) -> bool:
-        """Count a connection.  False where too many are being answered: else who is silent for longest gives way."""
+    def admit(self, connection: HttpConnection) -> bool:
+        """Register a connection, evicting the least recently active idle one if necessary. Return False if all are
+        busy.
+        """
         if len(self.connections) >= self.options.max_connections:
-            silent = next((one for one in self.connections if not one.is_answered), None)
-            if silent is None:
+            idle_connection = next((candidate for candidate in self.connections if not candidate.is_responding), None)
+            if idle_connection is None:
                 return False
-            self.leave(silent)
-            silent.abort()
+            self.unregister(idle_connection)
+            idle_connection.abort()
         self.connections[connection] = None
         return True
 
-    def asked(self, connection: HttpConnection) -> None:
-        """It has sent a request."""
+    def mark_active(self, connection: HttpConnection) -> None:
+        """Record that `connection` has sent a request."""
         if connection in self.connections:
             self.connections.move_to_end(connection)
 
-    def leave(self, connection: HttpConnection) -> None:
+    def unregister(self, connection: HttpConnection) -> None:
         self.connections.pop(connection, None)
-        self.unsent.note(connection, 0)
+        self.output_budget.update(connection, 0)
         if not self.connections:
-            self._empty.set()
+            self._all_closed.set()
 
-    # --- answers -------------------------------------------------------------------------------
+    # --- Responses -----------------------------------------------------------------------------
 
-    def answer(self, request: Request) -> Answering:
-        """A handler's failure is an answer, too."""
+    def handle(self, request: Request) -> HandlerResult:
+        """Call the handler, converting an exception into an error response."""
         try:
-            return self._answer(request)
+            return self._handler(request)
         except Exception as error:
-            return _problem(request, error)
+            return _error_response(request, error)
 
-    async def wait_for(self, request: Request, coming: Awaitable[Reply]) -> Reply:
-        """The same of an answer that takes time."""
+    async def await_response(self, request: Request, pending: Awaitable[AnyResponse]) -> AnyResponse:
+        """Await a handler's response, converting an exception or a timeout into an error response."""
         try:
-            if self.options.answer_s is None:
-                return await coming
-            async with asyncio.timeout(self.options.answer_s):
-                return await coming
+            if self.options.response_timeout_s is None:
+                return await pending
+            async with asyncio.timeout(self.options.response_timeout_s):
+                return await pending
         except TimeoutError:
-            late = {"problem": "there was no answer in time; what was asked for may still be done"}
-            return json_answer(late, HTTPStatus.SERVICE_UNAVAILABLE)
+            body = {"problem": "the request timed out; it may still take effect"}
+            return json_response(body, HTTPStatus.SERVICE_UNAVAILABLE)
         except Exception as error:
-            return _problem(request, error)
+            return _error_response(request, error)
 
 
-def _problem(request: Request, error: Exception) -> Answer:
-    """What to say where a handler failed."""
-    if isinstance(error, BadRequest):
+def _error_response(request: Request, error: Exception) -> Response:
+    """Return the response for a handler's exception, and log the exception unless the request was invalid."""
+    if isinstance(error, BadRequestError):
         return bad_request(error)
     _log.error("%s %s failed: %s", request.method, request.path, error, exc_info=error)
-    return json_answer({"problem": "the node could not answer; its log says why"}, HTTPStatus.INTERNAL_SERVER_ERROR)
+    return json_response(
+        {"problem": "internal error; see the node's log for details"}, HTTPStatus.INTERNAL_SERVER_ERROR
+    )
 
 
 MAX_HEAD_BYTES: Final = 16 << 10
-MAX_PIECES: Final = 1_000
-"""Of a body.  Each costs as much as a small request, and a byte may come in a piece of its own."""
-LITTLE_BYTES: Final = 1 << 10
-"""A body of so many is not counted among what is held: its connection takes more."""
+MAX_BODY_CHUNKS: Final = 1_000
+"""A body with more chunks than this is rejected if they are tiny. Each chunk costs as much as a small request, and a
+client could send one byte per chunk.
+"""
+SMALL_BODY_BYTES: Final = 1 << 10
+"""Bodies up to this size are not charged to the output budget. The connection itself uses more memory."""
 
 
 class HttpConnection(asyncio.Protocol):
-    """Whoever sends or reads too slowly is cut off."""
+    """Serves one HTTP/1.1 connection, one request at a time, and disconnects a client that is too slow."""
 
     def __init__(self, server: HttpServer) -> None:
-        self.waits = False
-        """For its turn (`quorate.net.server.input_scheduler`)."""
+        self.has_queued_input = False
+        """Whether received input is queued in the `InputScheduler`."""
         self._server = server
         self._options = server.options
         self._loop = asyncio.get_running_loop()
-        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
+        self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         self._transport: asyncio.Transport | None = None
-        self._principal: Principal = ANYBODY
+        self._principal: Principal = ANONYMOUS
         self._host, self._port = "", 0
         self._request: h11.Request | None = None
-        self._plain_reader = PlainReader(MAX_HEAD_BYTES)
-        self._plain = b""
-        """The request that is being answered, where h11 has not seen it (`quorate.net.http1.fast_path`)."""
-        self._ahead = bytearray()
-        """What has come behind it."""
-        self._is_fresh = True
-        """h11 has seen nothing of the next request."""
-        self._pieces: list[bytes] = []
-        """Of the body, as they came: to put each to the others would copy a large one again and again."""
+        self._simple_parser = SimpleRequestParser(MAX_HEAD_BYTES)
+        self._simple_request = b""
+        """The raw bytes of the current request if it took the fast path and h11 has not seen it."""
+        self._pipelined_data = bytearray()
+        """Data received after the current request."""
+        self._is_h11_empty = True
+        """Whether h11 has received no bytes of the next request."""
+        self._body_chunks: list[bytes] = []
+        """The body as it was received. Joining only once avoids copying a large body repeatedly."""
         self._body_bytes = 0
-        """Of the request that comes, or is being answered."""
+        """Body size of the request that is being received or handled."""
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_s = 0.0
-        self._then: Callable[[], None] | None = None
-        """What is done when it is `_due_s`.  The timer may ring before that."""
-        self._due_s = 0.0
-        self._answering: asyncio.Task[None] | Coming | None = None
-        self._is_paused = False
-        """The socket is not read."""
-        self._has_ended = False
-        """The client sends no more."""
+        self._timer_due_s = 0.0
+        self._on_deadline: Callable[[], None] | None = None
+        """Called when `_deadline_s` is reached. The timer itself may fire earlier."""
+        self._deadline_s = 0.0
+        self._pending_response: asyncio.Task[None] | DeferredResponse | None = None
+        self._is_read_paused = False
+        """Whether reading from the socket is paused."""
+        self._has_eof = False
+        """Whether the client has finished sending."""
         self._held_bytes = 0
-        """For the answer that is being made."""
+        """Memory that the handler holds for the current response."""
         self._drained = asyncio.Event()
-        """The client reads."""
+        """Set while the socket's write buffer is not full."""
         self._drained.set()
 
-    # --- the transport's side ----------------------------------------------------------------
+    # --- Transport callbacks -----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -261,160 +301,166 @@ class HttpConnection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._host, self._port = str(peer[0]), int(peer[1])
-        if not self._server.take(self):
+        if not self._server.admit(self):
             self._send(TOO_MANY_CONNECTIONS)
             return
-        self._set_deadline(self._options.request_s, self._timed_out)
+        self._set_deadline(self._options.request_timeout_s, self._on_request_timeout)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._server.leave(self)
-        if self._server.turns is not None:
-            self._server.turns.forget(self)
-        self._drop_deadline()
+        self._server.unregister(self)
+        if self._server.input_scheduler is not None:
+            self._server.input_scheduler.remove(self)
+        self._clear_deadline()
         if self._timer is not None:
             self._timer.cancel()
-        if isinstance(self._answering, asyncio.Task):
-            self._answering.cancel()
+        if isinstance(self._pending_response, asyncio.Task):
+            self._pending_response.cancel()
 
     def pause_writing(self) -> None:
         self._drained.clear()
-        self._account()
+        self._report_memory()
 
     def resume_writing(self) -> None:
         self._drained.set()
-        self._account()
-        if self._answering is None:
-            self.adjust_reading()
-            self._next()
+        self._report_memory()
+        if self._pending_response is None:
+            self.update_reading()
+            self._serve_next_request()
 
     def eof_received(self) -> bool:
-        self._has_ended = True
-        if self._options.answers_half_closed and not (self._is_busy or self.waits):
-            asyncio.get_running_loop().call_soon(self._next)
-        return self._options.answers_half_closed
+        self._has_eof = True
+        if self._options.allow_half_close and not (self._is_busy or self.has_queued_input):
+            asyncio.get_running_loop().call_soon(self._serve_next_request)
+        return self._options.allow_half_close
 
     def data_received(self, data: bytes) -> None:
-        turns = self._server.turns
-        if turns is None or turns.admit(self, data):
-            self.serve(data)
+        input_scheduler = self._server.input_scheduler
+        if input_scheduler is None or input_scheduler.admit(self, data):
+            self.process_input(data)
 
-    def serve(self, data: bytes) -> None:
-        """In its turn.  `data` may be empty: then it is the turn of what was sent ahead."""
+    def process_input(self, data: bytes) -> None:
+        """Process input that the scheduler has admitted. Empty `data` continues with pipelined requests."""
         if self._transport is None or self._transport.is_closing():
             return
         if self._is_busy:
-            self._ahead += data
-            self.adjust_reading()
+            self._pipelined_data += data
+            self.update_reading()
             return
-        if self._ahead:
-            data = bytes(self._ahead) + data
-            self._ahead.clear()
-        if data and self._is_fresh and self._options.keep_alive_s and self._serve_plain(data):
+        if self._pipelined_data:
+            data = bytes(self._pipelined_data) + data
+            self._pipelined_data.clear()
+        if data and self._is_h11_empty and self._options.keep_alive_s and self._try_fast_path(data):
             return
         if data:
-            self._is_fresh = False
-            self._http.receive_data(data)
-        if self._has_ended and not self.waits:
-            self._http.receive_data(b"")
-        self._go_on()
+            self._is_h11_empty = False
+            self._h11.receive_data(data)
+        if self._has_eof and not self.has_queued_input:
+            self._h11.receive_data(b"")
+        self._process_input()
 
-    def _serve_plain(self, data: bytes) -> bool:
-        """False where it is not a plain request."""
-        found = self._plain_reader.read(data)
-        if found is None or len(found[3]) > self._options.max_body_bytes:
+    def _try_fast_path(self, data: bytes) -> bool:
+        """Handle `data` without h11. Return False if it is not a simple request within the size limit."""
+        parsed = self._simple_parser.parse(data)
+        if parsed is None or len(parsed[3]) > self._options.max_body_bytes:
             return False
-        self._plain = data
-        method, target, headers, body = found
-        if len(body) > LITTLE_BYTES:
+        self._simple_request = data
+        method, target, headers, body = parsed
+        if len(body) > SMALL_BODY_BYTES:
             self._body_bytes = len(body)
-            self._account()
+            self._report_memory()
         path, _, query = target.partition("?")
-        self._respond(Request(method, path, query, headers, body, self._principal, self._host, self._port, self.hold))
+        self._respond(
+            Request(method, path, query, headers, body, self._principal, self._host, self._port, self.set_held_bytes)
+        )
         return True
 
-    def adjust_reading(self) -> None:
-        """What a client sends ahead waits in its socket."""
+    def update_reading(self) -> None:
+        """Pause reading while input is queued or a response is pending, so that pipelined data stays in the socket."""
         if self._transport is not None and not self._transport.is_closing():
-            self._is_paused = self.waits or self._is_busy
-            if self._is_paused:
+            self._is_read_paused = self.has_queued_input or self._is_busy
+            if self._is_read_paused:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
 
     @property
     def _is_busy(self) -> bool:
-        """The next request has to wait: the last one is being answered, or its answer is not read."""
-        return self._answering is not None or not self._drained.is_set()
+        """Whether the next request must wait because the current response is unfinished or unread."""
+        return self._pending_response is not None or not self._drained.is_set()
 
     @property
-    def is_answered(self) -> bool:
-        """A whole request has come, and its answer is made or on its way."""
-        return self._answering is not None or self._transport is None or self._transport.is_closing()
+    def is_responding(self) -> bool:
+        """Whether a response is being produced or the connection is already closing."""
+        return self._pending_response is not None or self._transport is None or self._transport.is_closing()
 
-    def leave(self) -> None:
-        """The server stops.  What is answered is still sent, and what is being answered, too."""
-        if self._answering is None and self._transport is not None and not self._transport.is_closing():
+    def close_if_idle(self) -> None:
+        """Close the connection for a server shutdown, unless a response is pending. Buffered output is still sent."""
+        if self._pending_response is None and self._transport is not None and not self._transport.is_closing():
             self._close()
 
     def abort(self) -> None:
-        """No more of an answer can come.  One that is whole is still sent."""
+        """Abort the connection, unless it is already closing after a complete response."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.abort()
 
-    # --- what is held ------------------------------------------------------------------------
+    # --- Memory accounting -------------------------------------------------------------------
 
-    def hold(self, size_bytes: int) -> None:
-        """`Request.hold`."""
+    def set_held_bytes(self, size_bytes: int) -> None:
+        """Record how much memory the handler holds for the current response."""
         self._held_bytes = size_bytes
-        self._account()
+        self._report_memory()
 
-    def _account(self) -> None:
+    def _report_memory(self) -> None:
         if self._transport is not None:
             unread_bytes = 0 if self._drained.is_set() else self._transport.get_write_buffer_size()
-            self._server.unsent.note(self, self._body_bytes + self._held_bytes + unread_bytes)
+            self._server.output_budget.update(self, self._body_bytes + self._held_bytes + unread_bytes)
 
-    def fall_behind(self) -> None:
-        """`quorate.net.server.output_budget.Reader`."""
+    def on_budget_exceeded(self) -> None:
+        """Disconnect the client because the shared output budget is exceeded."""
         if self._transport is not None:
-            _log.info("closing %s:%d: it is slowest, and too much is held for all clients", self._host, self._port)
+            _log.info(
+                "closing %s:%d: it is the slowest client and the memory limit for all clients is exceeded",
+                self._host,
+                self._port,
+            )
             self._transport.abort()
 
-    # --- requests ----------------------------------------------------------------------------
+    # --- Requests ----------------------------------------------------------------------------
 
-    def _go_on(self) -> None:
-        """With what has come."""
+    def _process_input(self) -> None:
+        """Parse the buffered input, and send an error response if it is malformed."""
         try:
             self._parse()
         except h11.RemoteProtocolError as error:
-            self._send(text_answer(f"{error}\n", HTTPStatus(error.error_status_hint)))
+            self._send(text_response(f"{error}\n", HTTPStatus(error.error_status_hint)))
 
     def _parse(self) -> None:
-        """Up to the end of a request.  Raises h11.RemoteProtocolError."""
+        """Process h11 events up to the end of one request. Raise `h11.RemoteProtocolError` for malformed input."""
         while self._transport is not None and not self._transport.is_closing():
-            event = self._http.next_event()
+            event = self._h11.next_event()
             if event is h11.NEED_DATA or event is h11.PAUSED:
                 return
             if isinstance(event, h11.Request):
-                self._request = event  # Also for a refusal: the response to HEAD has no body.
+                self._request = event  # A rejection needs this too, because a response to HEAD has no body.
                 if event.http_version not in (b"1.0", b"1.1"):
-                    self._send(text_answer("HTTP/1.1 is spoken here\n", HTTPStatus.BAD_REQUEST))
+                    self._send(text_response("only HTTP/1.0 and HTTP/1.1 are supported\n", HTTPStatus.BAD_REQUEST))
                     return
-                self._set_deadline(self._options.request_s, self._timed_out)
-                if self._http.they_are_waiting_for_100_continue:
+                self._set_deadline(self._options.request_timeout_s, self._on_request_timeout)
+                if self._h11.they_are_waiting_for_100_continue:
                     if int(dict(event.headers).get(b"content-length", 0)) > self._options.max_body_bytes:
-                        self._refuse_body()
+                        self._reject_large_body()
                         return
-                    self._write(self._http.send(h11.InformationalResponse(status_code=100, headers=[])))
+                    self._write(self._h11.send(h11.InformationalResponse(status_code=100, headers=[])))
             elif isinstance(event, h11.Data):
-                self._pieces.append(event.data)
+                self._body_chunks.append(event.data)
                 self._body_bytes += len(event.data)
-                self._account()
+                self._report_memory()
                 if self._body_bytes > self._options.max_body_bytes:
-                    self._refuse_body()
+                    self._reject_large_body()
                     return
-                if len(self._pieces) > MAX_PIECES and self._body_bytes < len(self._pieces) * 64:
-                    self._send(text_answer("the body comes in too many pieces\n", HTTPStatus.BAD_REQUEST))
+                if len(self._body_chunks) > MAX_BODY_CHUNKS and self._body_bytes < len(self._body_chunks) * 64:
+                    self._send(text_response("the body has too many small chunks\n", HTTPStatus.BAD_REQUEST))
                     return
             elif isinstance(event, h11.EndOfMessage):
                 assert self._request is not None
@@ -424,209 +470,221 @@ class HttpConnection(asyncio.Protocol):
                 self._transport.close()
                 return
 
-    def _refuse_body(self) -> None:
-        too_much = f"the body is larger than {self._options.max_body_bytes} bytes\n"
-        self._send(text_answer(too_much, HTTPStatus.REQUEST_ENTITY_TOO_LARGE))
+    def _reject_large_body(self) -> None:
+        message = f"the body is larger than {self._options.max_body_bytes} bytes\n"
+        self._send(text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE))
 
     def _respond(self, request: Request) -> None:
-        self._drop_deadline()
-        self._server.asked(self)
-        reply = self._server.answer(request)
-        if isinstance(reply, Answer):
-            self._send(reply)
+        self._clear_deadline()
+        self._server.mark_active(self)
+        response = self._server.handle(request)
+        if isinstance(response, Response):
+            self._send(response)
             return
-        if isinstance(reply, Coming):
-            self._answering = reply
-            reply.give_to(self._come)
+        if isinstance(response, DeferredResponse):
+            self._pending_response = response
+            response.set_callback(self._on_deferred_response)
             return
-        work = self._stream(reply) if isinstance(reply, Stream) else self._await(request, reply)
-        self._answering = task = self._loop.create_task(work, name=f"{request.method} {request.path}")
-        task.add_done_callback(self._answered)
+        coroutine = (
+            self._send_stream(response)
+            if isinstance(response, StreamingResponse)
+            else self._await_and_send(request, response)
+        )
+        self._pending_response = task = self._loop.create_task(coroutine, name=f"{request.method} {request.path}")
+        task.add_done_callback(self._on_response_done)
 
-    # --- answers -----------------------------------------------------------------------------
+    # --- Responses ---------------------------------------------------------------------------
 
-    def _come(self, answer: Answer) -> None:
-        """An answer is there, `Coming` until now."""
-        self._answering = None
+    def _on_deferred_response(self, response: Response) -> None:
+        """Send the response that a `DeferredResponse` has produced."""
+        self._pending_response = None
         if self._transport is None or self._transport.is_closing():
             return
         try:
-            self._send(answer)
+            self._send(response)
         except Exception as error:
-            _log.warning("an answer was cut off: %s", error or type(error).__name__)
+            _log.warning("a response was aborted: %s", error or type(error).__name__)
             self.abort()
         else:
-            if self._is_paused:
-                self.adjust_reading()
+            if self._is_read_paused:
+                self.update_reading()
 
-    async def _await(self, request: Request, coming: Awaitable[Reply]) -> None:
-        reply = await self._server.wait_for(request, coming)
-        if isinstance(reply, Stream):
-            await self._stream(reply)
+    async def _await_and_send(self, request: Request, pending: Awaitable[AnyResponse]) -> None:
+        response = await self._server.await_response(request, pending)
+        if isinstance(response, StreamingResponse):
+            await self._send_stream(response)
         elif self._transport is not None:
-            self._send(reply)
+            self._send(response)
 
-    async def _stream(self, stream: Stream) -> None:
-        """In chunks, or until the end of the connection to a client of HTTP/1.0."""
+    async def _send_stream(self, stream: StreamingResponse) -> None:
+        """Send a streaming response with chunked encoding, or delimited by closing the connection for HTTP/1.0."""
         try:
             if self._transport is None:
                 return
-            self._hand_over()
-            self._write(self._head(HTTPStatus.OK, stream.content_type, stream.headers))
+            self._replay_to_h11()
+            self._write(self._encode_head(HTTPStatus.OK, stream.content_type, stream.headers))
             if self._wants_body():
                 async for chunk in stream.chunks:
                     if chunk:
-                        self._write(self._http.send(h11.Data(data=chunk)))
-                    async with asyncio.timeout(self._options.drain_s):
-                        await asyncio.sleep(0)  # whoever takes megabytes at once lets others in between
+                        self._write(self._h11.send(h11.Data(data=chunk)))
+                    async with asyncio.timeout(self._options.drain_timeout_s):
+                        await asyncio.sleep(0)  # Yield even if the client reads quickly.
                         await self._drained.wait()
-                self._write(self._http.send(h11.EndOfMessage()))
-            self._finish()
+                self._write(self._h11.send(h11.EndOfMessage()))
+            self._finish_exchange()
         finally:
-            stream.ended()
+            stream.on_close()
             if inspect.isasyncgen(stream.chunks):
                 await stream.chunks.aclose()
 
-    def _hand_over(self) -> None:
-        """h11 is to answer a plain request."""
-        if self._plain:
-            self._http.receive_data(self._plain)
-            self._plain = b""
-            self._is_fresh = False
-            while not isinstance(event := self._http.next_event(), h11.EndOfMessage):
+    def _replay_to_h11(self) -> None:
+        """Feed a fast-path request to h11, so that h11 can send the response."""
+        if self._simple_request:
+            self._h11.receive_data(self._simple_request)
+            self._simple_request = b""
+            self._is_h11_empty = False
+            while not isinstance(event := self._h11.next_event(), h11.EndOfMessage):
                 assert isinstance(event, h11.Request | h11.Data)
 
-    def _answered(self, task: asyncio.Task[None]) -> None:
-        self._answering = None
+    def _on_response_done(self, task: asyncio.Task[None]) -> None:
+        self._pending_response = None
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            _log.warning("%s was cut off: %s", task.get_name(), error or type(error).__name__)
+            _log.warning("%s was aborted: %s", task.get_name(), error or type(error).__name__)
         if error is not None or task.cancelled():
             self.abort()
         elif self._transport is not None and not self._transport.is_closing():
-            self.adjust_reading()
-            if self._has_more:
-                self._next()
+            self.update_reading()
+            if self._has_pending_input:
+                self._serve_next_request()
 
-    def _timed_out(self) -> None:
+    def _on_request_timeout(self) -> None:
         assert self._transport is not None
-        if self._transport.is_closing():  # It waits for a client that does not read the previous response.
+        if self._transport.is_closing():  # The client is not reading the previous response.
             self._transport.abort()
             return
-        late = f"no whole request came within {self._options.request_s:.0f} s\n"
-        self._send(text_answer(late, HTTPStatus.REQUEST_TIMEOUT))
+        message = f"the request was not complete after {self._options.request_timeout_s:.0f} s\n"
+        self._send(text_response(message, HTTPStatus.REQUEST_TIMEOUT))
 
-    def _send(self, answer: Answer) -> None:
+    def _send(self, response: Response) -> None:
         assert self._transport is not None
-        if self._plain and not self._server.is_stopping:
-            self._write(write_plain(answer))
-            self._finish()
+        if self._simple_request and not self._server.is_stopping:
+            self._write(encode_simple_response(response))
+            self._finish_exchange()
             return
-        self._hand_over()
-        if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
+        self._replay_to_h11()
+        if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             self._transport.close()
             return
-        out = self._head(answer.status, answer.content_type, answer.headers, len(answer.body))
+        output = self._encode_head(response.status, response.content_type, response.headers, len(response.body))
         if self._wants_body():
-            out += self._http.send(h11.Data(data=answer.body)) or b""
-        self._write(out + (self._http.send(h11.EndOfMessage()) or b""))
-        self._finish()
+            output += self._h11.send(h11.Data(data=response.body)) or b""
+        self._write(output + (self._h11.send(h11.EndOfMessage()) or b""))
+        self._finish_exchange()
 
-    def _head(
-        self, status: HTTPStatus, content_type: str, more: tuple[tuple[str, str], ...], length: int | None = None
+    def _encode_head(
+        self,
+        status: HTTPStatus,
+        content_type: str,
+        extra_headers: tuple[tuple[str, str], ...],
+        length: int | None = None,
     ) -> bytes:
-        headers = [("content-type", content_type), *more]
+        headers = [("content-type", content_type), *extra_headers]
         if length is not None:
             headers.append(("content-length", str(length)))
         if not self._options.keep_alive_s:
             headers.append(("connection", "close"))
-        return self._http.send(h11.Response(status_code=status.value, headers=headers, reason=status.phrase)) or b""
+        return self._h11.send(h11.Response(status_code=status.value, headers=headers, reason=status.phrase)) or b""
 
     def _wants_body(self) -> bool:
         return self._request is None or self._request.method != b"HEAD"
 
     def _write(self, data: bytes | None) -> None:
         if self._transport is None or self._transport.is_closing():
-            raise ConnectionResetError("the client has gone")
+            raise ConnectionResetError("the client has disconnected")
         if data:
             self._transport.write(data)
 
-    # --- the next request --------------------------------------------------------------------
+    # --- Keep-alive and timeouts -------------------------------------------------------------
 
-    def _finish(self) -> None:
-        """Get ready for another request, or close."""
+    def _finish_exchange(self) -> None:
+        """Prepare for the next request, or close the connection."""
         assert self._transport is not None
-        self._pieces.clear()
+        self._body_chunks.clear()
         if self._body_bytes or self._held_bytes:
             self._body_bytes = 0
-            self.hold(0)
-        if self._plain:
-            self._plain = b""
-        elif self._http.our_state is h11.DONE and self._http.their_state is h11.DONE and not self._server.is_stopping:
-            self._http.start_next_cycle()
-            self._is_fresh = not self._http.trailing_data[0]
+            self.set_held_bytes(0)
+        if self._simple_request:
+            self._simple_request = b""
+        elif self._h11.our_state is h11.DONE and self._h11.their_state is h11.DONE and not self._server.is_stopping:
+            self._h11.start_next_cycle()
+            self._is_h11_empty = not self._h11.trailing_data[0]
             self._request = None
         else:
             self._close()
             return
         self._set_deadline(self._options.keep_alive_s, self._close)
-        if self._answering is None and self._has_more:
-            self._loop.call_soon(self._next)
+        if self._pending_response is None and self._has_pending_input:
+            self._loop.call_soon(self._serve_next_request)
 
     @property
-    def _has_more(self) -> bool:
-        return bool(self._ahead) or not self._is_fresh or self._has_ended
+    def _has_pending_input(self) -> bool:
+        return bool(self._pipelined_data) or not self._is_h11_empty or self._has_eof
 
-    def _next(self) -> None:
-        """It is the turn of what the client has sent ahead, if the node's time for clients allows it."""
+    def _serve_next_request(self) -> None:
+        """Continue with pipelined input as soon as the input scheduler allows it."""
         try:
             self.data_received(b"")
         except Exception as error:
             self.abort()
-            report_contained(error)
+            report_contained_error(error)
 
     def _close(self) -> None:
-        """Close once all is sent, and in any case after a while: a client that reads nothing holds no connection."""
+        """Close after flushing the output, or abort after a timeout so that a client that never reads cannot stay
+        connected.
+        """
         assert self._transport is not None
         self._transport.close()
-        self._set_deadline(self._options.drain_s, self._transport.abort)
+        self._set_deadline(self._options.drain_timeout_s, self._transport.abort)
 
-    def _set_deadline(self, after_s: float, then: Callable[[], None]) -> None:
-        """In place of the one before.  Each request moves it on, and the timer only follows when it rings."""
-        self._due_s = self._loop.time() + after_s
-        self._then = then
+    def _set_deadline(self, timeout_s: float, on_deadline: Callable[[], None]) -> None:
+        """Replace the current deadline. Every request extends it, so the timer is only rescheduled when it fires too
+        early.
+        """
+        self._deadline_s = self._loop.time() + timeout_s
+        self._on_deadline = on_deadline
         if self._timer is not None:
-            if self._rings_s <= self._due_s:
+            if self._timer_due_s <= self._deadline_s:
                 return
             self._timer.cancel()
-        self._rings_s = self._due_s
-        self._timer = self._loop.call_at(self._rings_s, self._rang)
+        self._timer_due_s = self._deadline_s
+        self._timer = self._loop.call_at(self._timer_due_s, self._on_timer)
 
-    def _drop_deadline(self) -> None:
-        self._then = None
+    def _clear_deadline(self) -> None:
+        self._on_deadline = None
 
-    def _rang(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
-        loop, then = self._loop, self._then
-        if then is None:
+        loop, on_deadline = self._loop, self._on_deadline
+        if on_deadline is None:
             return
-        if loop.time() < self._due_s:
-            self._rings_s = self._due_s
-            self._timer = loop.call_at(self._rings_s, self._rang)
+        if loop.time() < self._deadline_s:
+            self._timer_due_s = self._deadline_s
+            self._timer = loop.call_at(self._timer_due_s, self._on_timer)
         else:
-            self._then = None
+            self._on_deadline = None
             try:
-                then()
+                on_deadline()
             except Exception as error:
                 self.abort()
-                report_contained(error)
+                report_contained_error(error)
 
     def _make_request(self, event: h11.Request) -> Request:
         headers: dict[str, str] = {}
         for raw_name, raw_value in event.headers:
             name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
             headers[name] = f"{headers[name]}, {value}" if name in headers else value
-        method, body = event.method.decode("ascii"), b"".join(self._pieces)
-        self._pieces.clear()
+        method, body = event.method.decode("ascii"), b"".join(self._body_chunks)
+        self._body_chunks.clear()
         path, _, query = event.target.decode("ascii").partition("?")
-        return Request(method, path, query, headers, body, self._principal, self._host, self._port, self.hold)
+        return Request(method, path, query, headers, body, self._principal, self._host, self._port, self.set_held_bytes)

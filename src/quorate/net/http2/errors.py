@@ -1,4 +1,4 @@
-"""HTTP/2's error codes (RFC 9113, section 7)."""
+"""HTTP/2 error codes (RFC 9113, section 7) and the exception for connection errors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import enum
 
 
 class ErrorCode(enum.IntEnum):
-    """Why a stream was reset or a connection ended.  Peers may send others: events carry those as plain numbers."""
+    """The HTTP/2 error code in an RST_STREAM or GOAWAY frame.
+
+    Peers may send unknown codes, so events carry plain integers.
+    """
 
     NO_ERROR = 0x0
     PROTOCOL_ERROR = 0x1
@@ -24,8 +27,8 @@ class ErrorCode(enum.IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
-class Violation(Exception):
-    """The peer broke a rule so that the connection cannot go on.  Never leaves this package."""
+class ProtocolError(Exception):
+    """An HTTP/2 connection error caused by the peer. It is always caught within this package."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)

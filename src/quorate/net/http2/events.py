@@ -1,4 +1,4 @@
-"""What `Connection.receive` tells.  Handle by type: `type(event) is DataReceived`."""
+"""The events that `Http2Connection.receive` returns. Dispatch on their type: `type(event) is DataReceived`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from quorate.net.http2.headers import Headers
 
 
 class RequestReceived:
-    """Server: a stream was opened.
+    """A client opened a stream by sending request headers (server only).
 
-    `data` is what came of the body in the same bytes, often all of it: like a DataReceived that follows at once.  It
-    counts for `Connection.consumed`.
+    `data` holds the part of the body that arrived with the headers, which is often all of it. It must be acknowledged
+    with `Http2Connection.acknowledge_data`, like the data of a `DataReceived` event.
     """
 
     __slots__ = ("data", "end_stream", "headers", "stream_id")
@@ -24,15 +24,21 @@ class RequestReceived:
 
 
 class ResponseReceived(NamedTuple):
-    """Client: the (final) response's headers.  Where `end_stream`, they are all of it (gRPC: Trailers-Only)."""
+    """The final response headers arrived (client only).
+
+    If `end_stream` is set, they are the entire response, which gRPC calls Trailers-Only.
+    """
 
     stream_id: int
     headers: Headers
     end_stream: bool
 
 
-class AnswerReceived:
-    """Client: a whole response, of which all frames came together (`Connection.joins_answers`)."""
+class CompleteResponseReceived:
+    """The headers, body and trailers of a response arrived together (client only).
+
+    This event is emitted only if `Http2Connection.coalesce_responses` is set.
+    """
 
     __slots__ = ("data", "headers", "stream_id", "trailers")
 
@@ -44,7 +50,7 @@ class AnswerReceived:
 
 
 class DataReceived:
-    """A part of the body, without padding.  May be empty where `end_stream`."""
+    """Body data arrived on a stream. Padding is removed, and the data may be empty if `end_stream` is set."""
 
     __slots__ = ("data", "end_stream", "stream_id")
 
@@ -55,16 +61,17 @@ class DataReceived:
 
 
 class TrailersReceived(NamedTuple):
-    """Headers behind the body; the peer has ended the stream with them."""
+    """Trailers arrived after the body, ending the peer's side of the stream."""
 
     stream_id: int
     headers: Headers
 
 
 class StreamReset(NamedTuple):
-    """The stream is over: reset by the peer (`by_peer`), or by us for what the peer sent on it.
+    """A stream was reset, either by the peer (`by_peer`) or locally because of a stream error.
 
-    Client: also REFUSED_STREAM where GOAWAY says that the server has not looked at it, so that it is safe to retry.
+    A client also gets this event, with REFUSED_STREAM, for each stream that a GOAWAY reports as unprocessed and thus
+    safe to retry.
     """
 
     stream_id: int
@@ -72,36 +79,39 @@ class StreamReset(NamedTuple):
     by_peer: bool
 
 
-class Drained(NamedTuple):
-    """All that `send_data` had to queue on this stream is in the output."""
+class StreamDrained(NamedTuple):
+    """All data that was blocked by flow control on this stream has moved to the output buffer."""
 
     stream_id: int
 
 
 class SettingsReceived(NamedTuple):
-    """The peer's settings hold from now on (for a client: `Connection.streams_available` may have changed)."""
+    """The peer's SETTINGS were applied. On a client, `Http2Connection.streams_available` may have changed."""
 
 
 class SettingsAcknowledged(NamedTuple):
-    """The peer has ours.  Until this the layer above may time its patience."""
+    """The peer acknowledged the local SETTINGS, so the caller can cancel any timeout for them."""
 
 
 class PingAcknowledged(NamedTuple):
-    """Answer to `Connection.ping`: the same 8 bytes."""
+    """The peer acknowledged a PING, echoing its 8-byte payload."""
 
     payload: bytes
 
 
 class GoAwayReceived(NamedTuple):
-    """The peer takes no new streams; those up to `last_stream_id` go on."""
+    """The peer sent GOAWAY and accepts no new streams. Streams up to `last_stream_id` continue."""
 
     last_stream_id: int
     code: int
-    debug: bytes
+    debug_data: bytes
 
 
 class ConnectionFailed(NamedTuple):
-    """The peer broke the protocol or a limit.  GOAWAY is in the output: write it and close.  Always the last event."""
+    """The peer violated the protocol or exceeded a limit, which ends the connection.
+
+    This is always the last event. The output contains a GOAWAY frame, so write it and close the socket.
+    """
 
     code: int
     reason: str
@@ -110,11 +120,11 @@ class ConnectionFailed(NamedTuple):
 Event: TypeAlias = (
     RequestReceived
     | ResponseReceived
-    | AnswerReceived
+    | CompleteResponseReceived
     | DataReceived
     | TrailersReceived
     | StreamReset
-    | Drained
+    | StreamDrained
     | SettingsReceived
     | SettingsAcknowledged
     | PingAcknowledged

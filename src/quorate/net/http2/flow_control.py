@@ -1,4 +1,7 @@
-"""The way out: output, the peer's windows, and what waits for them (RFC 9113, section 5.2 and 6.9)."""
+"""HTTP/2 send-side flow control: the output buffer, the peer's windows and the data that waits for them.
+
+See RFC 9113, sections 5.2 and 6.9.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,22 @@ from typing import Final
 from quorate.net.http2 import frames
 
 _MAX_SENT_FRAME_BYTES = 64 << 10
-"""However large a frame the peer takes: a longer one saves nothing, and holds up all other streams."""
-_FULL_FRAME_BYTES = 1_024
-"""A DATA frame of this size, or with which a queue ends, is not one that tiny windows of the peer's have cut off."""
+"""Applies even if the peer allows larger frames, which would save nothing and delay all other streams."""
+_MIN_USEFUL_FRAME_BYTES = 1_024
+"""A DATA frame is useful if it has at least this size or empties its queue. Smaller ones result from tiny peer
+windows.
+"""
 
 
 class Stream:
-    """A stream that is not over.  It is, when both ends have ended it and nothing is queued, or one has reset it."""
+    """The state of one open HTTP/2 stream: its flow-control windows, half-close flags and send queue.
+
+    A stream is closed when both sides have ended it and its queue is empty, or when either side resets it.
+    """
 
     __slots__ = (
-        *("consumed", "content_length", "has_response", "id", "is_local_open", "is_remote_open", "queue"),
-        *("receive_window", "received", "send_window", "trailers"),
+        *("unacknowledged_bytes", "content_length", "has_response", "id", "is_local_open", "is_remote_open", "queue"),
+        *("receive_window", "received_bytes", "send_window", "trailers"),
     )
 
     def __init__(self, stream_id: int, send_window: int, receive_window: int, is_remote_open: bool) -> None:
@@ -27,51 +35,53 @@ class Stream:
         self.receive_window = receive_window
         self.is_remote_open = is_remote_open
         self.is_local_open = True
-        """The layer above has not ended it; its end may still be queued."""
-        self.consumed = 0
-        """Bytes worked off that the peer has not been told of."""
+        """False once the application has ended the stream, even if END_STREAM is still queued."""
+        self.unacknowledged_bytes = 0
+        """Processed bytes for which no WINDOW_UPDATE has been sent yet."""
         self.content_length = -1
-        self.received = 0
+        self.received_bytes = 0
         self.has_response = False
-        """Client: the final response's headers have come.  Server: they were sent."""
+        """Whether the final response headers have been received (client) or sent (server)."""
         self.queue: bytearray | None = None
         self.trailers: bytes | None = None
-        """To be sent behind the queue, with END_STREAM."""
+        """Trailers to send with END_STREAM after the queued data."""
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         return not (self.is_local_open or self.is_remote_open or self.queue)
 
 
-class ResponseForm:
-    """What whole responses have in common that differ in their data only: made once, sent with each of them.
+class ResponseTemplate:
+    """Pre-encoded frames for HTTP/2 responses that share their headers and trailers and differ only in the body.
 
-    A response is three frames, and between its parts stands the stream's id:
+    A response consists of three frames. It is built by joining these four parts with the stream id:
 
-        start of HEADERS | headers and start of DATA | data and start of HEADERS | trailers
+        HEADERS prefix | headers and DATA prefix | data and HEADERS prefix | trailers
     """
 
-    __slots__ = ("before_trailers", "headers", "start", "trailers", "until_short_data")
+    __slots__ = ("headers", "headers_prefix", "short_data_prefixes", "trailers", "trailers_prefix")
 
     def __init__(self, headers: bytes, trailers: bytes) -> None:
-        """Header blocks (`headers.encode`)."""
-        assert max(len(headers), len(trailers)) <= frames.DEFAULT_FRAME_BYTES, "what any peer takes in one frame"
+        """Build the template from two header blocks produced by `encode_headers`."""
+        assert max(len(headers), len(trailers)) <= frames.DEFAULT_FRAME_BYTES, "each block must fit in one frame"
         self.headers: Final = headers
         self.trailers: Final = trailers
-        self.start: Final = frames.start_of(len(headers), frames.HEADERS, frames.END_HEADERS)
-        self.before_trailers: Final = frames.start_of(
+        self.headers_prefix: Final = frames.frame_prefix(len(headers), frames.HEADERS, frames.END_HEADERS)
+        self.trailers_prefix: Final = frames.frame_prefix(
             len(trailers), frames.HEADERS, frames.END_HEADERS | frames.END_STREAM
         )
-        self.until_short_data: Final = tuple(map(self.until_data, range(frames.SHORT)))
-        """By the size of the data."""
+        self.short_data_prefixes: Final = tuple(map(self.data_prefix, range(frames.SHORT_DATA_BYTES)))
+        """Precomputed results of `data_prefix`, indexed by data size."""
 
-    def until_data(self, size: int) -> bytes:
-        return self.headers + frames.start_of(size, frames.DATA, 0)
+    def data_prefix(self, size: int) -> bytes:
+        return self.headers + frames.frame_prefix(size, frames.DATA, 0)
 
 
-class Sender:
-    """Output of one connection.  Invariant: a stream is in `_ready` if it has queued data and its window is open,
-    so that only the connection's window holds it up; then that is shut.
+class FrameSender:
+    """Buffers the outgoing frames of one HTTP/2 connection and holds back data that exceeds the peer's windows.
+
+    Invariant: a stream is in `_ready` if it has queued data and its own window is open. Only the connection window
+    blocks such a stream, so that window is exhausted whenever `_ready` is not empty.
     """
 
     def __init__(self) -> None:
@@ -79,11 +89,11 @@ class Sender:
         self.window = frames.DEFAULT_WINDOW_BYTES
         self.initial_window = frames.DEFAULT_WINDOW_BYTES
         self.max_frame_bytes = frames.DEFAULT_FRAME_BYTES
-        self.queued_total = 0
+        self.total_queued_bytes = 0
         self.useful_frames = 0
-        """DATA frames sent that a peer may well answer with frames of control."""
+        """Number of DATA frames sent for which the peer may legitimately send control frames in return."""
         self.must_shrink_table = False
-        """The peer's decoder wants to hear, in the next block, that we don't use its dynamic table."""
+        """Whether the next header block must start with a dynamic table size update to zero."""
         self._has_shrunk_table = False
         self._ready: dict[int, Stream] = {}
 
@@ -91,14 +101,17 @@ class Sender:
         self.max_frame_bytes = min(size, _MAX_SENT_FRAME_BYTES)
 
     def set_table_bytes(self, size: int) -> None:
-        """RFC 7541, section 4.2: who is told of a smaller table must say in its next block that it has shrunk it.
-        We shrink it to nothing, once and for all."""
+        """Apply the peer's SETTINGS_HEADER_TABLE_SIZE.
+
+        After a reduction, the next header block must signal the new size (RFC 7541, section 4.2). This encoder never
+        uses the dynamic table, so it signals zero once.
+        """
         if size < 4_096 and not self._has_shrunk_table:
             self.must_shrink_table = True
 
     def send_headers(self, stream: Stream, block: bytes, end_stream: bool) -> None:
         if stream.queue:
-            assert end_stream, "headers behind data are trailers"
+            assert end_stream, "headers that follow data must be trailers"
             stream.trailers = block
             return
         if self.must_shrink_table:
@@ -108,37 +121,39 @@ class Sender:
         self.chunks.append(frames.header_frames(stream.id, block, end_stream, self.max_frame_bytes))
 
     def send_data(self, stream: Stream, data: bytes, end_stream: bool) -> None:
-        """The caller marks the stream as ended before."""
+        """Send as much of `data` as the windows allow and queue the rest. For `end_stream`, the caller clears
+        `is_local_open` first.
+        """
         if stream.queue:
             stream.queue += data
-            self.queued_total += len(data)
+            self.total_queued_bytes += len(data)
             return
         size = len(data)
-        allowed = min(size, self.window, stream.send_window)  # may be below zero
-        position = 0
-        while position < allowed or (size == 0 and end_stream):
-            part = data[position : min(position + self.max_frame_bytes, allowed)]
-            position += len(part)
-            is_end = end_stream and position == size
-            self.chunks += (frames.HEAD.pack(len(part) << 8, is_end, stream.id), part)
+        allowed_bytes = min(size, self.window, stream.send_window)  # may be negative
+        offset = 0
+        while offset < allowed_bytes or (size == 0 and end_stream):
+            payload = data[offset : min(offset + self.max_frame_bytes, allowed_bytes)]
+            offset += len(payload)
+            ends_stream = end_stream and offset == size
+            self.chunks += (frames.FRAME_HEADER.pack(len(payload) << 8, ends_stream, stream.id), payload)
             self.useful_frames += 1
-            if is_end:
+            if ends_stream:
                 break
-        self.window -= position
-        stream.send_window -= position
-        if position < size:
-            stream.queue = bytearray(data[position:])
-            self.queued_total += size - position
+        self.window -= offset
+        stream.send_window -= offset
+        if offset < size:
+            stream.queue = bytearray(data[offset:])
+            self.total_queued_bytes += size - offset
             if stream.send_window > 0:
                 self._ready[stream.id] = stream
 
-    def open_connection(self, increment: int) -> list[Stream]:
-        """The connection's window grows.  The streams whose queue ended thereby."""
+    def increase_connection_window(self, increment: int) -> list[Stream]:
+        """Grow the connection window and send queued data. Return the streams whose queues became empty."""
         self.window += increment
         return self._send_ready()
 
-    def open_stream(self, stream: Stream, increment: int) -> list[Stream]:
-        """A stream's window grows.  The stream, if its queue ended thereby."""
+    def increase_stream_window(self, stream: Stream, increment: int) -> list[Stream]:
+        """Grow a stream's window and send queued data. Return the streams whose queues became empty."""
         stream.send_window += increment
         if stream.queue and stream.send_window > 0:
             self._ready[stream.id] = stream
@@ -146,40 +161,40 @@ class Sender:
         return []
 
     def change_initial_window(self, size: int, streams: Iterable[Stream]) -> list[Stream]:
-        """Section 6.9.2: windows of open streams move by the difference, also below zero."""
-        difference = size - self.initial_window
+        """Adjust all stream windows by the change in the initial size, which may make them negative (section 6.9.2)."""
+        delta = size - self.initial_window
         self.initial_window = size
         for stream in streams:
-            stream.send_window += difference
+            stream.send_window += delta
             if stream.queue and stream.send_window > 0:
                 self._ready[stream.id] = stream
             else:
                 self._ready.pop(stream.id, None)
         return self._send_ready()
 
-    def drop(self, stream: Stream) -> None:
-        """The stream was reset: what it has queued goes with it."""
+    def discard_queue(self, stream: Stream) -> None:
+        """Discard the queued data of a stream that was reset."""
         if stream.queue:
-            self.queued_total -= len(stream.queue)
+            self.total_queued_bytes -= len(stream.queue)
             stream.queue = None
             self._ready.pop(stream.id, None)
 
     def _send_ready(self) -> list[Stream]:
-        """A frame of each ready stream in turn, while the connection's window lasts."""
+        """Send one frame per ready stream in round-robin order until the connection window is exhausted."""
         drained = []
         while self.window > 0 and self._ready:
             stream = self._ready.pop(next(iter(self._ready)))
             queue = stream.queue
             assert queue and stream.send_window > 0
-            part = queue[: min(self.window, stream.send_window, self.max_frame_bytes)]
-            size = len(part)
+            payload = queue[: min(self.window, stream.send_window, self.max_frame_bytes)]
+            size = len(payload)
             del queue[:size]
             self.window -= size
             stream.send_window -= size
-            self.queued_total -= size
-            is_end = not (queue or stream.is_local_open or stream.trailers is not None)
-            self.chunks += (frames.HEAD.pack(size << 8, is_end, stream.id), part)
-            if not queue or size >= _FULL_FRAME_BYTES:
+            self.total_queued_bytes -= size
+            ends_stream = not (queue or stream.is_local_open or stream.trailers is not None)
+            self.chunks += (frames.FRAME_HEADER.pack(size << 8, ends_stream, stream.id), payload)
+            if not queue or size >= _MIN_USEFUL_FRAME_BYTES:
                 self.useful_frames += 1
             if queue:
                 if stream.send_window > 0:

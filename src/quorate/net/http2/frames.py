@@ -1,4 +1,4 @@
-"""Frames as bytes: their types and flags, and those that are made from a few numbers (RFC 9113, sections 4 and 6)."""
+"""HTTP/2 frame types, flags and settings, and encoders for simple frames (RFC 9113, sections 4 and 6)."""
 
 from __future__ import annotations
 
@@ -38,54 +38,57 @@ MAX_FRAME_BYTES: Final = (1 << 24) - 1
 MAX_WINDOW_BYTES: Final = (1 << 31) - 1
 MAX_STREAM_ID: Final = (1 << 31) - 1
 
-HEAD: Final = struct.Struct(">IBI")
-"""A frame's first 9 bytes: length << 8 | type, flags, stream id (its top bit is reserved)."""
-HEAD_BYTES: Final = HEAD.size
+FRAME_HEADER: Final = struct.Struct(">IBI")
+"""The 9-byte frame header: `length << 8 | type`, flags, and the stream id, whose top bit is reserved."""
+FRAME_HEADER_BYTES: Final = FRAME_HEADER.size
 UINT32: Final = struct.Struct(">I")
-SHORT: Final = 256
-"""For DATA shorter than this the head is made already, all but the stream id: most answers are."""
+SHORT_DATA_BYTES: Final = 256
+"""Frame prefixes are precomputed for DATA payloads shorter than this, which covers most responses."""
 SETTING: Final = struct.Struct(">HI")
 _WINDOW_UPDATE: Final = struct.Struct(">IBII")
 _GOAWAY: Final = struct.Struct(">IBIII")
 
 
 def settings(values: Iterable[tuple[int, int]]) -> bytes:
-    payload = b"".join(SETTING.pack(name, value) for name, value in values)
-    return HEAD.pack(len(payload) << 8 | SETTINGS, 0, 0) + payload
+    payload = b"".join(SETTING.pack(identifier, value) for identifier, value in values)
+    return FRAME_HEADER.pack(len(payload) << 8 | SETTINGS, 0, 0) + payload
 
 
-SETTINGS_ACK: Final = HEAD.pack(SETTINGS, ACK, 0)
+SETTINGS_ACK: Final = FRAME_HEADER.pack(SETTINGS, ACK, 0)
 
 
-def start_of(size: int, kind: int, flags: int) -> bytes:
-    """A frame's first bytes, up to the stream id."""
-    return HEAD.pack(size << 8 | kind, flags, 0)[:5]
+def frame_prefix(size: int, frame_type: int, flags: int) -> bytes:
+    """Return a frame header without its stream id."""
+    return FRAME_HEADER.pack(size << 8 | frame_type, flags, 0)[:5]
 
 
 def ping(payload: bytes, flags: int = 0) -> bytes:
-    return HEAD.pack(8 << 8 | PING, flags, 0) + payload
+    return FRAME_HEADER.pack(8 << 8 | PING, flags, 0) + payload
 
 
 def rst_stream(stream_id: int, code: int) -> bytes:
-    return HEAD.pack(4 << 8 | RST_STREAM, 0, stream_id) + UINT32.pack(code)
+    return FRAME_HEADER.pack(4 << 8 | RST_STREAM, 0, stream_id) + UINT32.pack(code)
 
 
 def window_update(stream_id: int, increment: int) -> bytes:
     return _WINDOW_UPDATE.pack(4 << 8 | WINDOW_UPDATE, 0, stream_id, increment)
 
 
-def goaway(last_stream_id: int, code: int, debug: bytes = b"") -> bytes:
-    return _GOAWAY.pack((8 + len(debug)) << 8 | GOAWAY, 0, 0, last_stream_id, code) + debug
+def goaway(last_stream_id: int, code: int, debug_data: bytes = b"") -> bytes:
+    return _GOAWAY.pack((8 + len(debug_data)) << 8 | GOAWAY, 0, 0, last_stream_id, code) + debug_data
 
 
 def header_frames(stream_id: int, block: bytes, end_stream: bool, max_frame_bytes: int) -> bytes:
-    """HEADERS, and CONTINUATION where the block is longer than a frame."""
+    """Encode a header block as a HEADERS frame, followed by CONTINUATION frames if it does not fit."""
     flags = END_STREAM if end_stream else 0
     if len(block) <= max_frame_bytes:
-        return HEAD.pack(len(block) << 8 | HEADERS, flags | END_HEADERS, stream_id) + block
-    parts = [HEAD.pack(max_frame_bytes << 8 | HEADERS, flags, stream_id), block[:max_frame_bytes]]
+        return FRAME_HEADER.pack(len(block) << 8 | HEADERS, flags | END_HEADERS, stream_id) + block
+    parts = [FRAME_HEADER.pack(max_frame_bytes << 8 | HEADERS, flags, stream_id), block[:max_frame_bytes]]
     for start in range(max_frame_bytes, len(block), max_frame_bytes):
-        part = block[start : start + max_frame_bytes]
+        fragment = block[start : start + max_frame_bytes]
         is_last = start + max_frame_bytes >= len(block)
-        parts += (HEAD.pack(len(part) << 8 | CONTINUATION, END_HEADERS if is_last else 0, stream_id), part)
+        parts += (
+            FRAME_HEADER.pack(len(fragment) << 8 | CONTINUATION, END_HEADERS if is_last else 0, stream_id),
+            fragment,
+        )
     return b"".join(parts)

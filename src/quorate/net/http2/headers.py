@@ -1,4 +1,4 @@
-"""Header blocks: what we send is made once and stateless, what we receive is decoded by `hpack` and cached."""
+"""Encodes HTTP/2 header blocks statelessly, and decodes, validates and caches received ones."""
 
 from __future__ import annotations
 
@@ -10,224 +10,242 @@ from hpack import HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
 from hpack.table import HeaderTable
 
-from quorate.net.http2.errors import ErrorCode, Violation
-from quorate.net.http2.hpack_fast_path import FIELD_OVERHEAD_BYTES, Field, FieldDecoder, list_bytes
+from quorate.net.http2.errors import ErrorCode, ProtocolError
+from quorate.net.http2.hpack_fast_path import FIELD_OVERHEAD_BYTES, Field, HpackDecoder, header_list_bytes
 from quorate.net.http2.limits import Limits
 
-_NAME = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
-"""RFC 9110's token without upper case (RFC 9113, section 8.2.1)."""
-_BLANKS = (b" ", b"\t")
-_CONTENT_LENGTH = re.compile(rb"[0-9]{1,15}").fullmatch
-_PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path", b":status"})
-_OF_A_CONNECTION = frozenset({b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"})
+_match_field_name = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
+"""Matches an RFC 9110 token without uppercase letters (RFC 9113, section 8.2.1)."""
+_WHITESPACE = (b" ", b"\t")
+_match_content_length = re.compile(rb"[0-9]{1,15}").fullmatch
+_PSEUDO_HEADERS = frozenset({b":method", b":scheme", b":authority", b":path", b":status"})
+_CONNECTION_SPECIFIC_FIELDS = frozenset(
+    {b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"}
+)
 """Connection-specific fields are malformed in HTTP/2 (section 8.2.2)."""
-_TIMEOUT = b"grpc-timeout"
-_MAX_REMEMBERED = 256
-_MAX_REMEMBERED_BYTES = 32 << 10
-"""As lists are counted; in memory it is three times as much, for each connection, however long it is idle."""
-_MAX_KEPT_BYTES = 8 << 10
+_TIMEOUT_FIELD = b"grpc-timeout"
+_MAX_CACHE_ENTRIES = 256
+_MAX_CACHE_BYTES = 32 << 10
+"""Measured as header list size. The actual memory use is three times as high, per connection, even while it is idle."""
+_MAX_CACHE_ENTRY_BYTES = 8 << 10
 """Larger header blocks are not cached."""
 
 
 class Headers:
-    """One decoded header block.  Never changed; equal only to itself, hashed by identity.
+    """An immutable, decoded and validated HTTP/2 header list, which is compared and hashed by identity.
 
-    A peer that repeats a request's headers gets the same object again, so what is derived from it can be kept in
-    `derived` (the layer above's alone; it lives as long as the object).  Clients that send `grpc-timeout` name another
-    one with each request: see `untimed`.
+    Repeated headers yield the same object, so the application can cache its own parsing result in `derived`, which this
+    package never reads. Clients that use `grpc-timeout` send a different value with each request, so see also
+    `without_timeout`.
     """
 
     __slots__ = (
         *("authority", "content_length", "derived", "fields", "method", "path", "scheme", "status"),
-        *("is_request", "is_response", "is_trailers", "list_bytes", "timeout", "untimed"),
+        *("is_request", "is_response", "is_trailers", "list_bytes", "timeout", "without_timeout"),
     )
 
     method: str
-    """Pseudo-headers; "" where absent."""
+    """This and the other pseudo-header fields are "" if absent."""
     scheme: str
     authority: str
     path: str
     status: str
     fields: tuple[tuple[str, str], ...]
-    """All others in order, names in lower case, values decoded as ISO 8859-1 (one character a byte)."""
+    """The regular fields in order, with lowercase names and values decoded as ISO 8859-1 (one character per byte)."""
     content_length: int
-    """-1 where absent."""
+    """The declared Content-Length, or -1 if absent."""
     list_bytes: int
-    """The size of the list, as SETTINGS_MAX_HEADER_LIST_SIZE counts it."""
+    """The header list size as defined for SETTINGS_MAX_HEADER_LIST_SIZE."""
     is_request: bool
-    """It is well formed as a request's headers; the other two alike (RFC 9113, section 8)."""
+    """Whether the list is well-formed for a request (RFC 9113, section 8). The next two flags are analogous."""
     is_response: bool
     is_trailers: bool
     timeout: str | None
-    """Of `grpc-timeout`, the last if there are several."""
-    untimed: Headers | None
-    """The same headers without their one `grpc-timeout`: an object that all have in common which differ only there.
-    None where there is no such field, or something is unusual about it."""
+    """The value of the last `grpc-timeout` field, if any."""
+    without_timeout: Headers | None
+    """The same headers without their single `grpc-timeout` field, shared by all requests that differ only in that
+    field. None if there is no such field or it is unusual in any way.
+    """
     derived: object
 
-    def __init__(self, raw: list[Field]) -> None:
+    def __init__(self, raw_fields: list[Field]) -> None:
         pseudo: dict[bytes, bytes] = {}
         fields: list[tuple[str, str]] = []
-        lengths: set[bytes] = set()
+        content_lengths: set[bytes] = set()
         is_well_formed = True
         self.timeout = None
-        for name, value in raw:
+        for name, value in raw_fields:
             if name[:1] == b":":
-                is_well_formed &= name in _PSEUDO and name not in pseudo and not fields
+                is_well_formed &= name in _PSEUDO_HEADERS and name not in pseudo and not fields
                 pseudo[name] = value
             else:
-                is_well_formed &= _NAME(name) is not None and name not in _OF_A_CONNECTION
+                is_well_formed &= _match_field_name(name) is not None and name not in _CONNECTION_SPECIFIC_FIELDS
                 is_well_formed &= name != b"te" or value.lower() == b"trailers"
                 if name == b"content-length":
-                    lengths.add(value)
-                elif name == _TIMEOUT:
+                    content_lengths.add(value)
+                elif name == _TIMEOUT_FIELD:
                     self.timeout = value.decode("latin-1")
                 fields.append((name.decode("latin-1"), value.decode("latin-1")))
-            is_well_formed &= _is_value(value)
+            is_well_formed &= _is_valid_value(value)
         self.content_length = -1
-        for length in lengths:
-            is_well_formed &= len(lengths) == 1 and _CONTENT_LENGTH(length) is not None
+        for length in content_lengths:
+            is_well_formed &= len(content_lengths) == 1 and _match_content_length(length) is not None
             self.content_length = int(length) if is_well_formed else -1
         self.fields = tuple(fields)
-        self.list_bytes = list_bytes(raw)
-        self.untimed = None
+        self.list_bytes = header_list_bytes(raw_fields)
+        self.without_timeout = None
         self.derived = None
         self.method = pseudo.get(b":method", b"").decode("latin-1")
         self.scheme = pseudo.get(b":scheme", b"").decode("latin-1")
         self.authority = pseudo.get(b":authority", b"").decode("latin-1")
         self.path = pseudo.get(b":path", b"").decode("latin-1")
         self.status = pseudo.get(b":status", b"").decode("latin-1")
-        # CONNECT has neither scheme nor path; nothing here tunnels, so it is refused like any request without them.
-        is_whole = bool(self.method and self.scheme and self.path) and b":status" not in pseudo
-        self.is_request = is_well_formed and is_whole
-        self.is_response = is_well_formed and pseudo.keys() == {b":status"} and _is_status(self.status)
+        # CONNECT has no scheme or path. Tunnels are not supported, so it is rejected like any other request without
+        # them.
+        has_request_pseudo_headers = bool(self.method and self.scheme and self.path) and b":status" not in pseudo
+        self.is_request = is_well_formed and has_request_pseudo_headers
+        self.is_response = is_well_formed and pseudo.keys() == {b":status"} and _is_valid_status(self.status)
         self.is_trailers = is_well_formed and not pseudo
 
 
-def _timed(untimed: Headers, place: int, timeout: bytes) -> Headers:
-    """As `Headers` of the same list with this `grpc-timeout` at `place` of `fields`, at a fraction of the price: one
-    well-formed field makes no difference elsewhere."""
+def _with_timeout(base: Headers, index: int, timeout: bytes) -> Headers:
+    """Return a copy of `base` with a `grpc-timeout` field inserted at `index`.
+
+    This is much cheaper than validating the whole list again, and one well-formed field does not affect the others.
+    """
     headers = Headers.__new__(Headers)
-    headers.method = untimed.method
-    headers.scheme = untimed.scheme
-    headers.authority = untimed.authority
-    headers.path = untimed.path
-    headers.status = untimed.status
-    headers.content_length = untimed.content_length
-    headers.is_request = untimed.is_request
-    headers.is_response = untimed.is_response
-    headers.is_trailers = untimed.is_trailers
-    headers.list_bytes = untimed.list_bytes + len(_TIMEOUT) + len(timeout) + FIELD_OVERHEAD_BYTES
+    headers.method = base.method
+    headers.scheme = base.scheme
+    headers.authority = base.authority
+    headers.path = base.path
+    headers.status = base.status
+    headers.content_length = base.content_length
+    headers.is_request = base.is_request
+    headers.is_response = base.is_response
+    headers.is_trailers = base.is_trailers
+    headers.list_bytes = base.list_bytes + len(_TIMEOUT_FIELD) + len(timeout) + FIELD_OVERHEAD_BYTES
     headers.timeout = text = timeout.decode("latin-1")
-    fields = list(untimed.fields)
-    fields.insert(place, ("grpc-timeout", text))
+    fields = list(base.fields)
+    fields.insert(index, ("grpc-timeout", text))
     headers.fields = tuple(fields)
-    headers.untimed = untimed
+    headers.without_timeout = base
     headers.derived = None
     return headers
 
 
-def _is_value(value: bytes) -> bool:
-    """Section 8.2.1.  A regular expression takes a hundred times as long over a long value."""
-    return not (b"\0" in value or b"\r" in value or b"\n" in value or value[:1] in _BLANKS or value[-1:] in _BLANKS)
+def _is_valid_value(value: bytes) -> bool:
+    """Validate a field value (section 8.2.1). A regular expression would be 100 times slower on long values."""
+    return not (
+        b"\0" in value or b"\r" in value or b"\n" in value or value[:1] in _WHITESPACE or value[-1:] in _WHITESPACE
+    )
 
 
-def _is_status(text: str) -> bool:
-    """Three digits; 101 does not exist in HTTP/2 (section 8.6)."""
+def _is_valid_status(text: str) -> bool:
+    """Return whether `text` is a three-digit status other than 101, which HTTP/2 does not support (section 8.6)."""
     return len(text) == 3 and text.isascii() and text.isdigit() and text[0] != "0" and text != "101"
 
 
 K = TypeVar("K", bytes, tuple[Field, ...])
 
 
-class _Memory(dict[K, Headers]):
-    """Headers by what they came as; when it is full it starts anew."""
+class _HeadersCache(dict[K, Headers]):
+    """A bounded cache of `Headers` by header block or field list, which is cleared when it is full."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._bytes = 0
+        self._size_bytes = 0
 
-    def keep(self, key: K, headers: Headers, size: int) -> None:
-        if size > _MAX_KEPT_BYTES:
+    def put(self, key: K, headers: Headers, size: int) -> None:
+        if size > _MAX_CACHE_ENTRY_BYTES:
             return
-        if len(self) >= _MAX_REMEMBERED or self._bytes > _MAX_REMEMBERED_BYTES:
-            self.forget()
+        if len(self) >= _MAX_CACHE_ENTRIES or self._size_bytes > _MAX_CACHE_BYTES:
+            self.reset()
         self[key] = headers
-        self._bytes += size
+        self._size_bytes += size
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         self.clear()
-        self._bytes = 0
+        self._size_bytes = 0
 
 
-class BlockDecoder:
-    """Decodes a connection's blocks.  `cached` holds those that read the dynamic table as it is and left it so."""
+class HeaderBlockDecoder:
+    """Decodes the header blocks of one HTTP/2 connection into `Headers`, with caching.
+
+    `block_cache` holds only blocks that were decoded with the current dynamic table and did not modify it.
+    """
 
     def __init__(self, limits: Limits) -> None:
-        # A list somewhat too long costs its stream (the layer above looks at `Headers.list_bytes`); here is where
-        # decoding stops, and with it the connection.
+        # A slightly oversized list only fails its stream, because the caller checks `Headers.list_bytes`. At this
+        # higher limit decoding stops, which fails the connection.
         self._max_list_bytes = 2 * limits.max_header_list_bytes
-        self._decoder = FieldDecoder(self._max_list_bytes)
-        self._lists: _Memory[tuple[Field, ...]] = _Memory()
-        self.cached: _Memory[bytes] = _Memory()
+        self._decoder = HpackDecoder(self._max_list_bytes)
+        self._list_cache: _HeadersCache[tuple[Field, ...]] = _HeadersCache()
+        self.block_cache: _HeadersCache[bytes] = _HeadersCache()
 
     def decode(self, block: bytes) -> Headers:
-        """Raises Violation."""
-        headers = self.cached.get(block)
+        """Decode a complete header block. Raise `ProtocolError` if it is invalid or far too large."""
+        headers = self.block_cache.get(block)
         if headers is not None:
             return headers
         decoder = self._decoder
-        changes = decoder.table_changes
+        previous_changes = decoder.table_changes
         try:
             fields, last_literal = decoder.decode(block)
         except OversizedHeaderListError as error:
-            raise Violation(ErrorCode.ENHANCE_YOUR_CALM, "header list too long") from error
+            raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "header list too long") from error
         except HPACKError as error:
-            raise Violation(ErrorCode.COMPRESSION_ERROR, "header block cannot be decoded") from error
-        if last_literal >= 0 and fields[last_literal][0] == _TIMEOUT:
-            headers = self._of_timed_list(fields, last_literal)
+            raise ProtocolError(ErrorCode.COMPRESSION_ERROR, "header block cannot be decoded") from error
+        if last_literal >= 0 and fields[last_literal][0] == _TIMEOUT_FIELD:
+            headers = self._from_fields_with_timeout(fields, last_literal)
         else:
-            headers = self._of_list(fields)
+            headers = self._from_fields(fields)
         if headers.list_bytes > self._max_list_bytes:
-            raise Violation(ErrorCode.ENHANCE_YOUR_CALM, "header list too long")
-        if decoder.table_changes != changes:
-            self.cached.forget()
+            raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "header list too long")
+        if decoder.table_changes != previous_changes:
+            self.block_cache.reset()
         else:
-            self.cached.keep(block, headers, len(block) + headers.list_bytes)
+            self.block_cache.put(block, headers, len(block) + headers.list_bytes)
         return headers
 
-    def _of_list(self, fields: list[Field]) -> Headers:
-        """Raises Violation."""
+    def _from_fields(self, fields: list[Field]) -> Headers:
+        """Return the `Headers` for a field list, from the cache if possible. Raise `ProtocolError` if it is too
+        large.
+        """
         key = tuple(fields)
-        headers = self._lists.get(key)
+        headers = self._list_cache.get(key)
         if headers is None:
-            # Seen before any work is put into it: indexes may stand for much.
-            if list_bytes(fields) > self._max_list_bytes:
-                raise Violation(ErrorCode.ENHANCE_YOUR_CALM, "header list too long")
+            # Check the size before doing any work, because a few indexes can expand to a huge list.
+            if header_list_bytes(fields) > self._max_list_bytes:
+                raise ProtocolError(ErrorCode.ENHANCE_YOUR_CALM, "header list too long")
             headers = Headers(fields)
-            self._lists.keep(key, headers, headers.list_bytes)
+            self._list_cache.put(key, headers, headers.list_bytes)
         return headers
 
-    def _of_timed_list(self, fields: list[Field], place: int) -> Headers:
-        """Raises Violation."""
-        timeout = fields.pop(place)[1]
-        untimed = self._of_list(fields)
-        pseudo = len(fields) - len(untimed.fields)
-        if untimed.is_request and untimed.timeout is None and place >= pseudo and _is_value(timeout):
-            return _timed(untimed, place - pseudo, timeout)
-        fields.insert(place, (_TIMEOUT, timeout))
-        return self._of_list(fields)
+    def _from_fields_with_timeout(self, fields: list[Field], index: int) -> Headers:
+        """Return the `Headers` for a list with `grpc-timeout` at `index`, reusing the cached result for the other
+        fields.
+        """
+        timeout = fields.pop(index)[1]
+        base = self._from_fields(fields)
+        pseudo_count = len(fields) - len(base.fields)
+        if base.is_request and base.timeout is None and index >= pseudo_count and _is_valid_value(timeout):
+            return _with_timeout(base, index - pseudo_count, timeout)
+        fields.insert(index, (_TIMEOUT_FIELD, timeout))
+        return self._from_fields(fields)
 
 
-def encode(pairs: Iterable[tuple[str, str]]) -> bytes:
-    """A header block that any peer can decode at any time: static table and literals without indexing only.
+def encode_headers(pairs: Iterable[tuple[str, str]]) -> bytes:
+    """Encode a header block using only the static table and literals without indexing, so that it can be reused
+    anywhere.
 
-    Values are sent as ISO 8859-1.  Pseudo-headers must come first.
+    Values are encoded as ISO 8859-1. Pseudo-header fields must come first.
     """
     block = bytearray()
     for name_text, value_text in pairs:
         name, value = name_text.encode("ascii"), value_text.encode("latin-1")
-        assert _NAME(name.removeprefix(b":")) and _is_value(value), f"{name_text!r} cannot be sent"
+        assert _match_field_name(name.removeprefix(b":")) and _is_valid_value(value), (
+            f"invalid header field {name_text!r}"
+        )
         first_index, indexes = HeaderTable.STATIC_TABLE_MAPPING.get(name, (0, {}))
         if value in indexes:
             field = encode_integer(indexes[value], 7)

@@ -1,8 +1,8 @@
-"""HPACK (RFC 7541): a header block and the dynamic table give fields.
+"""An HPACK decoder (RFC 7541) with a fast path in front of the `hpack` library.
 
-`hpack` is the decoder.  What honest clients send with every request is read here first, over `hpack`'s own table, at a
-fraction of its price: indexes, and literals of short strings.  From the first field on that is anything else, be it
-rare or wrong, the block is left to `hpack`.  So limits and errors are its own.
+The fast path decodes what typical clients send with every request, namely indexed fields and short literals. It shares
+the library's dynamic table and costs a fraction as much. From the first field that is unusual or invalid, the library
+decodes the rest of the block, so its limits and errors apply.
 """
 
 from __future__ import annotations
@@ -15,24 +15,26 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 Field: TypeAlias = tuple[bytes, bytes]
-"""Name and value."""
+"""A header field as (name, value)."""
 
 FIELD_OVERHEAD_BYTES: Final = 32
-_STATIC: Final = HeaderTable.STATIC_TABLE
-_FIRST_DYNAMIC: Final = len(_STATIC) + 1
-_SHORT_BLOCK_BYTES: Final = 1024
-"""A longer one, whose indexes might stand for megabytes, is `hpack`'s, which adds up the list's size as it goes."""
+_STATIC_TABLE: Final = HeaderTable.STATIC_TABLE
+_FIRST_DYNAMIC_INDEX: Final = len(_STATIC_TABLE) + 1
+_MAX_FAST_PATH_BYTES: Final = 1024
+"""Longer blocks, whose indexes could expand to megabytes, go to `hpack`, which checks the list size as it decodes."""
 _MAX_SIZE_UPDATES: Final = 2
-"""More than two at a block's head are forbidden (RFC 7541, section 4.2), and would be work for one byte each."""
+"""RFC 7541, section 4.2, allows at most two dynamic table size updates at the start of a block. More would cause work
+for just one byte each.
+"""
 
 
-def list_bytes(fields: Iterable[Field]) -> int:
-    """As SETTINGS_MAX_HEADER_LIST_SIZE counts it."""
+def header_list_bytes(fields: Iterable[Field]) -> int:
+    """Return the header list size as defined for SETTINGS_MAX_HEADER_LIST_SIZE."""
     return sum(len(name) + len(value) + FIELD_OVERHEAD_BYTES for name, value in fields)
 
 
-class _Table(HeaderTable):
-    """HPACK's table, which tells whether it was added to."""
+class _CountingTable(HeaderTable):
+    """An HPACK header table that counts insertions, so that cached decoding results can be invalidated."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,115 +45,131 @@ class _Table(HeaderTable):
         super().add(name, value)
 
 
-class FieldDecoder:
-    """Decodes a connection's blocks, one after the other."""
+class HpackDecoder:
+    """Decodes the HPACK header blocks of one connection into fields, in the order in which they arrive."""
 
     def __init__(self, max_list_bytes: int) -> None:
         self._max_list_bytes = max_list_bytes
-        self._table = _Table()
+        self._table = _CountingTable()
         self._decoder = Decoder()
         self._decoder.header_table = self._table
-        self._resizings = 0
+        self._resizes = 0
 
     @property
     def table_changes(self) -> int:
-        """Grows whenever the same block may come to mean something else."""
-        return self._table.additions + self._resizings
+        """A counter that increases whenever the dynamic table changes, and with it possibly the meaning of a block."""
+        return self._table.additions + self._resizes
 
     def decode(self, block: bytes) -> tuple[list[Field], int]:
-        """The fields, and which of them is the last that came as a literal (-1 if unknown or none).
+        """Return the fields and the index of the last literal among them, which is -1 if there is none or it is
+        unknown.
 
-        Raises HPACKError; of a list that is too long OversizedHeaderListError, or the caller has to see it.
+        Raises:
+            HPACKError: The block is invalid.
+            OversizedHeaderListError: The list is too large. The fast path does not check this, so the caller must check
+                it too.
         """
         fields: list[Field] = []
         last_literal = -1
         start, end = 0, len(block)
-        if end > _SHORT_BLOCK_BYTES:
-            return self._leave_to_hpack(block, start, fields), -1
+        if end > _MAX_FAST_PATH_BYTES:
+            return self._decode_slow_path(block, start, fields), -1
         table = self._table
         dynamic = table.dynamic_entries
         try:
             while start < end:
-                first = block[start]
-                position = start + 1
-                if first >= 0x80:
-                    index, most = first & 0x7F, 0x7F
-                elif first >= 0x40:
-                    index, most = first & 0x3F, 0x3F
-                elif first < 0x20:
-                    index, most = first & 0x0F, 0x0F
+                first_byte = block[start]
+                offset = start + 1
+                if first_byte >= 0x80:
+                    index, prefix_max = first_byte & 0x7F, 0x7F
+                elif first_byte >= 0x40:
+                    index, prefix_max = first_byte & 0x3F, 0x3F
+                elif first_byte < 0x20:
+                    index, prefix_max = first_byte & 0x0F, 0x0F
                 else:
                     break
-                if index == most:
-                    more = block[position]
-                    position += 1
-                    if more >= 0x80:
+                if index == prefix_max:
+                    next_byte = block[offset]
+                    offset += 1
+                    if next_byte >= 0x80:
                         break
-                    index += more
-                if first >= 0x80:
+                    index += next_byte
+                if first_byte >= 0x80:
                     if not index:
                         break
-                    fields.append(dynamic[index - _FIRST_DYNAMIC] if index >= _FIRST_DYNAMIC else _STATIC[index - 1])
-                    start = position
+                    fields.append(
+                        dynamic[index - _FIRST_DYNAMIC_INDEX]
+                        if index >= _FIRST_DYNAMIC_INDEX
+                        else _STATIC_TABLE[index - 1]
+                    )
+                    start = offset
                     continue
                 if index:
-                    name = (dynamic[index - _FIRST_DYNAMIC] if index >= _FIRST_DYNAMIC else _STATIC[index - 1])[0]
+                    name = (
+                        dynamic[index - _FIRST_DYNAMIC_INDEX]
+                        if index >= _FIRST_DYNAMIC_INDEX
+                        else _STATIC_TABLE[index - 1]
+                    )[0]
                 else:
-                    name, position = _read_string(block, position)
-                value, position = _read_string(block, position)
+                    name, offset = _read_string(block, offset)
+                value, offset = _read_string(block, offset)
                 last_literal = len(fields)
                 fields.append((name, value))
-                if first >= 0x40:
+                if first_byte >= 0x40:
                     table.add(name, value)
-                start = position
+                start = offset
             else:
                 return fields, last_literal
         except (IndexError, HPACKError):
-            pass  # `hpack` will say what is wrong
-        return self._leave_to_hpack(block, start, fields), -1
+            pass  # `hpack` reports the error below.
+        return self._decode_slow_path(block, start, fields), -1
 
-    def _leave_to_hpack(self, block: bytes, start: int, fields: list[Field]) -> list[Field]:
-        """`fields`, those before `start`, and all from there on."""
-        size = list_bytes(fields)
+    def _decode_slow_path(self, block: bytes, start: int, fields: list[Field]) -> list[Field]:
+        """Decode the block from `start` with `hpack`, and return `fields` followed by the result."""
+        size = header_list_bytes(fields)
         if size > self._max_list_bytes:
-            raise OversizedHeaderListError(f"a header list of more than {self._max_list_bytes} bytes")
+            raise OversizedHeaderListError(f"header list exceeds {self._max_list_bytes} bytes")
         if block[start] & 0xE0 == 0x20:
             if fields:
-                raise HPACKDecodingError("a change of the table's size within the block")
+                raise HPACKDecodingError("dynamic table size update after the start of the block")
             _check_size_updates(block)
-            self._resizings += 1
+            self._resizes += 1
         self._decoder.max_header_list_size = self._max_list_bytes - size
-        rest = self._decoder.decode(block[start:], raw=True)
-        return fields + [(bytes(name), bytes(value)) for name, value in rest]
+        remaining_fields = self._decoder.decode(block[start:], raw=True)
+        return fields + [(bytes(name), bytes(value)) for name, value in remaining_fields]
 
 
-def _read_string(block: bytes, position: int) -> tuple[bytes, int]:
-    """A string that begins at `position`, and where it ends.  Raises IndexError where it is none, or 254 bytes long or
-    longer, and HPACKError."""
-    first = block[position]
-    position += 1
-    size = first & 0x7F
+def _read_string(block: bytes, offset: int) -> tuple[bytes, int]:
+    """Return the string literal at `offset` and the offset of its end.
+
+    Raises:
+        IndexError: The literal is truncated or too long for the fast path.
+        HPACKError: Its Huffman encoding is invalid.
+    """
+    first_byte = block[offset]
+    offset += 1
+    size = first_byte & 0x7F
     if size == 0x7F:
-        more = block[position]
-        if more >= 0x80:
+        next_byte = block[offset]
+        if next_byte >= 0x80:
             raise IndexError
-        size += more
-        position += 1
-    end = position + size
+        size += next_byte
+        offset += 1
+    end = offset + size
     if end > len(block):
         raise IndexError
-    return decode_huffman(block[position:end]) if first >= 0x80 else block[position:end], end
+    return decode_huffman(block[offset:end]) if first_byte >= 0x80 else block[offset:end], end
 
 
 def _check_size_updates(block: bytes) -> None:
-    """Raises HPACKDecodingError where a block begins with too many changes of the table's size."""
-    position = count = 0
-    while position < len(block) and block[position] & 0xE0 == 0x20:
+    """Raise `HPACKDecodingError` if the block starts with too many dynamic table size updates."""
+    offset = count = 0
+    while offset < len(block) and block[offset] & 0xE0 == 0x20:
         count += 1
         if count > _MAX_SIZE_UPDATES:
-            raise HPACKDecodingError("too many changes of the table's size in a block")
-        if block[position] & 0x1F == 0x1F:
-            position += 1
-            while position < len(block) and block[position] & 0x80:
-                position += 1
-        position += 1
+            raise HPACKDecodingError("too many dynamic table size updates in one block")
+        if block[offset] & 0x1F == 0x1F:
+            offset += 1
+            while offset < len(block) and block[offset] & 0x80:
+                offset += 1
+        offset += 1

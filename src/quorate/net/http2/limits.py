@@ -1,4 +1,4 @@
-"""What one connection tolerates from its peer.  docs/http2.md argues for each number."""
+"""Size and rate limits that protect an HTTP/2 connection from its peer. docs/http2.md justifies each value."""
 
 from __future__ import annotations
 
@@ -7,47 +7,53 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Sizes in bytes, rates in frames a second; a burst is how many may come at once before the rate counts."""
+    """The size and rate limits that an HTTP/2 connection imposes on its peer.
+
+    Sizes are in bytes and rates in frames per second. A burst is the number of frames allowed before the rate applies.
+    """
 
     max_streams: int = 1_000
-    """Streams of the peer's at a time (SETTINGS_MAX_CONCURRENT_STREAMS); one more is refused with REFUSED_STREAM."""
+    """Maximum number of concurrent streams (SETTINGS_MAX_CONCURRENT_STREAMS). Further streams get REFUSED_STREAM."""
     max_frame_bytes: int = 16_384
-    """Of one frame's payload (SETTINGS_MAX_FRAME_SIZE)."""
+    """Maximum frame payload size (SETTINGS_MAX_FRAME_SIZE)."""
     stream_window_bytes: int = 1 << 20
-    """What the peer may send on a stream before `Connection.consumed`; at least 65,535."""
+    """The receive window of each stream. It must be at least 65,535."""
     connection_window_bytes: int = 8 << 20
-    """What the peer may send on all streams before `Connection.consumed`; at least 65,535."""
+    """The receive window of the connection, shared by all streams. It must be at least 65,535."""
     max_header_list_bytes: int = 32 << 10
-    """Of decoded headers, as SETTINGS_MAX_HEADER_LIST_SIZE counts: names, values, and 32 a field."""
+    """Maximum decoded header list size (SETTINGS_MAX_HEADER_LIST_SIZE): names, values and 32 bytes per field."""
     max_block_bytes: int = 64 << 10
-    """Of one encoded header block, HEADERS and CONTINUATION together."""
+    """Maximum encoded size of a header block, across its HEADERS and CONTINUATION frames."""
     max_block_frames: int = 32
-    """HEADERS and CONTINUATION frames of one header block."""
+    """Maximum number of HEADERS and CONTINUATION frames per header block."""
     reset_burst: int = 1_000
     reset_rate: float = 100.0
-    """Streams that the peer resets before they are answered, or makes us reset by its errors (rapid reset)."""
+    """Limits the streams that the peer resets before their response or that fail with a stream error (the Rapid Reset
+    attack).
+    """
     control_burst: int = 10_000
     control_rate: float = 5_000.0
-    """Frames that ask for work and bring nothing: SETTINGS, PING, PRIORITY, WINDOW_UPDATE, empty DATA, unknown ones,
-    and those on streams that are closed.  What we send earns some back, because it is answered with such frames."""
+    """Limits frames that cause work but carry no content: SETTINGS, PING, PRIORITY, WINDOW_UPDATE, empty DATA, unknown
+    types and frames on closed streams. Sending data earns extra tokens, because the peer answers it with such frames.
+    """
 
 
-class Budget:
-    """A token bucket: `burst` at most, filled at `rate` a second."""
+class TokenBucket:
+    """A token bucket rate limiter that holds up to `burst` tokens and gains `rate` tokens per second."""
 
     def __init__(self, burst: int, rate: float) -> None:
         self._burst = burst
         self._rate = rate
         self._tokens = float(burst)
-        self._filled_at_s: float | None = None
+        self._last_refill_s: float | None = None
 
-    def refill(self, now_s: float, earned: int = 0) -> None:
-        if self._filled_at_s is not None:
-            earned_by_time = max(0.0, now_s - self._filled_at_s) * self._rate
-            self._tokens = min(self._tokens + earned_by_time + earned, self._burst)
-        self._filled_at_s = now_s
+    def refill(self, now_s: float, bonus_tokens: int = 0) -> None:
+        if self._last_refill_s is not None:
+            accrued_tokens = max(0.0, now_s - self._last_refill_s) * self._rate
+            self._tokens = min(self._tokens + accrued_tokens + bonus_tokens, self._burst)
+        self._last_refill_s = now_s
 
-    def spend(self, count: int = 1) -> bool:
-        """False where that was too much."""
+    def consume(self, count: int = 1) -> bool:
+        """Take `count` tokens. Return False if that overdraws the bucket."""
         self._tokens -= count
         return self._tokens >= 0

@@ -1,14 +1,14 @@
-"""SETTINGS: what we ask of the peer, and what the peer may ask of us (RFC 9113, section 6.5)."""
+"""Builds the HTTP/2 connection preface and validates the peer's SETTINGS (RFC 9113, section 6.5)."""
 
 from __future__ import annotations
 
 from quorate.net.http2 import frames
-from quorate.net.http2.errors import ErrorCode, Violation
+from quorate.net.http2.errors import ErrorCode, ProtocolError
 from quorate.net.http2.limits import Limits
 
 
-def opening(limits: Limits, is_server: bool) -> bytes:
-    """All that is sent before anything has come: preface (of a client), SETTINGS, the connection's window."""
+def encode_preface(limits: Limits, is_server: bool) -> bytes:
+    """Return an endpoint's first bytes: the client preface if applicable, SETTINGS and the connection WINDOW_UPDATE."""
     values = [
         (frames.SETTINGS_INITIAL_WINDOW_SIZE, limits.stream_window_bytes),
         (frames.SETTINGS_MAX_FRAME_SIZE, limits.max_frame_bytes),
@@ -23,18 +23,24 @@ def opening(limits: Limits, is_server: bool) -> bytes:
     return output + frames.window_update(0, increment) if increment else output
 
 
-def parse(payload: bytes, is_server: bool) -> dict[int, int]:
-    """A peer's SETTINGS: the last value of each, for only that can be seen (and a frame has room for 2,730 changes
-    of all windows).  Unknown ones are kept: nobody asks for them.  Raises Violation."""
+def parse_settings(payload: bytes, is_server: bool) -> dict[int, int]:
+    """Return the last value of each setting in a SETTINGS payload. Raise `ProtocolError` if one is invalid.
+
+    Only the last value is observable, and applying each would let one frame resize all windows 2,730 times. Unknown
+    settings are included, and callers ignore them.
+    """
     if len(payload) % frames.SETTING.size:
-        raise Violation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of no whole number of settings")
+        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS payload length is not a multiple of 6")
     values: dict[int, int] = {}
-    for name, value in frames.SETTING.iter_unpack(payload):
-        if name == frames.SETTINGS_ENABLE_PUSH and value > (1 if is_server else 0):
-            raise Violation(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_ENABLE_PUSH")
-        if name == frames.SETTINGS_INITIAL_WINDOW_SIZE and value > frames.MAX_WINDOW_BYTES:
-            raise Violation(ErrorCode.FLOW_CONTROL_ERROR, "bad SETTINGS_INITIAL_WINDOW_SIZE")
-        if name == frames.SETTINGS_MAX_FRAME_SIZE and not frames.DEFAULT_FRAME_BYTES <= value <= frames.MAX_FRAME_BYTES:
-            raise Violation(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_MAX_FRAME_SIZE")
-        values[name] = value
+    for identifier, value in frames.SETTING.iter_unpack(payload):
+        if identifier == frames.SETTINGS_ENABLE_PUSH and value > (1 if is_server else 0):
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_ENABLE_PUSH")
+        if identifier == frames.SETTINGS_INITIAL_WINDOW_SIZE and value > frames.MAX_WINDOW_BYTES:
+            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "bad SETTINGS_INITIAL_WINDOW_SIZE")
+        if (
+            identifier == frames.SETTINGS_MAX_FRAME_SIZE
+            and not frames.DEFAULT_FRAME_BYTES <= value <= frames.MAX_FRAME_BYTES
+        ):
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_MAX_FRAME_SIZE")
+        values[identifier] = value
     return values

@@ -1,4 +1,4 @@
-"""What both directions of a peer connection have in common: bytes in, frames up."""
+"""The framing protocol and event callbacks shared by incoming and outgoing peer connections."""
 
 from __future__ import annotations
 
@@ -9,78 +9,78 @@ from typing import Any, Protocol, cast
 import msgspec
 
 from quorate.net.framing import HEADER_BYTES, FrameDecoder, FrameError
-from quorate.net.peer.handshake_messages import HandshakeRefused
+from quorate.net.peer.handshake_messages import HandshakeError
 
-HANDSHAKE_FRAME_BYTES = 4096
+MAX_HANDSHAKE_FRAME_BYTES = 4096
 HANDSHAKE_TIMEOUT_S = 5.0
-SILENCE_LIMIT_S = 5.0
-"""A connection whose other end sends no keep-alives, or does not answer them, for this long is half-open: cut it."""
+IDLE_TIMEOUT_S = 5.0
+"""A connection that receives nothing for this long, not even a keep-alive, is considered half-open and is closed."""
 
 
 class Direction(enum.Enum):
-    """Of the two connections between two nodes, as one of them sees it."""
+    """Distinguishes the connection on which this node sends to a peer from the one on which it receives."""
 
     OUTGOING = "we speak on it"
     INCOMING = "the peer speaks on it"
 
 
-class LinkEvents(Protocol):
-    """What a node wants to hear from its links."""
+class PeerEventHandler(Protocol):
+    """The callbacks through which a node receives messages from its peers and learns of connection changes."""
 
-    def received(self, peer: int, items: list[Any]) -> None:
-        """One frame's items, in order."""
+    def on_messages(self, peer: int, items: list[Any]) -> None:
+        """Handle the messages of one frame, in order."""
         ...
 
-    def burst_ended(self, peer: int) -> None:
-        """All whole frames that have come in so far were handed up."""
+    def on_batch_end(self, peer: int) -> None:
+        """Called after all complete frames received so far have been delivered."""
         ...
 
-    def connected(self, peer: int) -> None:
-        """Messages to the peer can be sent now."""
+    def on_connected(self, peer: int) -> None:
+        """Called when the outgoing connection is ready, so that messages can be sent to the peer."""
         ...
 
-    def accepted(self, peer: int) -> None:
-        """The peer was let in, and speaks to this node from now on."""
+    def on_accepted(self, peer: int) -> None:
+        """Called when an incoming connection from the peer has passed the handshake."""
         ...
 
-    def lost(self, peer: int, direction: Direction) -> None:
-        """An established connection with the peer ended."""
+    def on_disconnected(self, peer: int, direction: Direction) -> None:
+        """Called when an established connection with the peer has ended."""
         ...
 
-    def renewed(self, peer: int, direction: Direction) -> None:
-        """As `lost`, but the peer is there, and another connection takes the place of this one."""
+    def on_connection_replaced(self, peer: int, direction: Direction) -> None:
+        """Called instead of `on_disconnected` if the peer is still up and a new connection replaces the old one."""
         ...
 
-    def troubled(self, peer: int) -> None:
-        """The peer could not be reached, or a connection with it failed.  The log says why."""
+    def on_peer_error(self, peer: int) -> None:
+        """Called when the peer is unreachable or a connection with it has failed. The reason is logged separately."""
         ...
 
 
 class FramedConnection(asyncio.Protocol):
-    """Common part of both directions: bytes in, frames up, and a bound on silence."""
+    """Base protocol for peer connections, which splits input into frames and records when data last arrived."""
 
     def __init__(self, max_frame_bytes: int) -> None:
         self.transport: asyncio.Transport | None = None
-        self.decoder = FrameDecoder(HANDSHAKE_FRAME_BYTES)
+        self.decoder = FrameDecoder(MAX_HANDSHAKE_FRAME_BYTES)
         self.max_frame_bytes = max_frame_bytes
-        self.last_heard_s = 0.0
+        self.last_received_s = 0.0
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.last_heard_s = asyncio.get_running_loop().time()
+        self.last_received_s = asyncio.get_running_loop().time()
 
     def data_received(self, data: bytes) -> None:
-        self.last_heard_s = asyncio.get_running_loop().time()
+        self.last_received_s = asyncio.get_running_loop().time()
         try:
             for body in self.decoder.feed(data):
                 if self.transport is None:
                     return
-                self.frame_received(body)
-            self.frames_ended()
-        except (FrameError, msgspec.DecodeError, UnicodeDecodeError, HandshakeRefused) as error:
-            # Of a text that is none msgspec says so by the second last.
-            self.failed(error)
+                self.on_frame(body)
+            self.on_frames_end()
+        except (FrameError, msgspec.DecodeError, UnicodeDecodeError, HandshakeError) as error:
+            # msgspec raises UnicodeDecodeError for a string that is not valid UTF-8.
+            self.on_error(error)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
@@ -92,21 +92,27 @@ class FramedConnection(asyncio.Protocol):
         if transport is not None:
             transport.abort()
 
-    def frames_ended(self) -> None:
-        """All whole frames of what came in were received."""
+    def on_frames_end(self) -> None:
+        """Called after all complete frames of one read have been passed to `on_frame`."""
 
-    def frame_received(self, body: bytes) -> None:
-        raise AssertionError("each direction says what it does with a frame")
+    def on_frame(self, body: bytes) -> None:
+        raise AssertionError("subclasses must implement on_frame")
 
-    def failed(self, error: Exception) -> None:
-        raise AssertionError("each direction says how it fails")
+    def on_error(self, error: Exception) -> None:
+        raise AssertionError("subclasses must implement on_error")
 
 
 async def read_frame(reader: asyncio.StreamReader, max_bytes: int) -> bytes:
-    """The next frame that is not a keep-alive.  Raises FrameError where it is larger, EOFError, OSError."""
+    """Return the body of the next frame that is not a keep-alive.
+
+    Raises:
+        FrameError: The frame is larger than `max_bytes`.
+        EOFError: The peer closed the connection.
+        OSError: The connection failed.
+    """
     while True:
         length = int.from_bytes(await reader.readexactly(HEADER_BYTES), "big")
         if length > max_bytes:
-            raise FrameError(f"an answer of {length} bytes was announced, at most {max_bytes} are expected")
+            raise FrameError(f"response length of {length} bytes exceeds the limit of {max_bytes}")
         if length:
             return await reader.readexactly(length)

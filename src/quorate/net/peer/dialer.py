@@ -1,4 +1,4 @@
-"""How this node reaches another: over TLS if it has certificates, and with a proof if the cluster has a secret."""
+"""Opens a connection to another node, using TLS and shared-secret authentication if they are configured."""
 
 from __future__ import annotations
 
@@ -10,81 +10,91 @@ from typing import Final
 import msgspec
 
 from quorate.net.framing import FrameEncoder
-from quorate.net.peer.connection import HANDSHAKE_FRAME_BYTES, HANDSHAKE_TIMEOUT_S, read_frame
+from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, MAX_HANDSHAKE_FRAME_BYTES, read_frame
 from quorate.net.peer.handshake import Handshake, NodeTls
-from quorate.net.peer.handshake_messages import Hello, Purpose
-from quorate.net.peer.shared_secret_auth import DiallingProof, Opening, Response
-from quorate.net.tls.credentials import Context
+from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello
+from quorate.net.peer.shared_secret_auth import AuthRequest, AuthResponse, ClientAuthenticator
+from quorate.net.tls.credentials import TlsContext
 from quorate.security.principal import Principal, principal_of
 
-NO_TLS_THERE: Final = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, EOFError)
-"""How a dialled connection ends where the other side speaks in the clear, or does not take our certificate."""
+TLS_MISMATCH_ERRORS: Final = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, EOFError)
+"""The errors that a TLS dial raises if the peer uses plaintext or rejects this node's certificate."""
 
 
-def ways(tls: NodeTls | None) -> tuple[Context | None, ...]:
-    """How to speak with another node, to be tried in this order: contexts for TLS, and None for the clear."""
+def dial_contexts(tls: NodeTls | None) -> tuple[TlsContext | None, ...]:
+    """Return the TLS contexts to try, in order, when dialing a peer. None stands for plaintext."""
     if tls is None:
         return (None,)
-    return (tls.dialling, None) if tls.credentials.takes_clear else (tls.dialling,)
+    return (tls.client_context, None) if tls.credentials.allows_plaintext else (tls.client_context,)
 
 
-class Introduction:
-    """What this node says on a connection that it has dialled, until the other one answers its hello."""
+class ClientHandshake:
+    """Produces the frames that the dialing node sends until the peer replies to its `Hello`."""
 
     def __init__(
-        self, handshake: Handshake, to_node: int, purpose: Purpose, reached: Principal, renews: bool = False
+        self,
+        handshake: Handshake,
+        to_node: int,
+        purpose: ConnectionPurpose,
+        principal: Principal,
+        is_replacement: bool = False,
     ) -> None:
-        """Raises HandshakeRefused where the certificate of whom it has reached is another one's."""
-        handshake.recognise(reached, to_node)
-        hello = msgspec.structs.replace(handshake.hello(to_node, purpose), renews=renews)
+        """Prepare the first frame. Raise `HandshakeError` if the peer's certificate is not for `to_node`."""
+        handshake.verify_certificate(principal, to_node)
+        hello = msgspec.structs.replace(handshake.hello(to_node, purpose), is_replacement=is_replacement)
         self._proof = None
-        self.first: Hello | Opening = hello
-        """The first frame."""
+        self.first_frame: Hello | AuthRequest = hello
+        """The frame that opens the handshake."""
         if handshake.secret is not None:
-            self._proof = DiallingProof(handshake.secret, to_node, msgspec.msgpack.encode(hello))
-            self.first = self._proof.opening
+            self._proof = ClientAuthenticator(handshake.secret, to_node, msgspec.msgpack.encode(hello))
+            self.first_frame = self._proof.request
 
-    def go_on(self, body: bytes) -> Response | None:
-        """What to say next; None where `body` is the answer to the hello.  Raises HandshakeRefused."""
+    def next_frame(self, body: bytes) -> AuthResponse | None:
+        """Return the next frame to send, or None if `body` is the reply to the `Hello`. May raise `HandshakeError`."""
         proof, self._proof = self._proof, None
         return None if proof is None else proof.respond(body)
 
 
-async def call(
-    handshake: Handshake, address: tuple[str, int], to_node: int, purpose: Purpose
+async def dial(
+    handshake: Handshake, address: tuple[str, int], to_node: int, purpose: ConnectionPurpose
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
-    """Dial and say hello; the last is the answer, which is still to be judged.
+    """Connect to a peer and send a `Hello`. Return the reader, the writer and the peer's reply, not yet validated.
 
-    Raises HandshakeRefused, TimeoutError, FrameError, EOFError where the other side hung up, and whatever the event
-    loop raises for an address.
+    Any error that the event loop raises for the address is propagated.
+
+    Raises:
+        HandshakeRefused: The peer failed authentication.
+        TimeoutError: Connecting or the handshake took too long.
+        FrameError: The reply is too large.
+        EOFError: The peer closed the connection.
     """
-    *others, last = ways(handshake.tls)
-    for context in others:
-        with contextlib.suppress(*NO_TLS_THERE):
-            return await _call(handshake, address, to_node, purpose, context)
-    return await _call(handshake, address, to_node, purpose, last)
+    *earlier_contexts, last_context = dial_contexts(handshake.tls)
+    for context in earlier_contexts:
+        with contextlib.suppress(*TLS_MISMATCH_ERRORS):
+            return await _dial_once(handshake, address, to_node, purpose, context)
+    return await _dial_once(handshake, address, to_node, purpose, last_context)
 
 
-async def _call(
-    handshake: Handshake, address: tuple[str, int], to_node: int, purpose: Purpose, context: Context | None
+async def _dial_once(
+    handshake: Handshake, address: tuple[str, int], to_node: int, purpose: ConnectionPurpose, context: TlsContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
     async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
         reader, writer = await asyncio.open_connection(*address, **tls_options(context))
     try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            introduction = Introduction(handshake, to_node, purpose, principal_of(writer.transport))
+            client_handshake = ClientHandshake(handshake, to_node, purpose, principal_of(writer.transport))
             encoder = FrameEncoder()
-            writer.write(encoder.encode(introduction.first))
-            answer = await read_frame(reader, HANDSHAKE_FRAME_BYTES)
-            if (response := introduction.go_on(answer)) is not None:
+            writer.write(encoder.encode(client_handshake.first_frame))
+            reply_body = await read_frame(reader, MAX_HANDSHAKE_FRAME_BYTES)
+            if (response := client_handshake.next_frame(reply_body)) is not None:
                 writer.write(encoder.encode(response))
-                answer = await read_frame(reader, HANDSHAKE_FRAME_BYTES)
-            return reader, writer, answer
+                reply_body = await read_frame(reader, MAX_HANDSHAKE_FRAME_BYTES)
+            return reader, writer, reply_body
     except BaseException:
         writer.transport.abort()
         raise
 
 
-def tls_options(context: Context | None) -> dict[str, Context]:
-    """For a loop's `create_connection`."""
+def tls_options(context: TlsContext | None) -> dict[str, TlsContext]:
+    """Return the TLS keyword arguments for `loop.create_connection`."""
     return {} if context is None else {"ssl": context}

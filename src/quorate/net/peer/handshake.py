@@ -1,19 +1,19 @@
-"""Who may talk to whom: the first frame of every peer connection, and its answer.
+"""The peer handshake, in which two nodes exchange their identities and decide whether they may communicate.
 
-    dialling node                      accepting node
+    dialing node                       accepting node
     Hello(purpose=messages)      ->
-                                 <-    Welcome, or Unwelcome with the reason, and the end
+                                 <-    HelloAck, or HelloReject with the reason and then close
     Hello(purpose=probe)         ->
-                                 <-    Portrait, whoever asked, and the end
+                                 <-    NodeInfo, even for a non-member, and then close
 
-Where the cluster has a secret, both prove first that they know it (`secret`); where nodes speak
-TLS, their certificates must name them.  Whoever fails in that gets no answer.
+If the cluster has a shared secret, both nodes first prove that they know it (see `shared_secret_auth`). If they use
+TLS, their certificates must name them. A node that fails authentication gets no reply.
 
-The dialling node says who it is, whom it means and what it speaks; the accepting node
-answers with its own identity or with the reason why not, and either side may refuse.  What
-can be judged without knowing the members is judged here: wire version, formats, cluster,
-protocol, services, and whether the right node was reached.  Whether a peer is a member, under this incarnation,
-is the node's to say: its `Gate` is asked each time, because members change while it runs.
+The dialing node states its identity, the node that it wants to reach and the versions that it supports. The accepting
+node replies with its own identity or a rejection, and either side may reject the other. This module checks everything
+that does not depend on the membership: the wire version, formats, cluster, protocol, services and node id. The node's
+`PeerAuthorizer` decides whether the peer is a member with this incarnation. It is consulted on every handshake, because
+the membership changes at runtime.
 """
 
 from __future__ import annotations
@@ -28,49 +28,51 @@ import msgspec
 from quorate._version import __version__
 from quorate.net.peer.handshake_messages import (
     ANY_NODE,
-    FIRST_SERVICES,
-    HandshakeRefused,
+    LEGACY_SERVICES,
+    ConnectionPurpose,
+    HandshakeError,
     Hello,
-    Portrait,
-    Purpose,
-    RefusalCode,
-    Unwelcome,
-    Welcome,
+    HelloAck,
+    HelloReject,
+    NodeInfo,
+    RejectionCode,
 )
-from quorate.net.peer.shared_secret_auth import Secret
-from quorate.net.tls.credentials import Context, Credentials
-from quorate.runtime.format_version import FIRST, NEWEST, OLDEST
-from quorate.security.principal import ANYBODY, Principal, Proof
+from quorate.net.peer.shared_secret_auth import SharedSecret
+from quorate.net.tls.credentials import Credentials, TlsContext
+from quorate.runtime.format_version import NEWEST, OLDEST, UNVERSIONED
+from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.storage.datadir.metadata import is_incarnation
 
 WIRE_VERSION: Final = 4
-"""Of frames and of this handshake: it stays while a node can be asked which formats it reads."""
-_ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
+"""The version of the framing and of this handshake. It can stay the same as long as nodes can exchange their supported
+formats.
+"""
+_ADDRESS_PATTERN: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
 
 
-class _Frame(msgspec.Struct, frozen=True):
-    """Of any frame of a handshake."""
+class _FrameType(msgspec.Struct, frozen=True):
+    """The type tag of any handshake frame, decoded without the other fields."""
 
     type: str = ""
 
 
 class _Preamble(msgspec.Struct, frozen=True, tag="hello"):
-    """What every version of `Hello` has, so that another version is told from nonsense."""
+    """The fields that every version of `Hello` has, which distinguish a version mismatch from garbage."""
 
     wire_version: int
     release: str = "unknown"
 
 
-_FRAME = msgspec.msgpack.Decoder(_Frame)
-_PREAMBLE = msgspec.msgpack.Decoder(_Preamble)
-_HELLO = msgspec.msgpack.Decoder(Hello)
-_ANSWER = msgspec.msgpack.Decoder(Welcome | Unwelcome)
-_PROBE_ANSWER = msgspec.msgpack.Decoder(Portrait | Unwelcome)
+_FRAME_TYPE_DECODER = msgspec.msgpack.Decoder(_FrameType)
+_PREAMBLE_DECODER = msgspec.msgpack.Decoder(_Preamble)
+_HELLO_DECODER = msgspec.msgpack.Decoder(Hello)
+_REPLY_DECODER = msgspec.msgpack.Decoder(HelloAck | HelloReject)
+_PROBE_REPLY_DECODER = msgspec.msgpack.Decoder(NodeInfo | HelloReject)
 
 
 @dataclass(frozen=True, slots=True)
 class LocalIdentity:
-    """What this node says of itself.  Fields as in `Hello`."""
+    """The identity that this node presents in a handshake. The fields are documented in `Hello`."""
 
     cluster: str
     protocol: str
@@ -82,16 +84,16 @@ class LocalIdentity:
     formation: Mapping[int, str] = field(default_factory=dict)
     joining: bool = False
     first_members: Sequence[int] = ()
-    services: tuple[str, ...] = FIRST_SERVICES
+    services: tuple[str, ...] = LEGACY_SERVICES
     release: str = __version__
     formats: tuple[int, int] = (OLDEST, NEWEST)
     format: int = OLDEST
-    """In which it writes now."""
+    """The format that this node currently writes."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """What a peer says of itself, its form checked.  Fields as in `Hello`."""
+    """The identity that a peer presented in a handshake, after syntax checks. The fields are documented in `Hello`."""
 
     node: int
     incarnation: str
@@ -103,47 +105,49 @@ class PeerIdentity:
     joining: bool
     first_members: Sequence[int]
     formats: tuple[int, int]
-    dialled: bool
-    """True where it answered our hello."""
-    format: int = FIRST
+    is_outgoing: bool
+    """True if this node dialed the peer."""
+    format: int = UNVERSIONED
 
 
-class Gate(Protocol):
-    """The node as the handshake sees it: who it is now, and whom it lets in now."""
+class PeerAuthorizer(Protocol):
+    """Supplies the local node's identity to the handshake and decides which peers are admitted."""
 
-    def local(self) -> LocalIdentity:
-        """Asked at every handshake: cluster id and formation may change while the node runs."""
+    def local_identity(self) -> LocalIdentity:
+        """Return this node's current identity. The cluster id and the founding members may change between
+        handshakes.
+        """
         ...
 
     def admit(self, peer: PeerIdentity) -> None:
-        """Returns where the peer may talk to this node.  Raises HandshakeRefused; an OSError refuses as well."""
+        """Return normally if the peer may connect. Raise `HandshakeError` or OSError to reject it."""
         ...
 
-    def knows(self, node: int) -> bool:
-        """Whether it is a member.  Who is let in and is none may send little."""
+    def is_member(self, node: int) -> bool:
+        """Return whether `node` is a member. An admitted non-member is subject to lower size limits."""
         ...
 
-    def refused_by(self, peer: int, code: RefusalCode, cluster_id: str, reason: str) -> None:
-        """Who answered at the address of `peer` refused this node; `cluster_id` is the refusing node's."""
+    def on_rejected_by(self, peer: int, code: RejectionCode, cluster_id: str, reason: str) -> None:
+        """Handle a rejection by the node at the address of `peer`. `cluster_id` is that of the rejecting node."""
         ...
 
 
 class NodeTls(Protocol):
-    """How nodes speak TLS with one another.  Both may change at any time."""
+    """The TLS configuration for connections between nodes, which may change at any time."""
 
     @property
     def credentials(self) -> Credentials:
-        """For those who dial this node."""
+        """The credentials for incoming connections."""
         ...
 
     @property
-    def dialling(self) -> Context | None:
-        """For the connections that this node dials."""
+    def client_context(self) -> TlsContext | None:
+        """The TLS context for outgoing connections."""
         ...
 
 
-def greet(local: LocalIdentity, to_node: int, purpose: Purpose) -> Hello:
-    """The first frame of a connection."""
+def make_hello(local: LocalIdentity, to_node: int, purpose: ConnectionPurpose) -> Hello:
+    """Return the `Hello` that opens a connection to `to_node`."""
     return Hello(
         wire_version=WIRE_VERSION,
         release=local.release,
@@ -165,64 +169,70 @@ def greet(local: LocalIdentity, to_node: int, purpose: Purpose) -> Hello:
     )
 
 
-def conclude_probe(body: bytes) -> Portrait:
-    """The answer to a hello that asked who is there.  Raises HandshakeRefused."""
-    answer: Portrait | Unwelcome
+def parse_probe_reply(body: bytes) -> NodeInfo:
+    """Decode the reply to a probe. Raise `HandshakeError` if it is a rejection, invalid or of another wire version."""
+    reply: NodeInfo | HelloReject
     try:
-        answer = _PROBE_ANSWER.decode(body)
+        reply = _PROBE_REPLY_DECODER.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise HandshakeRefused(f"the answer is not a Quorate handshake: {error}") from None
-    if isinstance(answer, Unwelcome):
-        raise HandshakeRefused(f"it refused us: {answer.reason}", answer.code)
-    if answer.wire_version != WIRE_VERSION:
-        raise HandshakeRefused(
-            f"it runs Quorate {answer.release} and speaks wire version {answer.wire_version}, "
-            f"this node {WIRE_VERSION}: both must run the same version",
-            RefusalCode.INCOMPATIBLE,
+        raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
+    if isinstance(reply, HelloReject):
+        raise HandshakeError(f"it rejected this node: {reply.reason}", reply.code)
+    if reply.wire_version != WIRE_VERSION:
+        raise HandshakeError(
+            f"it runs Quorate {reply.release} with wire version {reply.wire_version}, but this node uses wire version "
+            f"{WIRE_VERSION}: both must run the same version",
+            RejectionCode.INCOMPATIBLE,
         )
-    return answer
+    return reply
 
 
 @dataclass(frozen=True, slots=True)
 class Handshake:
-    """Both halves of the handshake, without the bytes' way."""
+    """Builds and validates the messages of the peer handshake, for both the dialing and the accepting side, without
+    I/O.
+    """
 
-    gate: Gate
-    secret: Secret | None = None
-    """What all nodes of the cluster know."""
+    authorizer: PeerAuthorizer
+    secret: SharedSecret | None = None
+    """The cluster's shared secret, if it has one."""
     tls: NodeTls | None = None
 
-    def recognise(self, who: Principal, node: int = ANY_NODE) -> None:
-        """Whether a certificate is that of this node, or of any node of the cluster.  Raises HandshakeRefused.
+    def verify_certificate(self, principal: Principal, node: int = ANY_NODE) -> None:
+        """Raise `HandshakeError` unless the peer's certificate names `node` of this cluster, or any node for
+        `ANY_NODE`.
 
-        Who speaks in the clear has none: whether that is allowed was decided before.
+        A plaintext peer has no certificate and passes, because the caller has already decided whether to allow
+        plaintext.
         """
-        if who.proof is not Proof.CERTIFICATE:
+        if principal.auth_method is not AuthMethod.CERTIFICATE:
             return
-        cluster, holder = self.gate.local().cluster, who.holder
+        cluster, holder = self.authorizer.local_identity().cluster, principal.identity
         if holder is None or (holder.cluster, holder.kind) != (cluster, "node") or node not in (ANY_NODE, holder.node):
-            whose = repr(who.name) if holder is None else holder.uri
-            wanted = f"quorate://{cluster}/node/{'ID' if node == ANY_NODE else node}"
-            raise HandshakeRefused(
-                f"its certificate is for {whose}, and must have the URI {wanted} among its names: "
-                "`quorate certs node` makes such certificates (docs/deployment.md)"
+            actual_name = repr(principal.name) if holder is None else holder.uri
+            expected_uri = f"quorate://{cluster}/node/{'ID' if node == ANY_NODE else node}"
+            raise HandshakeError(
+                f"its certificate is for {actual_name}, but must include the URI {expected_uri} among its names: "
+                "create one with `quorate certs node` (docs/deployment.md)"
             )
 
-    def hello(self, to_node: int, purpose: Purpose) -> Hello:
-        return greet(self.gate.local(), to_node, purpose)
+    def hello(self, to_node: int, purpose: ConnectionPurpose) -> Hello:
+        return make_hello(self.authorizer.local_identity(), to_node, purpose)
 
-    def accept(self, body: bytes, who: Principal = ANYBODY) -> tuple[Hello, Welcome | Portrait]:
-        """Judge a hello: it, and the answer, a Portrait for a probe.  Raises HandshakeRefused."""
-        local = self.gate.local()
+    def accept(self, body: bytes, principal: Principal = ANONYMOUS) -> tuple[Hello, HelloAck | NodeInfo]:
+        """Validate a `Hello` and return it with the reply, which is `NodeInfo` for a probe. May raise
+        `HandshakeError`.
+        """
+        local = self.authorizer.local_identity()
         hello = _decode_hello(body, local)
-        self.recognise(who, hello.node)
-        if hello.purpose is Purpose.PROBE:
-            return hello, _portrait(local)
-        _judge_hello(hello, local)
-        self._admit(hello, local, dialled=False)
-        # Admitting may have changed who we are: the last first member was met.
-        local = self.gate.local()
-        welcome = Welcome(
+        self.verify_certificate(principal, hello.node)
+        if hello.purpose is ConnectionPurpose.PROBE:
+            return hello, _make_node_info(local)
+        _check_compatibility(hello, local)
+        self._admit(hello, local, is_outgoing=False)
+        # Admitting the last founding member forms the cluster, which changes this node's identity.
+        local = self.authorizer.local_identity()
+        ack = HelloAck(
             release=local.release,
             cluster_id=local.cluster_id,
             node=local.node,
@@ -235,139 +245,143 @@ class Handshake:
             formats=local.formats,
             format=local.format,
         )
-        return hello, welcome
+        return hello, ack
 
-    def unwelcome(self, error: Exception) -> Unwelcome:
-        """What to answer where a connection ends before `accept` returned."""
-        code = error.code if isinstance(error, HandshakeRefused) else RefusalCode.OTHER
-        return Unwelcome(str(error), code, self.gate.local().cluster_id)
+    def make_rejection(self, error: Exception) -> HelloReject:
+        """Return the rejection to send if the handshake fails before `accept` returns."""
+        code = error.code if isinstance(error, HandshakeError) else RejectionCode.OTHER
+        return HelloReject(str(error), code, self.authorizer.local_identity().cluster_id)
 
-    def conclude(self, to_node: int, body: bytes) -> Welcome:
-        """Judge the answer to our hello.  Raises HandshakeRefused."""
-        answer: Welcome | Unwelcome
+    def verify_reply(self, to_node: int, body: bytes) -> HelloAck:
+        """Validate the reply to this node's `Hello` and admit the peer. Raise `HandshakeError` if either side rejects
+        the other.
+        """
+        reply: HelloAck | HelloReject
         try:
-            answer = _ANSWER.decode(body)
+            reply = _REPLY_DECODER.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise HandshakeRefused(f"the answer is not a Quorate handshake: {error}") from None
-        if isinstance(answer, Unwelcome):
-            self.gate.refused_by(to_node, answer.code, answer.cluster_id, answer.reason)
-            raise HandshakeRefused(f"it refused us: {answer.reason}", answer.code)
-        if answer.node != to_node:
-            raise HandshakeRefused(
-                f"node {answer.node} answered at the address of node {to_node}", RefusalCode.MISDIRECTED
+            raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
+        if isinstance(reply, HelloReject):
+            self.authorizer.on_rejected_by(to_node, reply.code, reply.cluster_id, reply.reason)
+            raise HandshakeError(f"it rejected this node: {reply.reason}", reply.code)
+        if reply.node != to_node:
+            raise HandshakeError(
+                f"node {reply.node} answered at the address of node {to_node}", RejectionCode.MISDIRECTED
             )
-        self._admit(answer, self.gate.local(), dialled=True)
-        return answer
+        self._admit(reply, self.authorizer.local_identity(), is_outgoing=True)
+        return reply
 
-    def _admit(self, said: Hello | Welcome, local: LocalIdentity, *, dialled: bool) -> None:
-        _check_form(said)
-        if local.cluster_id and said.cluster_id and said.cluster_id != local.cluster_id:
-            raise HandshakeRefused(
-                f"node {said.node} belongs to the cluster with id {said.cluster_id[:8]}, node {local.node} to that "
-                f"with id {local.cluster_id[:8]}: a cluster that was recovered has a new id, and takes no node of the "
-                "old one",
-                RefusalCode.OTHER_CLUSTER,
+    def _admit(self, remote: Hello | HelloAck, local: LocalIdentity, *, is_outgoing: bool) -> None:
+        _validate_identity(remote)
+        if local.cluster_id and remote.cluster_id and remote.cluster_id != local.cluster_id:
+            raise HandshakeError(
+                f"node {remote.node} has cluster id {remote.cluster_id[:8]}, but node {local.node} has cluster id "
+                f"{local.cluster_id[:8]}: a recovered cluster has a new id and does not accept nodes of the old one",
+                RejectionCode.OTHER_CLUSTER,
             )
-        oldest, newest = said.formats
+        oldest, newest = remote.formats
         if not oldest <= local.format <= newest:
-            # Whoever is let in reads what this node writes.  What it writes itself is for the other side to judge.
-            reads = f"format {newest}" if oldest == newest else f"formats {oldest} to {newest}"
-            raise HandshakeRefused(
-                f"node {said.node} runs Quorate {said.release[:40]}, which reads {reads}; node "
-                f"{local.node} writes format {local.format}: give node {said.node} "
+            # Check only that the peer can read what this node writes. The peer checks the opposite direction.
+            readable_formats = f"format {newest}" if oldest == newest else f"formats {oldest} to {newest}"
+            raise HandshakeError(
+                f"node {remote.node} runs Quorate {remote.release[:40]}, which reads {readable_formats}; node "
+                f"{local.node} writes format {local.format}: give node {remote.node} "
                 f"{'a newer' if newest < local.format else 'an older'} release (docs/upgrades.md)",
-                RefusalCode.INCOMPATIBLE,
+                RejectionCode.INCOMPATIBLE,
             )
         peer = PeerIdentity(
-            node=said.node,
-            incarnation=said.incarnation,
-            cluster_id=said.cluster_id,
-            formation=said.formation,
-            admin=said.admin,
-            address=said.address,
-            release=said.release,
-            joining=said.joining,
-            first_members=said.first_members,
-            formats=said.formats,
-            dialled=dialled,
-            format=min(said.format, local.formats[1]),
+            node=remote.node,
+            incarnation=remote.incarnation,
+            cluster_id=remote.cluster_id,
+            formation=remote.formation,
+            admin=remote.admin,
+            address=remote.address,
+            release=remote.release,
+            joining=remote.joining,
+            first_members=remote.first_members,
+            formats=remote.formats,
+            is_outgoing=is_outgoing,
+            format=min(remote.format, local.formats[1]),
         )
         try:
-            self.gate.admit(peer)
+            self.authorizer.admit(peer)
         except OSError as error:
-            # Unremembered, a wiped folder could come next under the same id.  The peer tries again.
-            raise HandshakeRefused(
-                f"node {local.node} cannot save the incarnation of node {said.node}: {error}"
+            # If the incarnation is not saved, the node could return with a wiped data directory undetected. The peer
+            # will retry.
+            raise HandshakeError(
+                f"node {local.node} cannot save the incarnation of node {remote.node}: {error}"
             ) from None
 
 
 def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
     try:
-        if _FRAME.decode(body).type == "opening":
-            raise HandshakeRefused(
-                "the dialling node has a secret, this one has none: give every node the same `secret_file`"
+        if _FRAME_TYPE_DECODER.decode(body).type == "opening":
+            raise HandshakeError(
+                "the dialing node has a secret, but this node has none: give every node the same `secret_file`"
             )
-        # Of another version no more is read than that: the rest may mean anything.
-        preamble = _PREAMBLE.decode(body)
+        # Decode only the preamble first, because the other fields may differ between versions.
+        preamble = _PREAMBLE_DECODER.decode(body)
         if preamble.wire_version != WIRE_VERSION:
-            raise HandshakeRefused(
-                f"the dialling node speaks wire version {preamble.wire_version}, this node {WIRE_VERSION} "
+            raise HandshakeError(
+                f"the dialing node uses wire version {preamble.wire_version}, but this node uses {WIRE_VERSION} "
                 f"(Quorate {preamble.release[:40]} and {local.release})",
-                RefusalCode.INCOMPATIBLE,
+                RejectionCode.INCOMPATIBLE,
             )
-        return _HELLO.decode(body)
+        return _HELLO_DECODER.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise HandshakeRefused(f"the first frame is not a Quorate handshake: {error}") from None
+        raise HandshakeError(f"the first frame is not a Quorate handshake: {error}") from None
 
 
-def _judge_hello(hello: Hello, local: LocalIdentity) -> None:
-    """What the dialling side cannot judge: it is told no more than who we are.  Raises HandshakeRefused."""
+def _check_compatibility(hello: Hello, local: LocalIdentity) -> None:
+    """Raise `HandshakeError` unless the cluster, services, protocol and node ids fit. Only the accepting side can check
+    this.
+    """
     if hello.cluster != local.cluster:
-        raise HandshakeRefused(
-            f"node {hello.node} belongs to cluster {hello.cluster!r}, this node to {local.cluster!r}",
-            RefusalCode.OTHER_CLUSTER,
+        raise HandshakeError(
+            f"node {hello.node} belongs to cluster {hello.cluster!r}, but this node belongs to {local.cluster!r}",
+            RejectionCode.OTHER_CLUSTER,
         )
     if hello.services != local.services:
-        raise HandshakeRefused(
-            f"node {hello.node} serves {' and '.join(hello.services)}, node {local.node} "
-            f"{' and '.join(local.services)}: give every node the same `services`, those with which the cluster "
-            "was formed",
-            RefusalCode.INCOMPATIBLE,
+        raise HandshakeError(
+            f"node {hello.node} serves {' and '.join(hello.services)}, but node {local.node} serves "
+            f"{' and '.join(local.services)}: give every node the `services` with which the cluster was formed",
+            RejectionCode.INCOMPATIBLE,
         )
     if hello.protocol != local.protocol:
-        raise HandshakeRefused(
-            f"node {hello.node} runs the protocol {hello.protocol[:80]}, node {local.node} {local.protocol}: a cluster "
-            "keeps the protocol with which it was made, so give a node that has no data yet the same `protocol`",
-            RefusalCode.INCOMPATIBLE,
+        raise HandshakeError(
+            f"node {hello.node} runs the protocol {hello.protocol[:80]}, but node {local.node} runs {local.protocol}: "
+            "a cluster keeps its original protocol, so give a new node the same `protocol`",
+            RejectionCode.INCOMPATIBLE,
         )
     if hello.to_node != local.node:
-        raise HandshakeRefused(
-            f"node {hello.node} wants node {hello.to_node}, this is node {local.node}: check the members' addresses",
-            RefusalCode.MISDIRECTED,
+        raise HandshakeError(
+            f"node {hello.node} tried to reach node {hello.to_node}, but this is node {local.node}: check the "
+            "members' addresses",
+            RejectionCode.MISDIRECTED,
         )
     if hello.node == local.node:
-        raise HandshakeRefused(f"the dialling node says that it is node {hello.node}, which is this node")
+        raise HandshakeError(f"the dialing node claims to be node {hello.node}, which is this node")
 
 
-def _check_form(said: Hello | Welcome) -> None:
-    """Raises HandshakeRefused where an id or address cannot be one."""
-    if not is_incarnation(said.incarnation):
-        raise HandshakeRefused(
-            f"node {said.node} came with incarnation {said.incarnation[:40]!r}: it must be 32 hexadecimal digits"
+def _validate_identity(remote: Hello | HelloAck) -> None:
+    """Raise `HandshakeError` if an id or the address is malformed."""
+    if not is_incarnation(remote.incarnation):
+        raise HandshakeError(
+            f"node {remote.node} sent the incarnation {remote.incarnation[:40]!r}: it must be 32 hexadecimal digits"
         )
-    if said.cluster_id and not is_incarnation(said.cluster_id):
-        raise HandshakeRefused(
-            f"node {said.node} came with cluster id {said.cluster_id[:40]!r}: it must be 32 hexadecimal digits"
+    if remote.cluster_id and not is_incarnation(remote.cluster_id):
+        raise HandshakeError(
+            f"node {remote.node} sent the cluster id {remote.cluster_id[:40]!r}: it must be 32 hexadecimal digits"
         )
-    if not all(map(is_incarnation, said.formation.values())):
-        raise HandshakeRefused(f"node {said.node} came with first members whose incarnations are none")
-    match = _ADDRESS.fullmatch(said.address)
+    if not all(map(is_incarnation, remote.formation.values())):
+        raise HandshakeError(f"node {remote.node} sent an invalid incarnation for a founding member")
+    match = _ADDRESS_PATTERN.fullmatch(remote.address)
     if match is None or not 1 <= int(match[1]) <= 65535:
-        raise HandshakeRefused(f'node {said.node} came with address {said.address[:80]!r}: it must be "host:port"')
+        raise HandshakeError(f'node {remote.node} sent the address {remote.address[:80]!r}: it must be "host:port"')
 
 
-def _portrait(local: LocalIdentity) -> Portrait:
-    return Portrait(
+def _make_node_info(local: LocalIdentity) -> NodeInfo:
+    return NodeInfo(
         wire_version=WIRE_VERSION,
         release=local.release,
         cluster=local.cluster,

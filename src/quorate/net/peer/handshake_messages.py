@@ -1,4 +1,4 @@
-"""The frames of the peer handshake, and the error that a refused handshake raises.
+"""The messages of the peer handshake, and the error that a failed handshake raises.
 
 The `handshake` module describes the protocol.
 """
@@ -10,77 +10,77 @@ from typing import Final, Self
 
 import msgspec
 
-from quorate.runtime.format_version import FIRST
+from quorate.runtime.format_version import UNVERSIONED
 
-FIRST_SERVICES: Final = ("zookeeper",)
-"""What nodes serve that do not say it: of a version that could serve nothing else."""
+LEGACY_SERVICES: Final = ("zookeeper",)
+"""The services assumed for a node that names none, because its release supported only ZooKeeper."""
 ANY_NODE: Final = -1
-"""`to_node` of one who asks who is there, and `node` of one who is no node."""
+"""The `to_node` of a probe, and the `node` of a caller that is not a node."""
 
 
-class Purpose(enum.Enum):
-    """What a connection is for; both directions of a conversation use a connection of their own."""
+class ConnectionPurpose(enum.Enum):
+    """Whether a peer connection carries messages, a snapshot or a probe. Each direction uses its own connection."""
 
     MESSAGES = "messages"
     SNAPSHOT = "snapshot"
     PROBE = "probe"
 
 
-class RefusalCode(enum.StrEnum):
-    """Why a peer is refused, for programs."""
+class RejectionCode(enum.StrEnum):
+    """The machine-readable reason why a peer was rejected in the handshake."""
 
     INCOMPATIBLE = "incompatible"
     OTHER_CLUSTER = "other-cluster"
-    OTHER_FOLDER = "other-folder"
-    """The node's id is known under another incarnation."""
+    OTHER_INCARNATION = "other-folder"
+    """The node id is already known with a different incarnation."""
     UNKNOWN = "unknown"
-    """No member, and never was one."""
+    """The node is not a member and never was."""
     REMOVED = "removed"
     MISDIRECTED = "misdirected"
-    """Another node was meant."""
+    """The dialing node reached a different node than it intended."""
     OTHER = "other"
 
     @classmethod
     def _missing_(cls, value: object) -> Self:
-        """A later version may have more of them: what it says stands in the reason."""
+        """Map a code from a newer release to OTHER. The reason text still explains it."""
         return cls("other")
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """First frame from the dialling node."""
+    """The handshake message in which the dialing node states its identity, versions and purpose."""
 
     wire_version: int
     release: str
     cluster: str
     cluster_id: str
-    """32 hexadecimal digits; empty while the node is no member yet."""
+    """32 hexadecimal digits, or empty while the node is not a member yet."""
     protocol: str
-    """Which one each group runs on: the same text on every node of a cluster."""
+    """The consensus protocol of each group. The text must be identical on all nodes."""
     node: int
     incarnation: str
     to_node: int
-    purpose: Purpose
+    purpose: ConnectionPurpose
     admin: str
     address: str
-    """`host:port` where this node's peers reach it."""
+    """The `host:port` at which peers can reach this node."""
     formation: dict[int, str] = msgspec.field(name="formation")
-    """Every first member's incarnation, from one who took part in forming the cluster; else empty."""
+    """The incarnation of each founding member if the sender helped to form the cluster, and otherwise empty."""
     joining: bool = False
-    """The node waits to be let into a cluster that exists: it does not help to form one."""
+    """Whether the node is waiting to join an existing cluster instead of forming a new one."""
     first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
-    """While it helps to form one: who takes part, by its settings."""
-    services: tuple[str, ...] = FIRST_SERVICES
-    """What it serves: the same on every node of a cluster."""
-    formats: tuple[int, int] = (FIRST, FIRST)
-    """The oldest and the newest that it reads (`quorate.runtime.format_version`)."""
-    renews: bool = msgspec.field(default=False, name="renews")
-    """The connection takes the place of one that stands: the sender has been there all the time."""
-    format: int = FIRST
+    """The founding members according to the sender's configuration, while it is forming a cluster."""
+    services: tuple[str, ...] = LEGACY_SERVICES
+    """The services that the node provides, which must be identical on all nodes."""
+    formats: tuple[int, int] = (UNVERSIONED, UNVERSIONED)
+    """The oldest and newest formats that the sender can read (see `quorate.runtime.format_version`)."""
+    is_replacement: bool = msgspec.field(default=False, name="renews")
+    """Whether this connection replaces an established one, which means that the sender has stayed up."""
+    format: int = UNVERSIONED
     """The format that the sender writes."""
 
 
-class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
-    """The accepting node agrees to talk.  Fields as in `Hello`."""
+class HelloAck(msgspec.Struct, frozen=True, tag="welcome"):
+    """The handshake reply that admits the dialing node. The fields are documented in `Hello`."""
 
     release: str
     cluster_id: str
@@ -91,20 +91,23 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     formation: dict[int, str] = msgspec.field(name="formation")
     joining: bool = False
     first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
-    formats: tuple[int, int] = (FIRST, FIRST)
-    format: int = FIRST
+    formats: tuple[int, int] = (UNVERSIONED, UNVERSIONED)
+    format: int = UNVERSIONED
 
 
-class Unwelcome(msgspec.Struct, frozen=True, tag="unwelcome"):
-    """The accepting node refuses, and why.  The defaults are for wire version 1, which had the reason only."""
+class HelloReject(msgspec.Struct, frozen=True, tag="unwelcome"):
+    """The handshake reply that rejects the dialing node and gives the reason.
+
+    The defaults exist for wire version 1, which sent only the reason.
+    """
 
     reason: str
-    code: RefusalCode = RefusalCode.OTHER
+    code: RejectionCode = RejectionCode.OTHER
     cluster_id: str = ""
 
 
-class Portrait(msgspec.Struct, frozen=True, tag="portrait"):
-    """Who is there, for anybody who asks.  Fields as in `Hello`."""
+class NodeInfo(msgspec.Struct, frozen=True, tag="portrait"):
+    """The reply to a probe, which identifies the node at an address. The fields are documented in `Hello`."""
 
     wire_version: int
     release: str
@@ -114,12 +117,12 @@ class Portrait(msgspec.Struct, frozen=True, tag="portrait"):
     node: int
     incarnation: str
     address: str
-    services: tuple[str, ...] = FIRST_SERVICES
+    services: tuple[str, ...] = LEGACY_SERVICES
 
 
-class HandshakeRefused(Exception):
-    """One side does not want to talk to the other; the message says why."""
+class HandshakeError(Exception):
+    """The peer handshake failed because one node rejected the other. The message gives the reason."""
 
-    def __init__(self, reason: str, code: RefusalCode = RefusalCode.OTHER) -> None:
+    def __init__(self, reason: str, code: RejectionCode = RejectionCode.OTHER) -> None:
         super().__init__(reason)
         self.code = code

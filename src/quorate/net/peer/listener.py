@@ -1,4 +1,4 @@
-"""Peers' connections to this node: who may come in, and whose newer connection ends an older one."""
+"""Accepts connections from peers, runs the handshake and keeps only each peer's newest message connection."""
 
 from __future__ import annotations
 
@@ -8,160 +8,178 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from quorate.net.framing import KEEP_ALIVE, FrameEncoder
-from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, SILENCE_LIMIT_S, Direction, FramedConnection, LinkEvents
+from quorate.net.peer.connection import (
+    HANDSHAKE_TIMEOUT_S,
+    IDLE_TIMEOUT_S,
+    Direction,
+    FramedConnection,
+    PeerEventHandler,
+)
 from quorate.net.peer.handshake import Handshake
-from quorate.net.peer.handshake_messages import HandshakeRefused, Hello, Portrait, Purpose, Unwelcome
-from quorate.net.peer.shared_secret_auth import AcceptingProof, Challenge
-from quorate.net.server.acceptor import Make, listen
-from quorate.net.server.input_scheduler import Turns
-from quorate.net.server.rejection_log import Refusals
-from quorate.net.tls.server import Entrance
-from quorate.security.principal import ANYBODY, principal_of
+from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError, Hello, HelloReject, NodeInfo
+from quorate.net.peer.shared_secret_auth import AuthChallenge, ServerAuthenticator
+from quorate.net.server.acceptor import ProtocolFactory, listen
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.server.rejection_log import LogThrottle
+from quorate.net.tls.server import TlsAcceptor
+from quorate.security.principal import ANONYMOUS, principal_of
 
 _log = logging.getLogger(__name__)
 
-SNAPSHOT_SILENCE_LIMIT_S = 15.0
-"""Of a snapshot's sender, which sends chunks, or keep-alives while it waits for the answer."""
-STRANGERS_FRAME_BYTES = 16 << 20
-"""Of somebody who may only bring news of the members: several entries.  Once he is known, he connects anew."""
+SNAPSHOT_IDLE_TIMEOUT_S = 15.0
+"""Idle timeout for a snapshot connection. The sender sends chunks, and then keep-alives while it waits for the
+acknowledgement.
+"""
+MAX_NON_MEMBER_FRAME_BYTES = 16 << 20
+"""Frame limit for a non-member, which only needs to send a few membership entries. It reconnects once it is known as a
+member.
+"""
 MAX_SNAPSHOT_FRAME_BYTES = 1 << 20
-"""Of a connection that brings a snapshot: several times a chunk."""
+"""Frame limit for a snapshot connection, which is several times the chunk size."""
 
 BACKLOG = 64
-MAX_STRANGERS = 2 * BACKLOG
-"""Connections that have not said who they are.  For one more the oldest is closed.  Peers say it at once, and are heard
-in the turn after that in which they were accepted: so they always get in."""
+MAX_PENDING_HANDSHAKES = 2 * BACKLOG
+"""Above this number of unidentified connections, the oldest is closed. A real peer identifies itself immediately and is
+read in the event loop iteration after it was accepted, so it is never evicted.
+"""
 
 
-class _Incoming(FramedConnection):
-    """A connection that a peer dialled, or somebody who is no peer at all."""
+class _IncomingConnection(FramedConnection):
+    """An accepted connection on the peer port, which runs the handshake and then delivers messages or snapshot
+    frames.
+    """
 
     def __init__(self, listener: PeerListener) -> None:
         super().__init__(listener.max_frame_bytes)
         self.listener = listener
         self.hello: Hello | None = None
-        self.deadline: asyncio.TimerHandle | None = None
-        self.who = ANYBODY
-        self._proof: AcceptingProof | None = None
-        """Until the peer has shown that it knows the cluster's secret."""
-        self._may_hear_why = False
-        """It belongs to the cluster, as far as can be told: if it is refused it is told the reason."""
+        self.timeout_timer: asyncio.TimerHandle | None = None
+        self.principal = ANONYMOUS
+        self._auth: ServerAuthenticator | None = None
+        """The authentication in progress, until the peer has proved that it knows the shared secret."""
+        self._is_authenticated = False
+        """Whether the peer has passed all configured authentication. Only then is it told the reason for a
+        rejection.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         loop = asyncio.get_running_loop()
-        self.deadline = loop.call_later(HANDSHAKE_TIMEOUT_S, self.failed, TimeoutError("no handshake in time"))
-        self.listener.welcome_stranger(self)
-        self.who, handshake = principal_of(transport), self.listener.handshake
+        self.timeout_timer = loop.call_later(
+            HANDSHAKE_TIMEOUT_S, self.on_error, TimeoutError("the handshake timed out")
+        )
+        self.listener.add_pending(self)
+        self.principal, handshake = principal_of(transport), self.listener.handshake
         try:
-            handshake.recognise(self.who)
-        except HandshakeRefused as error:
-            self.failed(error)
+            handshake.verify_certificate(self.principal)
+        except HandshakeError as error:
+            self.on_error(error)
             return
         if handshake.secret is not None:
-            self._proof = AcceptingProof(handshake.secret, handshake.gate.local().node)
-        self._may_hear_why = self._proof is None
+            self._auth = ServerAuthenticator(handshake.secret, handshake.authorizer.local_identity().node)
+        self._is_authenticated = self._auth is None
 
-    def frame_received(self, body: bytes) -> None:
+    def on_frame(self, body: bytes) -> None:
         if self.hello is None:
-            self._shake_hands(body)
+            self._on_handshake_frame(body)
         elif not body:
             if self.transport is not None:
                 self.transport.write(KEEP_ALIVE)
-        elif self.hello.purpose is Purpose.MESSAGES:
+        elif self.hello.purpose is ConnectionPurpose.MESSAGES:
             items = self.listener.decode_items(body)
-            self.listener.events.received(self.hello.node, items)
+            self.listener.events.on_messages(self.hello.node, items)
         else:
-            self.listener.transfers.frame(self, self.hello.node, body)
+            self.listener.transfers.on_frame(self, self.hello.node, body)
 
-    def frames_ended(self) -> None:
-        if self.hello is not None and self.hello.purpose is Purpose.MESSAGES:
-            self.listener.events.burst_ended(self.hello.node)
+    def on_frames_end(self) -> None:
+        if self.hello is not None and self.hello.purpose is ConnectionPurpose.MESSAGES:
+            self.listener.events.on_batch_end(self.hello.node)
 
-    def _shake_hands(self, body: bytes) -> None:
-        if self._proof is not None:
-            said = self._proof.hear(body)
-            if isinstance(said, Challenge):
+    def _on_handshake_frame(self, body: bytes) -> None:
+        if self._auth is not None:
+            auth_result = self._auth.on_frame(body)
+            if isinstance(auth_result, AuthChallenge):
                 assert self.transport is not None
-                self.transport.write(FrameEncoder().encode(said))
+                self.transport.write(FrameEncoder().encode(auth_result))
                 return
-            self._proof, self._may_hear_why, body = None, True, said
-        hello, answer = self.listener.handshake.accept(body, self.who)
+            self._auth, self._is_authenticated, body = None, True, auth_result
+        hello, reply = self.listener.handshake.accept(body, self.principal)
         if self.transport is None:
             return
-        if isinstance(answer, Portrait):
-            self._part(answer)
+        if isinstance(reply, NodeInfo):
+            self._reply_and_close(reply)
             return
-        assert self.deadline is not None
-        self.deadline.cancel()
+        assert self.timeout_timer is not None
+        self.timeout_timer.cancel()
         self.hello = hello
-        self.listener.strangers.pop(self, None)
-        speaks = hello.purpose is Purpose.MESSAGES
-        most_bytes = self.max_frame_bytes if speaks else MAX_SNAPSHOT_FRAME_BYTES
-        is_member = self.listener.handshake.gate.knows(hello.node)
-        self.decoder.max_frame_bytes = most_bytes if is_member else min(most_bytes, STRANGERS_FRAME_BYTES)
-        if speaks:
+        self.listener.pending_handshakes.pop(self, None)
+        carries_messages = hello.purpose is ConnectionPurpose.MESSAGES
+        max_bytes = self.max_frame_bytes if carries_messages else MAX_SNAPSHOT_FRAME_BYTES
+        is_member = self.listener.handshake.authorizer.is_member(hello.node)
+        self.decoder.max_frame_bytes = max_bytes if is_member else min(max_bytes, MAX_NON_MEMBER_FRAME_BYTES)
+        if carries_messages:
             self.listener.adopt(hello.node, self)
-        # Whoever heard of the loss of an older connection may have cut this one.
+        # A callback for the loss of the previous connection may have closed this one.
         if self.transport is not None:
-            self._watch_silence()
-            self.transport.write(FrameEncoder().encode(answer))
+            self._check_idle()
+            self.transport.write(FrameEncoder().encode(reply))
 
-    def _part(self, answer: Portrait | Unwelcome | None) -> None:
-        """Say this, if anything, and hang up."""
+    def _reply_and_close(self, reply: NodeInfo | HelloReject | None) -> None:
+        """Send `reply`, if there is one, and close the connection."""
         transport, self.transport = self.transport, None
         assert transport is not None
-        if answer is not None:
-            transport.write(FrameEncoder().encode(answer))
+        if reply is not None:
+            transport.write(FrameEncoder().encode(reply))
         transport.close()
 
-    def _watch_silence(self) -> None:
-        """A sender's machine may be gone without a word.
+    def _check_idle(self) -> None:
+        """Close the connection if it has been idle for too long, or else schedule the next check.
 
-        What it leaves half done is not kept, and nobody is said to be there who is not.
+        The peer's host may have died without closing it. Closing discards a partial snapshot and stops the peer from
+        appearing connected.
         """
         assert self.hello is not None
-        silence_s = SILENCE_LIMIT_S if self.hello.purpose is Purpose.MESSAGES else SNAPSHOT_SILENCE_LIMIT_S
-        limit_s = self.last_heard_s + silence_s
+        timeout_s = IDLE_TIMEOUT_S if self.hello.purpose is ConnectionPurpose.MESSAGES else SNAPSHOT_IDLE_TIMEOUT_S
+        deadline_s = self.last_received_s + timeout_s
         loop = asyncio.get_running_loop()
-        if loop.time() < limit_s:
-            self.deadline = loop.call_at(limit_s, self._watch_silence)
+        if loop.time() < deadline_s:
+            self.timeout_timer = loop.call_at(deadline_s, self._check_idle)
         else:
-            self.failed(TimeoutError(f"it has been silent for {silence_s:.0f} s"))
+            self.on_error(TimeoutError(f"it has been silent for {timeout_s:.0f} s"))
 
-    def failed(self, error: Exception) -> None:
+    def on_error(self, error: Exception) -> None:
         transport = self.transport
         if transport is None:
             return
-        where = transport.get_extra_info("peername")
+        address = transport.get_extra_info("peername")
         if self.hello is None:
-            if self.listener.refusals.is_news(where, str(error)):
-                _log.warning("refused a peer connection from %s: %s", where, error)
-                self.listener.turned_away(where, str(error))
-            self._part(self.listener.handshake.unwelcome(error) if self._may_hear_why else None)
+            if self.listener.log_throttle.should_log(address, str(error)):
+                _log.warning("rejected a peer connection from %s: %s", address, error)
+                self.listener.on_rejected(address, str(error))
+            self._reply_and_close(self.listener.handshake.make_rejection(error) if self._is_authenticated else None)
         else:
             level = logging.WARNING if isinstance(error, TimeoutError) else logging.ERROR
-            _log.log(level, "cut the connection from node %d (%s): %s", self.hello.node, where, error)
-            self.listener.events.troubled(self.hello.node)
+            _log.log(level, "closed the connection from node %d (%s): %s", self.hello.node, address, error)
+            self.listener.events.on_peer_error(self.hello.node)
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self.deadline is not None:
-            self.deadline.cancel()
-        self.listener.dismiss(self)
+        if self.timeout_timer is not None:
+            self.timeout_timer.cancel()
+        self.listener.unregister(self)
 
 
 class TransferHandler(Protocol):
-    """Takes the frames of snapshot connections."""
+    """Receives the frames of incoming snapshot connections from the peer listener."""
 
-    def frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None: ...
+    def on_frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None: ...
 
-    def ended(self, connection: IncomingTransfer) -> None: ...
+    def on_close(self, connection: IncomingTransfer) -> None: ...
 
 
 class IncomingTransfer(Protocol):
-    """A snapshot connection as its handler sees it."""
+    """The view of an incoming snapshot connection that a `TransferHandler` uses to reply or abort."""
 
     transport: asyncio.Transport | None
 
@@ -169,103 +187,110 @@ class IncomingTransfer(Protocol):
 
 
 class PeerListener:
-    """Accepts peers' connections and hands up what they send."""
+    """Listens on the peer port, authenticates other nodes and delivers their messages and snapshots."""
 
     def __init__(
         self,
         handshake: Handshake,
-        events: LinkEvents,
+        events: PeerEventHandler,
         transfers: TransferHandler,
         decode_items: Callable[[bytes], list[Any]],
         max_frame_bytes: int,
-        turns: Turns | None = None,
+        input_scheduler: InputScheduler | None = None,
     ) -> None:
-        """`turns`: in which TLS handshakes are served, where nodes speak TLS."""
+        """Create the listener. `input_scheduler` schedules TLS handshakes, and is required if nodes use TLS."""
         self.handshake = handshake
-        self._turns = turns
-        self._entrance: Entrance | None = None
-        self.turned_away: Callable[[object, str], None] = lambda address, why: None
-        """Told of whoever is refused."""
+        self._input_scheduler = input_scheduler
+        self._tls_acceptor: TlsAcceptor | None = None
+        self.on_rejected: Callable[[object, str], None] = lambda address, reason: None
+        """Called with the address and reason of a rejected connection, whenever the rejection is logged."""
         self.events = events
         self.transfers = transfers
         self.decode_items = decode_items
         self.max_frame_bytes = max_frame_bytes
-        self._current: dict[int, _Incoming] = {}
-        self._open: dict[_Incoming, None] = {}
-        """No set, whose order is that of addresses in memory: a simulated run is the same every time."""
-        self.strangers: dict[_Incoming, None] = {}
-        """Those of them that have not shaken hands, oldest first."""
-        self.refusals = Refusals()
+        self._message_connections: dict[int, _IncomingConnection] = {}
+        self._connections: dict[_IncomingConnection, None] = {}
+        """A dict rather than a set, because set order depends on memory addresses and simulations must be
+        deterministic.
+        """
+        self.pending_handshakes: dict[_IncomingConnection, None] = {}
+        """Connections that have not completed the handshake, oldest first."""
+        self.log_throttle = LogThrottle()
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str, port: int) -> None:
-        """Raises OSError where the address cannot be listened on."""
-        make: Make = self._accept
+        """Listen on `host` and `port`. Raise OSError if the address cannot be bound."""
+        protocol_factory: ProtocolFactory = self._accept
         if self.handshake.tls is not None:
-            assert self._turns is not None
-            self._entrance = Entrance(self.handshake.tls.credentials, self._turns, self._accept, HANDSHAKE_TIMEOUT_S)
-            make = self._entrance.arrive
-        self._server = await listen(make, host, port, backlog=BACKLOG)
+            assert self._input_scheduler is not None
+            self._tls_acceptor = TlsAcceptor(
+                self.handshake.tls.credentials, self._input_scheduler, self._accept, HANDSHAKE_TIMEOUT_S
+            )
+            protocol_factory = self._tls_acceptor.create_protocol
+        self._server = await listen(protocol_factory, host, port, backlog=BACKLOG)
 
-    def _accept(self) -> _Incoming:
-        connection = _Incoming(self)
-        self._open[connection] = None
+    def _accept(self) -> _IncomingConnection:
+        connection = _IncomingConnection(self)
+        self._connections[connection] = None
         return connection
 
-    def welcome_stranger(self, connection: _Incoming) -> None:
-        self.strangers[connection] = None
-        if len(self.strangers) > MAX_STRANGERS:
-            oldest = next(iter(self.strangers))
-            del self.strangers[oldest]
+    def add_pending(self, connection: _IncomingConnection) -> None:
+        self.pending_handshakes[connection] = None
+        if len(self.pending_handshakes) > MAX_PENDING_HANDSHAKES:
+            oldest = next(iter(self.pending_handshakes))
+            del self.pending_handshakes[oldest]
             oldest.abort()
-            if self.refusals.is_news(None, "crowd"):
+            if self.log_throttle.should_log(None, "crowd"):
                 _log.warning(
-                    "more than %d connections to the port for peers say nothing: some are closed", MAX_STRANGERS
+                    "more than %d connections to the peer port have not completed a handshake: closing the oldest",
+                    MAX_PENDING_HANDSHAKES,
                 )
 
-    def adopt(self, peer: int, connection: _Incoming) -> None:
-        """From now on `peer` speaks on this connection; what is left on an older one is void."""
-        older = self._current.get(peer)
-        self._current[peer] = connection
-        if older is not None:
-            older.abort()
+    def adopt(self, peer: int, connection: _IncomingConnection) -> None:
+        """Make `connection` the peer's message connection. Abort the previous one and discard its unread data."""
+        previous = self._message_connections.get(peer)
+        self._message_connections[peer] = connection
+        if previous is not None:
+            previous.abort()
             assert connection.hello is not None
-            told = self.events.renewed if connection.hello.renews else self.events.lost
-            told(peer, Direction.INCOMING)
-        self.events.accepted(peer)
+            notify = (
+                self.events.on_connection_replaced if connection.hello.is_replacement else self.events.on_disconnected
+            )
+            notify(peer, Direction.INCOMING)
+        self.events.on_accepted(peer)
 
     def incarnation_of(self, peer: int) -> str | None:
-        """Under which incarnation the peer speaks to this node now; None where it does not."""
-        connection = self._current.get(peer)
+        """Return the incarnation of the peer's incoming connection, or None if it has none."""
+        connection = self._message_connections.get(peer)
         if connection is None or connection.hello is None or connection.transport is None:
             return None
         return connection.hello.incarnation
 
     def disconnect(self, peer: int) -> None:
-        """Cut whatever the peer speaks on, snapshots too; nothing more of it is handed up.
+        """Abort all incoming connections from `peer`, including snapshot transfers, and deliver nothing more from them.
 
-        `events.lost` follows from the loop, so this may be called from within any step.
+        `events.on_disconnected` is called later from the event loop, so this is safe to call from any callback.
         """
-        for connection in list(self._open):
+        for connection in list(self._connections):
             if connection.hello is not None and connection.hello.node == peer:
                 connection.abort()
 
-    def dismiss(self, connection: _Incoming) -> None:
-        self._open.pop(connection, None)
-        self.strangers.pop(connection, None)
+    def unregister(self, connection: _IncomingConnection) -> None:
+        self._connections.pop(connection, None)
+        self.pending_handshakes.pop(connection, None)
         hello = connection.hello
         if hello is None:
             return
-        if hello.purpose is Purpose.SNAPSHOT:
-            self.transfers.ended(connection)
-        elif self._current.get(hello.node) is connection:
-            del self._current[hello.node]
-            self.events.lost(hello.node, Direction.INCOMING)
+        if hello.purpose is ConnectionPurpose.SNAPSHOT:
+            self.transfers.on_close(connection)
+        elif self._message_connections.get(hello.node) is connection:
+            del self._message_connections[hello.node]
+            self.events.on_disconnected(hello.node, Direction.INCOMING)
 
     async def stop(self) -> None:
         if self._server is not None:
             self._server.close()
-        if self._entrance is not None:
-            self._entrance.close()
-        for connection in list(self._open):
+        if self._tls_acceptor is not None:
+            self._tls_acceptor.close()
+        for connection in list(self._connections):
             connection.abort()

@@ -1,30 +1,33 @@
-"""Asks who is at an address, without being let in: for one who wants to add a node, or to join."""
+"""Identifies the node at an address without being admitted, before adding it or joining its cluster."""
 
 from __future__ import annotations
 
 import asyncio
 
 from quorate.net.framing import FrameError
-from quorate.net.peer.dialer import call
-from quorate.net.peer.handshake import Handshake, conclude_probe
-from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeRefused, Portrait, Purpose
+from quorate.net.peer.dialer import dial
+from quorate.net.peer.handshake import Handshake, parse_probe_reply
+from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError, NodeInfo
 from quorate.security.principal import principal_of
 
 
-async def probe(address: tuple[str, int], handshake: Handshake, timeout_s: float) -> Portrait:
-    """Who listens for peers at `address`.
+async def probe(address: tuple[str, int], handshake: Handshake, timeout_s: float) -> NodeInfo:
+    """Return the identity of the node whose peer port is at `address`.
 
-    Raises OSError where nobody does, TimeoutError, and HandshakeRefused where it is no node
-    of Quorate, or none of this cluster, or one of another wire version.
+    Raises:
+        OSError: Nothing is listening at the address.
+        TimeoutError: No reply arrived within `timeout_s`.
+        HandshakeError: The other side is not a Quorate node, fails authentication for this cluster or uses another wire
+            version.
     """
     try:
         async with asyncio.timeout(timeout_s):
-            _, writer, answer = await call(handshake, address, ANY_NODE, Purpose.PROBE)
+            _, writer, reply_body = await dial(handshake, address, ANY_NODE, ConnectionPurpose.PROBE)
     except EOFError:
-        raise HandshakeRefused("it closed the connection during the handshake: its log says why") from None
+        raise HandshakeError("it closed the connection during the handshake: see its log for the reason") from None
     except FrameError as error:
-        raise HandshakeRefused(f"the answer is not a Quorate handshake: {error}") from None
+        raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
     writer.transport.abort()
-    portrait = conclude_probe(answer)
-    handshake.recognise(principal_of(writer.transport), portrait.node)
-    return portrait
+    node_info = parse_probe_reply(reply_body)
+    handshake.verify_certificate(principal_of(writer.transport), node_info.node)
+    return node_info

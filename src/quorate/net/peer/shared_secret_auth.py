@@ -1,18 +1,18 @@
-"""Two nodes show each other that they know their cluster's secret, without saying it.
+"""Mutual challenge-response authentication of two nodes with the cluster's shared secret.
 
-    dialling node                        accepting node
-    Opening(to_node, nonce, proof)  ->
-                                    <-   Challenge(nonce, proof); or nothing, and the end
-    Response(proof, hello)          ->
-                                    <-   as without a secret: Welcome, Unwelcome or Portrait
+    dialing node                              accepting node
+    AuthRequest(to_node, nonce, proof)  ->
+                                        <-    AuthChallenge(nonce, proof), or close without a reply
+    AuthResponse(proof, hello)          ->
+                                        <-    HelloAck, HelloReject or NodeInfo, as without a secret
 
-Whoever does not know the secret gets nothing but a closed connection.  Each proof covers all that was said before, both
-nonces included, so nothing that was recorded can be used again.  `Opening` names the node that is meant: a stranger who
-listens in the place of a node that is down can show it to no other.
+The secret is never sent, and a client that does not know it only sees the connection close. Each proof is an HMAC over
+the exchange so far, including its nonces, so a recorded exchange cannot be replayed. `AuthRequest` names the intended
+node, so an attacker that listens in place of a stopped node cannot relay it to another.
 
-The hello comes last, because to answer it is to act on it: a node is let in, or others are asked to let it in.  That is
-one round trip more for each connection.  Messages cost nothing more, and are not protected: where others could read or
-change them on their way, nodes need TLS.
+The `Hello` comes last because handling it has side effects: it admits a node or asks others to admit it. This costs one
+extra round trip per connection. Later messages have no overhead and no protection, so use TLS if the network allows
+eavesdropping or tampering.
 """
 
 from __future__ import annotations
@@ -22,106 +22,108 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeRefused
+from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError
 
 NONCE_BYTES: Final = 16
-_NOT_KNOWN: Final = "it does not know this cluster's secret: give every node the same `secret_file`"
+_WRONG_SECRET_MESSAGE: Final = "it does not know this cluster's secret: give every node the same `secret_file`"
 
 
-class Opening(msgspec.Struct, frozen=True, tag="opening"):
-    """First frame from the dialling node."""
+class AuthRequest(msgspec.Struct, frozen=True, tag="opening"):
+    """The first authentication message, in which the dialing node sends a nonce and a proof of the secret."""
 
     to_node: int
-    """As in `Hello`."""
+    """The id of the intended node, as in `Hello`."""
     nonce: bytes
     proof: bytes
 
 
-class Challenge(msgspec.Struct, frozen=True, tag="challenge"):
-    """The accepting node knows the secret.  Does the other one know it now, or did it hear `Opening` some time ago?"""
+class AuthChallenge(msgspec.Struct, frozen=True, tag="challenge"):
+    """The accepting node's proof of the secret, with a fresh nonce that rules out a replayed `AuthRequest`."""
 
     nonce: bytes
     proof: bytes
 
 
-class Response(msgspec.Struct, frozen=True, tag="response"):
-    """It knows it now.  `hello` is the frame that stands first where there is no secret."""
+class AuthResponse(msgspec.Struct, frozen=True, tag="response"):
+    """The dialing node's proof for the challenge, together with its encoded `Hello`."""
 
     proof: bytes
     hello: bytes
 
 
-Said = TypeVar("Said", Opening, Challenge, Response)
+AuthMessageT = TypeVar("AuthMessageT", AuthRequest, AuthChallenge, AuthResponse)
 
 
 class RandomBytes(Protocol):
-    """The part of `random.Random` that nonces come from."""
+    """The source of random bytes for nonces, which is a subset of `random.Random`."""
 
     def randbytes(self, n: int, /) -> bytes: ...
 
 
-class Secret:
-    """What every node of the cluster knows."""
+class SharedSecret:
+    """The key shared by all nodes of a cluster, with methods to create nonces and to sign and verify proofs."""
 
     def __init__(self, key: bytes, random: RandomBytes) -> None:
         self._key = key
         self._random = random
 
-    def nonce(self) -> bytes:
+    def new_nonce(self) -> bytes:
         return self._random.randbytes(NONCE_BYTES)
 
-    def prove(self, *said: str | int | bytes) -> bytes:
-        """Nobody else could say this."""
-        return hmac.digest(self._key, msgspec.msgpack.encode(said), "sha256")
+    def sign(self, *transcript: str | int | bytes) -> bytes:
+        """Return the HMAC-SHA256 of `transcript`."""
+        return hmac.digest(self._key, msgspec.msgpack.encode(transcript), "sha256")
 
-    def check(self, proof: bytes, *said: str | int | bytes) -> None:
-        """Raises HandshakeRefused."""
-        if not hmac.compare_digest(proof, self.prove(*said)):
-            raise HandshakeRefused(_NOT_KNOWN)
+    def verify(self, proof: bytes, *transcript: str | int | bytes) -> None:
+        """Raise `HandshakeError` unless `proof` is the HMAC of `transcript`."""
+        if not hmac.compare_digest(proof, self.sign(*transcript)):
+            raise HandshakeError(_WRONG_SECRET_MESSAGE)
 
 
-class DiallingProof:
-    """The dialling node's half, for one connection."""
+class ClientAuthenticator:
+    """The dialing node's side of shared-secret authentication for one connection."""
 
-    def __init__(self, secret: Secret, to_node: int, hello: bytes) -> None:
+    def __init__(self, secret: SharedSecret, to_node: int, hello: bytes) -> None:
         self._secret = secret
         self._hello = hello
-        nonce = secret.nonce()
-        self.opening = Opening(to_node, nonce, secret.prove("opening", to_node, nonce))
+        nonce = secret.new_nonce()
+        self.request = AuthRequest(to_node, nonce, secret.sign("opening", to_node, nonce))
 
-    def respond(self, body: bytes) -> Response:
-        """Raises HandshakeRefused."""
-        challenge = _decode(body, Challenge)
-        said = (self.opening.proof, challenge.nonce)
-        self._secret.check(challenge.proof, "challenge", *said)
-        return Response(self._secret.prove("response", *said, self._hello), self._hello)
+    def respond(self, body: bytes) -> AuthResponse:
+        """Verify the challenge in `body` and return the response. Raise `HandshakeError` if it is invalid."""
+        challenge = _decode(body, AuthChallenge)
+        transcript = (self.request.proof, challenge.nonce)
+        self._secret.verify(challenge.proof, "challenge", *transcript)
+        return AuthResponse(self._secret.sign("response", *transcript, self._hello), self._hello)
 
 
-class AcceptingProof:
-    """The accepting node's half, for one connection."""
+class ServerAuthenticator:
+    """The accepting node's side of shared-secret authentication for one connection."""
 
-    def __init__(self, secret: Secret, node: int) -> None:
-        """`node`: this one."""
+    def __init__(self, secret: SharedSecret, node: int) -> None:
+        """Create the authenticator for the local node, whose id is `node`."""
         self._secret = secret
         self._node = node
-        self._said: tuple[bytes, bytes] | None = None
+        self._transcript: tuple[bytes, bytes] | None = None
 
-    def hear(self, body: bytes) -> Challenge | bytes:
-        """What to answer; or the hello, once it is proved.  Raises HandshakeRefused."""
-        if self._said is None:
-            opening = _decode(body, Opening)
-            self._secret.check(opening.proof, "opening", opening.to_node, opening.nonce)
-            if opening.to_node not in (self._node, ANY_NODE):
-                raise HandshakeRefused(f"it wants node {opening.to_node}: check the members' addresses")
-            self._said = opening.proof, self._secret.nonce()
-            return Challenge(self._said[1], self._secret.prove("challenge", *self._said))
-        response = _decode(body, Response)
-        self._secret.check(response.proof, "response", *self._said, response.hello)
+    def on_frame(self, body: bytes) -> AuthChallenge | bytes:
+        """Return the challenge to send, or the encoded `Hello` once the peer is authenticated. May raise
+        `HandshakeError`.
+        """
+        if self._transcript is None:
+            request = _decode(body, AuthRequest)
+            self._secret.verify(request.proof, "opening", request.to_node, request.nonce)
+            if request.to_node not in (self._node, ANY_NODE):
+                raise HandshakeError(f"it tried to reach node {request.to_node}: check the members' addresses")
+            self._transcript = request.proof, self._secret.new_nonce()
+            return AuthChallenge(self._transcript[1], self._secret.sign("challenge", *self._transcript))
+        response = _decode(body, AuthResponse)
+        self._secret.verify(response.proof, "response", *self._transcript, response.hello)
         return response.hello
 
 
-def _decode(body: bytes, kind: type[Said]) -> Said:
+def _decode(body: bytes, message_type: type[AuthMessageT]) -> AuthMessageT:
     try:
-        return msgspec.msgpack.decode(body, type=kind)
+        return msgspec.msgpack.decode(body, type=message_type)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise HandshakeRefused(_NOT_KNOWN) from None
+        raise HandshakeError(_WRONG_SECRET_MESSAGE) from None

@@ -1,17 +1,16 @@
-"""Snapshots on a connection of their own, in chunks, so that messages never wait behind them.
+"""Transfers snapshots between nodes in chunks, on a dedicated connection so that they never delay messages.
 
-    sender                                receiver
-    Hello(purpose=snapshot)      ->
-                                 <-       Welcome
-    Offer(group, position, ...)  ->
-    Chunk, Chunk, ...            ->       written as they come
-                                 <-       Taken(problem=None) once verified and durable
+    sender                                    receiver
+    Hello(purpose=snapshot)             ->
+                                        <-    HelloAck
+    SnapshotOffer(group, index, ...)    ->
+    SnapshotChunk, SnapshotChunk, ...   ->    written as they arrive
+                                        <-    SnapshotAck, once verified and durable
 
-The sender's socket buffer bounds what is under way; the receiver checks every checksum
-again before it believes the file.  A receiver that does not want the snapshot says so at
-once, and the sender, which listens while it sends, ends the connection; what it had sent
-by then is ignored.  Keep-alives tell the receiver, which cuts silent connections, that the
-sender still waits for its answer.
+The sender's socket buffer limits the data in flight. The receiver verifies every checksum again before it accepts the
+file. A receiver that rejects the snapshot replies immediately and ignores further chunks. The sender reads while it
+sends, so it sees the rejection and closes the connection. While the sender waits for the acknowledgement, it sends
+keep-alives, because the receiver closes idle connections.
 """
 
 from __future__ import annotations
@@ -25,82 +24,86 @@ import msgspec
 
 from quorate.net.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.net.peer.connection import read_frame
-from quorate.net.peer.dialer import call
+from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake import Handshake
-from quorate.net.peer.handshake_messages import HandshakeRefused, Purpose
+from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.peer.listener import IncomingTransfer
 from quorate.storage.disk.api import File
-from quorate.storage.snapshots import CorruptSnapshot, Receiver, SnapshotInfo, Snapshots
+from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotReceiver, SnapshotStore
 
 _log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 << 10
 CHUNK_TIMEOUT_S = 30.0
-"""The peer must make room for another chunk within this time."""
-ANSWER_TIMEOUT_S = 120.0
-"""The peer must have verified the snapshot and made it durable within this time."""
+"""Time allowed for the socket to accept the next chunk."""
+ACK_TIMEOUT_S = 120.0
+"""Time allowed for the receiver to verify the snapshot and make it durable."""
 KEEP_ALIVE_INTERVAL_S = 1.0
-MAX_ANSWER_BYTES = 4096
-STRANGERS_SNAPSHOT_BYTES = 1 << 20
+MAX_ACK_BYTES = 4096
+MAX_NON_MEMBER_SNAPSHOT_BYTES = 1 << 20
 
 
-class Offer(msgspec.Struct, frozen=True, tag="offer"):
-    """What follows: a snapshot file of `size_bytes`, by the leader of `generation`."""
+class SnapshotOffer(msgspec.Struct, frozen=True, tag="offer"):
+    """Announces a snapshot file of `size_bytes`, sent by the leader of `term`, before its chunks."""
 
     group: int
-    generation: int
-    position: int
-    position_generation: int
+    term: int = msgspec.field(name="generation")
+    index: int = msgspec.field(name="position")
+    index_term: int = msgspec.field(name="position_generation")
     size_bytes: int
     service: str
 
 
-class Chunk(msgspec.Struct, frozen=True, tag="chunk", gc=False):
-    """The next bytes of the file."""
+class SnapshotChunk(msgspec.Struct, frozen=True, tag="chunk", gc=False):
+    """One contiguous range of bytes of the snapshot file that is being transferred."""
 
     offset: int
     data: bytes
 
 
-class Taken(msgspec.Struct, frozen=True, tag="taken"):
-    """The receiver has it whole, or what went wrong."""
+class SnapshotAck(msgspec.Struct, frozen=True, tag="taken"):
+    """The receiver's final reply, which confirms that the snapshot is durable or reports an error."""
 
-    problem: str | None = msgspec.field(name="problem")
-    damaged: bool = msgspec.field(default=False, name="damaged")
-    """All of it came, and is damaged: as it was sent, or on its way."""
-
-
-_Incoming: TypeAlias = Offer | Chunk
+    error_message: str | None = msgspec.field(name="problem")
+    is_corrupt: bool = msgspec.field(default=False, name="damaged")
+    """Whether the file arrived complete but corrupt, either at the source or in transit."""
 
 
-class TransferFailed(Exception):
-    """A snapshot did not arrive; the protocol will ask for it again."""
+_TransferMessage: TypeAlias = SnapshotOffer | SnapshotChunk
 
 
-class DoubtfulSnapshot(TransferFailed):
-    """And what failed it may be the sender's own file: verify that before it is sent again."""
+class SnapshotTransferError(Exception):
+    """A snapshot transfer failed. The consensus protocol will request the snapshot again."""
+
+
+class SuspectSnapshotError(SnapshotTransferError):
+    """A snapshot transfer failed, possibly because the sender's file is corrupt. Verify it before retrying."""
 
 
 async def send_snapshot(
     handshake: Handshake,
     address: tuple[str, int],
     peer: int,
-    snapshots: Snapshots,
+    snapshots: SnapshotStore,
     info: SnapshotInfo,
     group: int,
-    generation: int,
+    term: int,
 ) -> None:
-    """Send one snapshot file and wait until the peer has it durably.
+    """Send one snapshot file, and wait until the peer has stored it durably.
 
-    Raises TransferFailed or HandshakeRefused, whatever went wrong: a peer's trouble must not end this node.
+    Every failure is reported as one of these errors, so that a faulty peer cannot stop this node.
+
+    Raises:
+        SnapshotTransferError: The transfer failed or the peer rejected the snapshot.
+        HandshakeError: One node rejected the other.
     """
     try:
-        # Once for all chunks: meanwhile a newer snapshot may take this one's name away.
+        # Open the file once for all chunks, because a newer snapshot may unlink it during the transfer.
         file = snapshots.open_file(info)
     except OSError as error:
-        raise DoubtfulSnapshot(f"the snapshot cannot be opened: {error}") from None
+        raise SuspectSnapshotError(f"the snapshot cannot be opened: {error}") from None
     try:
-        await _send_file(handshake, address, peer, file, info, group, generation)
+        await _send_file(handshake, address, peer, file, info, group, term)
     finally:
         file.close()
 
@@ -112,193 +115,207 @@ async def _send_file(
     file: File,
     info: SnapshotInfo,
     group: int,
-    generation: int,
+    term: int,
 ) -> None:
     try:
-        reader, writer, answer = await call(handshake, address, peer, Purpose.SNAPSHOT)
-    except HandshakeRefused:
+        reader, writer, reply_body = await dial(handshake, address, peer, ConnectionPurpose.SNAPSHOT)
+    except HandshakeError:
         raise
     except TimeoutError:
-        raise TransferFailed(f"node {peer} was silent for too long") from None
+        raise SnapshotTransferError(f"timed out connecting to node {peer}") from None
     except Exception as error:
-        raise TransferFailed(f"node {peer} cannot be reached: {error or 'it hung up'}") from None
-    offer = Offer(group, generation, info.position, info.generation, info.size_bytes, info.service)
+        raise SnapshotTransferError(f"node {peer} cannot be reached: {error or 'it closed the connection'}") from None
+    offer = SnapshotOffer(group, term, info.index, info.term, info.size_bytes, info.service)
     try:
-        handshake.conclude(peer, answer)
-        taken = msgspec.msgpack.decode(await _send_chunks(reader, writer, file, offer), type=Taken)
+        handshake.verify_reply(peer, reply_body)
+        ack = msgspec.msgpack.decode(await _send_chunks(reader, writer, file, offer), type=SnapshotAck)
     except TimeoutError:
-        raise TransferFailed(f"node {peer} was silent for too long") from None
-    except (TransferFailed, HandshakeRefused):
+        raise SnapshotTransferError(f"timed out waiting for node {peer}") from None
+    except (SnapshotTransferError, HandshakeError):
         raise
     except Exception as error:
-        raise TransferFailed(f"node {peer}: {type(error).__name__}: {error}") from error
+        raise SnapshotTransferError(f"node {peer}: {type(error).__name__}: {error}") from error
     finally:
-        # What is still unsent is for nobody any more.
+        # Any unsent data is no longer needed.
         writer.transport.abort()
-    if taken.problem is not None:
-        failure = DoubtfulSnapshot if taken.damaged else TransferFailed
-        raise failure(f"node {peer}: {taken.problem}")
+    if ack.error_message is not None:
+        error_type = SuspectSnapshotError if ack.is_corrupt else SnapshotTransferError
+        raise error_type(f"node {peer}: {ack.error_message}")
 
 
-async def _send_chunks(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, file: File, offer: Offer) -> bytes:
-    """Send what the peer is to have; returns its answer's frame, which may come early where it does not want it."""
+async def _send_chunks(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, file: File, offer: SnapshotOffer
+) -> bytes:
+    """Send the offer and all chunks, and return the acknowledgement frame. Stop early if the peer rejects the
+    snapshot.
+    """
     encoder = FrameEncoder()
-    answer = asyncio.get_running_loop().create_task(read_frame(reader, MAX_ANSWER_BYTES), name="snapshot-answer")
-    # Looked at, so that nobody warns of it: what ends the reading ends the sending as well, which reports it.
-    answer.add_done_callback(lambda done: done.cancelled() or done.exception())
+    ack_task = asyncio.get_running_loop().create_task(read_frame(reader, MAX_ACK_BYTES), name="snapshot-answer")
+    # Retrieve the exception so that asyncio does not log it. A read failure also makes sending fail, which reports it.
+    ack_task.add_done_callback(lambda done: done.cancelled() or done.exception())
     try:
         writer.write(encoder.encode(offer))
         offset = 0
-        while offset < offer.size_bytes and not answer.done():
+        while offset < offer.size_bytes and not ack_task.done():
             try:
                 data = file.read_at(offset, CHUNK_BYTES)
             except OSError as error:
-                raise DoubtfulSnapshot(f"our own file cannot be read at {offset}: {error}") from None
+                raise SuspectSnapshotError(f"cannot read the local snapshot file at offset {offset}: {error}") from None
             if not data:
-                raise DoubtfulSnapshot(f"our own file ended at {offset} of {offer.size_bytes} bytes")
-            writer.write(encoder.encode(Chunk(offset, data)))
+                raise SuspectSnapshotError(f"the local snapshot file ended after {offset} of {offer.size_bytes} bytes")
+            writer.write(encoder.encode(SnapshotChunk(offset, data)))
             offset += len(data)
             async with asyncio.timeout(CHUNK_TIMEOUT_S):
                 await writer.drain()
-            # Between two chunks the rest of the node has its turn.
+            # Yield to the event loop between chunks.
             await asyncio.sleep(0)
-        async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            while not answer.done():
+        async with asyncio.timeout(ACK_TIMEOUT_S):
+            while not ack_task.done():
                 writer.write(KEEP_ALIVE)
-                await asyncio.wait([answer], timeout=KEEP_ALIVE_INTERVAL_S)
-        return answer.result()
+                await asyncio.wait([ack_task], timeout=KEEP_ALIVE_INTERVAL_S)
+        return ack_task.result()
     finally:
-        answer.cancel()
+        ack_task.cancel()
 
 
-class _Reception:
-    """One snapshot that is coming in."""
+class _IncomingSnapshot:
+    """The progress of one snapshot that is being received."""
 
-    def __init__(self, peer: int, offer: Offer, receiver: Receiver) -> None:
+    def __init__(self, peer: int, offer: SnapshotOffer, receiver: SnapshotReceiver) -> None:
         self.peer = peer
         self.offer = offer
         self.receiver = receiver
         self.received_bytes = 0
-        self.finishing: asyncio.Task[None] | None = None
+        self.finish_task: asyncio.Task[None] | None = None
 
 
-class TransferReceiver:
-    """Takes snapshot connections' frames; `arrived(peer, offer)` is awaited when one is whole and durable."""
+class SnapshotTransferHandler:
+    """Receives snapshots from peers and stores them, then calls `on_received(peer, offer)` for each durable one."""
 
     def __init__(
         self,
-        snapshots: Snapshots,
+        snapshots: SnapshotStore,
         services: dict[int, str],
-        arrived: Callable[[int, Offer], Awaitable[None]],
-        knows: Callable[[int], bool] = lambda peer: True,
+        on_received: Callable[[int, SnapshotOffer], Awaitable[None]],
+        is_member: Callable[[int], bool] = lambda peer: True,
     ) -> None:
-        """`knows`: whether a peer is a member.  One that is not may bring the list of members, which is small."""
+        """Create the handler. A peer for which `is_member` is False may send only a small snapshot, such as the
+        membership.
+        """
         self._snapshots = snapshots
         self._services = services
-        self._arrived = arrived
-        self._knows = knows
-        self._decoder = msgspec.msgpack.Decoder(_Incoming)
-        self._receptions: dict[IncomingTransfer, _Reception] = {}
-        self._refused: set[IncomingTransfer] = set()
-        """The senders were told, and will hang up; chunks that were on their way are ignored."""
+        self._on_received = on_received
+        self._is_member = is_member
+        self._decoder = msgspec.msgpack.Decoder(_TransferMessage)
+        self._incoming: dict[IncomingTransfer, _IncomingSnapshot] = {}
+        self._rejected: set[IncomingTransfer] = set()
+        """Connections whose snapshot was rejected. Their in-flight chunks are ignored until the sender closes them."""
 
-    def frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None:
-        """Raises FrameError or msgspec.DecodeError for nonsense; the connection is cut then."""
-        message: Offer | Chunk = self._decoder.decode(body)
-        if connection in self._refused:
+    def on_frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None:
+        """Handle an offer or a chunk. An invalid frame raises `FrameError` or `msgspec.DecodeError`, which closes the
+        connection.
+        """
+        message: SnapshotOffer | SnapshotChunk = self._decoder.decode(body)
+        if connection in self._rejected:
             return
-        reception = self._receptions.get(connection)
-        if isinstance(message, Offer):
-            if reception is not None:
+        incoming = self._incoming.get(connection)
+        if isinstance(message, SnapshotOffer):
+            if incoming is not None:
                 raise FrameError("a second snapshot was offered on one connection")
-            self._begin(connection, peer, message)
-        elif reception is None:
-            raise FrameError("a chunk came before the offer of its snapshot")
+            self._on_offer(connection, peer, message)
+        elif incoming is None:
+            raise FrameError("received a snapshot chunk before its offer")
         else:
-            self._take_chunk(connection, peer, reception, message)
+            self._on_chunk(connection, peer, incoming, message)
 
-    def ended(self, connection: IncomingTransfer) -> None:
-        self._refused.discard(connection)
-        reception = self._receptions.pop(connection, None)
-        if reception is not None and reception.finishing is None:
-            _log.warning("a snapshot of group %d was cut off on its way", reception.offer.group)
-            reception.receiver.abandon()
+    def on_close(self, connection: IncomingTransfer) -> None:
+        self._rejected.discard(connection)
+        incoming = self._incoming.pop(connection, None)
+        if incoming is not None and incoming.finish_task is None:
+            _log.warning("the transfer of a snapshot of group %d was interrupted", incoming.offer.group)
+            incoming.receiver.abort()
 
-    def _begin(self, connection: IncomingTransfer, peer: int, offer: Offer) -> None:
-        expected = self._services.get(offer.group)
-        if expected != offer.service:
-            self._refuse(connection, f"group {offer.group} is {expected!r} here, not {offer.service!r}")
+    def _on_offer(self, connection: IncomingTransfer, peer: int, offer: SnapshotOffer) -> None:
+        expected_service = self._services.get(offer.group)
+        if expected_service != offer.service:
+            self._reject(
+                connection, f"group {offer.group} runs {expected_service!r} on this node, not {offer.service!r}"
+            )
             return
-        if offer.size_bytes > STRANGERS_SNAPSHOT_BYTES and not self._knows(peer):
-            self._refuse(connection, f"node {peer} is no member yet, as far as this node knows")
+        if offer.size_bytes > MAX_NON_MEMBER_SNAPSHOT_BYTES and not self._is_member(peer):
+            self._reject(connection, f"node {peer} is not yet known as a member")
             return
         if not self._supersede(connection, offer):
             return
         _log.info(
-            "node %d sends a snapshot of group %d at position %d, %d bytes",
+            "node %d is sending a snapshot of group %d at index %d, %d bytes",
             peer,
             offer.group,
-            offer.position,
+            offer.index,
             offer.size_bytes,
         )
         try:
             receiver = self._snapshots.receive(
-                offer.group, offer.position, offer.position_generation, offer.size_bytes, offer.service
+                offer.group, offer.index, offer.index_term, offer.size_bytes, offer.service
             )
         except (OSError, ValueError) as error:
-            self._refuse(connection, f"cannot store it: {error}")
+            self._reject(connection, f"cannot store the snapshot: {error}")
             return
-        self._receptions[connection] = _Reception(peer, offer, receiver)
+        self._incoming[connection] = _IncomingSnapshot(peer, offer, receiver)
 
-    def _supersede(self, connection: IncomingTransfer, offer: Offer) -> bool:
-        """End what comes in already for the group; False, and `connection` refused, where that is by a later leader."""
-        coming = [
-            (other, reception)
-            for other, reception in self._receptions.items()
-            if reception.offer.group == offer.group and reception.finishing is None
+    def _supersede(self, connection: IncomingTransfer, offer: SnapshotOffer) -> bool:
+        """Abort other transfers for the offer's group. If one is from a higher term, reject this offer instead and
+        return False.
+        """
+        in_progress = [
+            (other_connection, incoming)
+            for other_connection, incoming in self._incoming.items()
+            if incoming.offer.group == offer.group and incoming.finish_task is None
         ]
-        for _, reception in coming:
-            generation = reception.offer.generation
-            if generation > offer.generation:
-                problem = f"node {reception.peer} already sends it a snapshot by the leader of generation {generation}"
-                self._refuse(connection, problem)
+        for _, incoming in in_progress:
+            term = incoming.offer.term
+            if term > offer.term:
+                error_message = f"node {incoming.peer} is already sending a snapshot as the leader of term {term}"
+                self._reject(connection, error_message)
                 return False
-        for other, reception in coming:
-            _log.info("a snapshot of group %d from node %d gives way to a newer one", offer.group, reception.peer)
-            del self._receptions[other]
-            reception.receiver.abandon()
-            other.abort()
+        for other_connection, incoming in in_progress:
+            _log.info("a snapshot of group %d from node %d is superseded by a newer one", offer.group, incoming.peer)
+            del self._incoming[other_connection]
+            incoming.receiver.abort()
+            other_connection.abort()
         return True
 
-    def _take_chunk(self, connection: IncomingTransfer, peer: int, reception: _Reception, chunk: Chunk) -> None:
-        if reception.finishing is not None or chunk.offset != reception.received_bytes:
-            raise FrameError(f"a chunk at {chunk.offset} where {reception.received_bytes} was next")
+    def _on_chunk(
+        self, connection: IncomingTransfer, peer: int, incoming: _IncomingSnapshot, chunk: SnapshotChunk
+    ) -> None:
+        if incoming.finish_task is not None or chunk.offset != incoming.received_bytes:
+            raise FrameError(f"received a chunk at offset {chunk.offset}, expected offset {incoming.received_bytes}")
         try:
-            reception.receiver.write(chunk.offset, chunk.data)
+            incoming.receiver.write(chunk.offset, chunk.data)
         except OSError as error:
-            self._receptions.pop(connection).receiver.abandon()
-            self._refuse(connection, f"cannot store it: {error}")
+            self._incoming.pop(connection).receiver.abort()
+            self._reject(connection, f"cannot store the snapshot: {error}")
             return
-        reception.received_bytes += len(chunk.data)
-        if reception.received_bytes >= reception.offer.size_bytes:
+        incoming.received_bytes += len(chunk.data)
+        if incoming.received_bytes >= incoming.offer.size_bytes:
             loop = asyncio.get_running_loop()
-            reception.finishing = loop.create_task(self._finish(connection, peer, reception), name="snapshot-arrives")
+            incoming.finish_task = loop.create_task(self._finish(connection, peer, incoming), name="snapshot-arrives")
 
-    async def _finish(self, connection: IncomingTransfer, peer: int, reception: _Reception) -> None:
+    async def _finish(self, connection: IncomingTransfer, peer: int, incoming: _IncomingSnapshot) -> None:
         try:
-            await reception.receiver.finish()
-            await self._arrived(peer, reception.offer)
+            await incoming.receiver.finish()
+            await self._on_received(peer, incoming.offer)
         except Exception as error:
             _log.error("a snapshot from node %d was not accepted: %s", peer, error)
-            self._answer(connection, f"not accepted: {error}", damaged=isinstance(error, CorruptSnapshot))
+            self._send_ack(connection, f"not accepted: {error}", is_corrupt=isinstance(error, CorruptSnapshotError))
             return
-        self._answer(connection, None)
+        self._send_ack(connection, None)
 
-    def _refuse(self, connection: IncomingTransfer, problem: str) -> None:
-        self._refused.add(connection)
-        self._answer(connection, problem)
+    def _reject(self, connection: IncomingTransfer, error_message: str) -> None:
+        self._rejected.add(connection)
+        self._send_ack(connection, error_message)
 
-    def _answer(self, connection: IncomingTransfer, problem: str | None, *, damaged: bool = False) -> None:
+    def _send_ack(self, connection: IncomingTransfer, error_message: str | None, *, is_corrupt: bool = False) -> None:
         transport = connection.transport
         if transport is not None:
-            transport.write(FrameEncoder().encode(Taken(problem, damaged)))
+            transport.write(FrameEncoder().encode(SnapshotAck(error_message, is_corrupt)))

@@ -1,9 +1,9 @@
-"""A link to every peer: what is sent goes out on the connection that this node dialled.
+"""Sends messages to the other nodes, maintaining one outgoing connection per peer.
 
-Each node dials every other, so two nodes share two connections and each carries messages
-one way.  Messages that cannot be sent are dropped: the protocols above expect loss.  What
-they must hear of is the loss of a *connection*, because order and completeness hold on one
-connection only; `LinkEvents.lost` says so.
+Each node dials every other node, so a pair of nodes has two connections that each carry messages in one direction.
+Messages that cannot be sent are dropped, because the consensus protocols tolerate loss. Delivery is ordered and
+gap-free only within one connection, so the protocols must learn when a connection is lost.
+`PeerEventHandler.on_disconnected` reports that.
 """
 
 from __future__ import annotations
@@ -14,113 +14,125 @@ import ssl
 from typing import Any, cast
 
 from quorate.net.framing import KEEP_ALIVE, FrameEncoder, FrameError
-from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, SILENCE_LIMIT_S, Direction, FramedConnection, LinkEvents
-from quorate.net.peer.dialer import NO_TLS_THERE, Introduction, tls_options, ways
+from quorate.net.peer.connection import (
+    HANDSHAKE_TIMEOUT_S,
+    IDLE_TIMEOUT_S,
+    Direction,
+    FramedConnection,
+    PeerEventHandler,
+)
+from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, dial_contexts, tls_options
 from quorate.net.peer.handshake import Handshake, NodeTls
-from quorate.net.peer.handshake_messages import HandshakeRefused, Purpose
-from quorate.net.tls.credentials import Context
+from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
+from quorate.net.tls.credentials import TlsContext
 from quorate.security.principal import principal_of
 
 _log = logging.getLogger(__name__)
 
 KEEP_ALIVE_INTERVAL_S = 1.0
 MAX_UNSENT_BYTES = 256 << 20
-BACKOFF_FIRST_S = 0.05
-BACKOFF_LIMIT_S = 1.0
-RENEWAL_PAUSE_S = 0.05
-"""Between handshakes, which stop the loop for up to 20 ms each: the more so where OpenSSL is told to use P-384."""
+INITIAL_BACKOFF_S = 0.05
+MAX_BACKOFF_S = 1.0
+RECONNECT_INTERVAL_S = 0.05
+"""Pause between reconnections. Each TLS handshake blocks the event loop for up to 20 ms, especially if OpenSSL uses
+P-384.
+"""
 
 
-class _Outgoing(FramedConnection):
-    """The connection that we dialled: hello, then messages; the other side only echoes keep-alives."""
+class _OutgoingConnection(FramedConnection):
+    """A dialed peer connection, which sends the handshake and then messages. The peer only echoes keep-alives."""
 
-    def __init__(self, link: PeerLink, max_frame_bytes: int, renews: bool) -> None:
+    def __init__(self, link: PeerLink, max_frame_bytes: int, is_replacement: bool) -> None:
         super().__init__(max_frame_bytes)
         self.link = link
-        self.renews = renews
-        """It is to take the place of one that stands."""
-        self.welcomed = asyncio.get_running_loop().create_future()
+        self.is_replacement = is_replacement
+        """Whether this connection replaces an established one."""
+        self.handshake_done = asyncio.get_running_loop().create_future()
         self.peer_incarnation: str | None = None
-        self.problem: str | None = None
-        self.was_refused = False
-        """One side does not want to talk to the other: to speak in another way would not help."""
-        self._introduction: Introduction
+        self.error_message: str | None = None
+        self.was_rejected = False
+        """Whether the handshake was rejected, in which case retrying with another TLS mode would not help."""
+        self._client_handshake: ClientHandshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         link = self.link
         try:
-            reached = principal_of(transport)
-            self._introduction = Introduction(link.handshake, link.peer, Purpose.MESSAGES, reached, self.renews)
-        except HandshakeRefused as error:
-            self.failed(error)
+            principal = principal_of(transport)
+            self._client_handshake = ClientHandshake(
+                link.handshake, link.peer, ConnectionPurpose.MESSAGES, principal, self.is_replacement
+            )
+        except HandshakeError as error:
+            self.on_error(error)
         else:
-            cast(asyncio.Transport, transport).write(FrameEncoder().encode(self._introduction.first))
+            cast(asyncio.Transport, transport).write(FrameEncoder().encode(self._client_handshake.first_frame))
 
-    def frame_received(self, body: bytes) -> None:
+    def on_frame(self, body: bytes) -> None:
         if not body:
             return
-        if self.welcomed.done():
+        if self.handshake_done.done():
             raise FrameError("the accepting side sent a message on a one-way connection")
-        response = self._introduction.go_on(body)
+        response = self._client_handshake.next_frame(body)
         if response is not None:
             if self.transport is not None:
                 self.transport.write(FrameEncoder().encode(response))
             return
-        welcome = self.link.handshake.conclude(self.link.peer, body)
-        self.link.peer_admin = welcome.admin
-        self.link.peer_release = welcome.release
-        self.link.peer_formats = welcome.formats
-        self.peer_incarnation = welcome.incarnation
-        self.welcomed.set_result(None)
+        ack = self.link.handshake.verify_reply(self.link.peer, body)
+        self.link.peer_admin = ack.admin
+        self.link.peer_release = ack.release
+        self.link.peer_formats = ack.formats
+        self.peer_incarnation = ack.incarnation
+        self.handshake_done.set_result(None)
 
-    def failed(self, error: Exception) -> None:
-        self.problem = str(error)
-        self.was_refused = isinstance(error, HandshakeRefused)
+    def on_error(self, error: Exception) -> None:
+        self.error_message = str(error)
+        self.was_rejected = isinstance(error, HandshakeError)
         self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self.problem is None and exc is not None:
-            self.problem = str(exc)
-        if not self.welcomed.done():
-            self.welcomed.cancel()
+        if self.error_message is None and exc is not None:
+            self.error_message = str(exc)
+        if not self.handshake_done.done():
+            self.handshake_done.cancel()
 
 
 class PeerLink:
-    """Sends to one peer; dials again, with back-off, for as long as it runs."""
+    """Sends messages to one peer, and redials with exponential backoff whenever the connection is lost."""
 
     def __init__(
-        self, peer: int, address: tuple[str, int], handshake: Handshake, events: LinkEvents, max_frame_bytes: int
+        self, peer: int, address: tuple[str, int], handshake: Handshake, events: PeerEventHandler, max_frame_bytes: int
     ) -> None:
         self.peer = peer
         self.address = address
-        """Where to dial next time."""
+        """The address for the next dial."""
         self.handshake = handshake
         self.peer_admin = ""
         self.peer_release = ""
         self.peer_formats = (0, 0)
-        """The oldest and the newest that the peer reads (`quorate.runtime.format_version`), as it said last."""
+        """The oldest and newest formats that the peer can read, as of its last handshake (see
+        `quorate.runtime.format_version`).
+        """
         self.peer_incarnation: str | None = None
-        """Of the data folder at the other end; None while not connected."""
-        self.connected = False
-        self.leaving = False
-        """The peer said, since it was connected last, that it stops."""
+        """The incarnation of the peer's data directory, or None while disconnected."""
+        self.is_connected = False
+        self.is_stopping = False
+        """Whether the peer has announced its shutdown since the last connection was established."""
         self.task: asyncio.Task[None] | None = None
-        """Runs it."""
+        """The task that executes `run`."""
         self._events = events
         self._max_frame_bytes = max_frame_bytes
         self._encoder = FrameEncoder()
         self._queue: list[Any] = []
-        self._connection: _Outgoing | None = None
-        self._renewal: asyncio.Task[_Outgoing | None] | None = None
-        """Dials the connection that is to take the place of this one."""
-        self._removed = False
-        self._reported: str | None = None
+        self._connection: _OutgoingConnection | None = None
+        self._replacement_task: asyncio.Task[_OutgoingConnection | None] | None = None
+        """The task that dials a replacement for the current connection."""
+        self._is_removed = False
+        self._last_logged_error: str | None = None
 
-    def queue(self, item: Any) -> None:
-        """Send with the next `flush`, which the caller sees to; dropped where the peer is not connected."""
-        if self.connected:
+    def enqueue(self, item: Any) -> None:
+        """Queue `item` until the caller's next `flush`. Drop it if the peer is not connected."""
+        if self.is_connected:
             self._queue.append(item)
 
     @property
@@ -128,7 +140,7 @@ class PeerLink:
         return bool(self._queue)
 
     def flush(self) -> None:
-        """Everything queued goes out as one frame."""
+        """Send all queued items as one frame."""
         if not self._queue:
             return
         items, self._queue = self._queue, []
@@ -136,262 +148,280 @@ class PeerLink:
         if connection is None or connection.transport is None:
             return
         if connection.transport.get_write_buffer_size() > MAX_UNSENT_BYTES:
-            _log.warning("node %d takes no messages any more: the connection to it is cut", self.peer)
+            _log.warning("closing the connection to node %d because it is not reading messages", self.peer)
             connection.abort()
             return
         connection.transport.write(self._encoder.encode(items))
 
-    def stays(self) -> bool:
-        """The peer is there, and means to be."""
-        return self.connected and not self.leaving
+    def is_available(self) -> bool:
+        """Return whether the peer is connected and has not announced its shutdown."""
+        return self.is_connected and not self.is_stopping
 
     def remove(self) -> None:
-        """Send nothing more.  `run` ends, and tells of the loss of the connection if there was one."""
-        self._removed = True
-        if self.connected:
-            self._disconnected()
+        """Stop the link permanently. `run` ends, and reports the loss of the connection if there was one."""
+        self._is_removed = True
+        if self.is_connected:
+            self._disconnect()
         else:
             self.cancel()
 
-    async def renew(self) -> None:
-        """Connect anew, by the certificates of now.  Until that is done the present connection is used."""
-        if self.connected and self._renewal is None:
-            renewal = asyncio.get_running_loop().create_task(self._dial(renews=True), name=f"renew-{self.peer}")
-            self._renewal = renewal
-            renewal.add_done_callback(self._take_over)
-            await asyncio.wait([renewal])
+    async def reconnect(self) -> None:
+        """Replace the connection using the current certificates. The old connection stays in use until the new one is
+        ready.
+        """
+        if self.is_connected and self._replacement_task is None:
+            replacement_task = asyncio.get_running_loop().create_task(
+                self._dial(is_replacement=True), name=f"renew-{self.peer}"
+            )
+            self._replacement_task = replacement_task
+            replacement_task.add_done_callback(self._on_replacement_done)
+            await asyncio.wait([replacement_task])
 
-    def _take_over(self, renewal: asyncio.Task[_Outgoing | None]) -> None:
-        """The new connection is there, or cannot be made."""
+    def _on_replacement_done(self, replacement_task: asyncio.Task[_OutgoingConnection | None]) -> None:
+        """Close the old connection if its replacement is ready, or if dialing failed and the old one is no longer
+        trusted.
+        """
         connection = self._connection
-        if connection is None or renewal is not self._renewal or renewal.cancelled():
-            return  # the peer hung up already, and `run` has taken it over
-        if renewal.result() is None:
-            self._renewal = None
+        if connection is None or replacement_task is not self._replacement_task or replacement_task.cancelled():
+            return  # The old connection has already ended, and `run` uses the result.
+        if replacement_task.result() is None:
+            self._replacement_task = None
             if _is_trusted(connection, self.handshake.tls):
                 return
-            connection.problem = "its certificate is trusted no more"
+            connection.error_message = "its certificate is no longer trusted"
         connection.abort()
 
     def cancel(self) -> None:
-        """Dial no more, until it is run again."""
+        """Stop dialing until the link is started again."""
         if self.task is not None:
             self.task.cancel()
 
     async def run(self) -> None:
-        """Keep the link up until cancelled, or removed."""
-        backoff_s = BACKOFF_FIRST_S
+        """Keep the link connected until it is cancelled or removed."""
+        backoff_s = INITIAL_BACKOFF_S
         try:
-            while not self._removed:
-                if await self._one_connection():
-                    backoff_s = BACKOFF_FIRST_S
-                if not self._removed and self._renewal is None:
+            while not self._is_removed:
+                if await self._run_connection():
+                    backoff_s = INITIAL_BACKOFF_S
+                if not self._is_removed and self._replacement_task is None:
                     await asyncio.sleep(backoff_s)
-                backoff_s = min(backoff_s * 2, BACKOFF_LIMIT_S)
+                backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
         finally:
-            if self._renewal is not None and not self._renewal.cancel():
-                unused = None if self._renewal.cancelled() else self._renewal.result()
-                if unused is not None:
-                    unused.abort()
+            if self._replacement_task is not None and not self._replacement_task.cancel():
+                unused_connection = None if self._replacement_task.cancelled() else self._replacement_task.result()
+                if unused_connection is not None:
+                    unused_connection.abort()
 
-    async def _one_connection(self) -> bool:
-        """Dial, speak until the end.  True where the handshake had succeeded."""
-        connection = await self._next()
+    async def _run_connection(self) -> bool:
+        """Establish one connection and use it until it ends. Return whether the handshake succeeded."""
+        connection = await self._next_connection()
         if connection is None:
-            self._events.troubled(self.peer)
+            self._events.on_peer_error(self.peer)
             return False
         try:
-            self._report(None)
+            self._log_state(None)
             self._connection = connection
             self.peer_incarnation = connection.peer_incarnation
-            self.connected, self.leaving = True, False
-            self._events.connected(self.peer)
-            await self._watch_silence(connection)
+            self.is_connected, self.is_stopping = True, False
+            self._events.on_connected(self.peer)
+            await self._run_keepalive(connection)
         except Exception as error:
-            connection.problem = f"{type(error).__name__}: {error}"
+            connection.error_message = f"{type(error).__name__}: {error}"
         finally:
-            self._disconnected()
+            self._disconnect()
             connection.abort()
-        if self._renewal is not None and not self._removed:
-            _log.info("the link to node %d is made anew", self.peer)
-            self._events.renewed(self.peer, Direction.OUTGOING)
+        if self._replacement_task is not None and not self._is_removed:
+            _log.info("replacing the connection to node %d", self.peer)
+            self._events.on_connection_replaced(self.peer, Direction.OUTGOING)
             return True
-        if not self._removed:
-            self._events.troubled(self.peer)
-            self._report(f"lost the link to node {self.peer}: {connection.problem or 'closed by the other side'}")
-        self._events.lost(self.peer, Direction.OUTGOING)
+        if not self._is_removed:
+            self._events.on_peer_error(self.peer)
+            self._log_state(f"lost the link to node {self.peer}: {connection.error_message or 'closed by the peer'}")
+        self._events.on_disconnected(self.peer, Direction.OUTGOING)
         return True
 
-    async def _next(self) -> _Outgoing | None:
-        """The connection that was to take the place of the last one, if there is such; else a new one."""
-        renewal, self._renewal = self._renewal, None
-        return await (self._dial() if renewal is None else renewal)
+    async def _next_connection(self) -> _OutgoingConnection | None:
+        """Return the replacement connection if one is pending, and otherwise dial a new one."""
+        replacement_task, self._replacement_task = self._replacement_task, None
+        return await (self._dial() if replacement_task is None else replacement_task)
 
-    async def _dial(self, renews: bool = False) -> _Outgoing | None:
-        """The connection, where the peer welcomed us; else it was reported why not."""
-        problem = ""
-        for context in ways(self.handshake.tls):
-            connection = _Outgoing(self, self._max_frame_bytes, renews)
+    async def _dial(self, is_replacement: bool = False) -> _OutgoingConnection | None:
+        """Return a connection that has completed the handshake, or log the failure and return None."""
+        error_message = ""
+        for context in dial_contexts(self.handshake.tls):
+            connection = _OutgoingConnection(self, self._max_frame_bytes, is_replacement)
             try:
-                problem, goes_on = await self._try(connection, context)
-                if not problem:
+                error_message, try_next_context = await self._try_connect(connection, context)
+                if not error_message:
                     return connection
             finally:
-                if not connection.welcomed.done() or connection.welcomed.cancelled():
+                if not connection.handshake_done.done() or connection.handshake_done.cancelled():
                     connection.abort()
-            if not goes_on:
+            if not try_next_context:
                 break
-        self._report(problem)
+        self._log_state(error_message)
         return None
 
-    async def _try(self, connection: _Outgoing, context: Context | None) -> tuple[str, bool]:
-        """(what keeps us apart, if anything; whether the next way to speak may be a better one).
+    async def _try_connect(self, connection: _OutgoingConnection, context: TlsContext | None) -> tuple[str, bool]:
+        """Make one connection attempt. Return the error message ("" on success) and whether to try the next TLS mode.
 
-        Any exception counts as a failed attempt: not all that the event loop raises for an address is an OSError.
+        Any exception counts as a failed attempt, because the event loop does not raise only OSError for a bad address.
         """
         loop, address = asyncio.get_running_loop(), self.address
-        where = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
+        address_text = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await loop.create_connection(lambda: connection, *address, **tls_options(context))
-                await asyncio.wait([connection.welcomed])
+                await asyncio.wait([connection.handshake_done])
         except Exception as error:
-            speaks_clear = isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER"
-            why = "it does not speak TLS with nodes: does it have [tls] with a `ca`?" if speaks_clear else str(error)
-            problem = f"cannot reach node {self.peer} at {where}: {why or 'no answer'}"
-            return problem, isinstance(error, NO_TLS_THERE)
-        if connection.welcomed.cancelled():
-            problem = connection.problem or "it closed the connection during the handshake: its log says why"
-            return f"no link to node {self.peer} at {where}: {problem}", not connection.was_refused
+            is_plaintext_peer = isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER"
+            reason = (
+                "it does not use TLS between nodes: check that it has [tls] with a `ca`"
+                if is_plaintext_peer
+                else str(error)
+            )
+            error_message = f"cannot reach node {self.peer} at {address_text}: {reason or 'no response'}"
+            return error_message, isinstance(error, TLS_MISMATCH_ERRORS)
+        if connection.handshake_done.cancelled():
+            error_message = (
+                connection.error_message or "it closed the connection during the handshake: see its log for the reason"
+            )
+            return f"no link to node {self.peer} at {address_text}: {error_message}", not connection.was_rejected
         return "", False
 
-    def _disconnected(self) -> None:
+    def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
-        self.connected = False
+        self.is_connected = False
         self.peer_incarnation = None
         self._queue.clear()
         if connection is not None:
             connection.abort()
 
-    async def _watch_silence(self, connection: _Outgoing) -> None:
+    async def _run_keepalive(self, connection: _OutgoingConnection) -> None:
         loop = asyncio.get_running_loop()
         while not connection.closed.done():
             await asyncio.wait([connection.closed], timeout=KEEP_ALIVE_INTERVAL_S)
             if connection.transport is None:
                 return
-            if loop.time() - connection.last_heard_s > SILENCE_LIMIT_S:
-                connection.problem = f"it has been silent for {SILENCE_LIMIT_S:.0f} s"
+            if loop.time() - connection.last_received_s > IDLE_TIMEOUT_S:
+                connection.error_message = f"it has been silent for {IDLE_TIMEOUT_S:.0f} s"
                 return
             connection.transport.write(KEEP_ALIVE)
 
-    def _report(self, problem: str | None) -> None:
-        """Log a state once, not at every attempt."""
-        if problem == self._reported:
+    def _log_state(self, error_message: str | None) -> None:
+        """Log the link's state if it has changed, so that repeated attempts do not repeat the message."""
+        if error_message == self._last_logged_error:
             return
-        self._reported = problem
-        if problem is None:
+        self._last_logged_error = error_message
+        if error_message is None:
             _log.info("linked to node %d at %s:%d", self.peer, *self.address)
         else:
-            _log.warning("%s", problem)
+            _log.warning("%s", error_message)
 
 
-def _is_trusted(connection: _Outgoing, tls: NodeTls | None) -> bool:
-    """Whether the certificate that the peer showed then would still do."""
-    encrypted = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
-    return encrypted is None or tls is None or tls.credentials.trusts(encrypted.getpeercert(binary_form=True))
+def _is_trusted(connection: _OutgoingConnection, tls: NodeTls | None) -> bool:
+    """Return whether the certificate that the peer presented on this connection is still trusted."""
+    ssl_object = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
+    return ssl_object is None or tls is None or tls.credentials.is_trusted(ssl_object.getpeercert(binary_form=True))
 
 
-class Links:
-    """All of a node's links.  Peers come and go while it runs, or before it starts."""
+class PeerTransport:
+    """Manages a node's outgoing links to all peers, which can be added and removed at any time."""
 
-    def __init__(self, handshake: Handshake, events: LinkEvents, max_frame_bytes: int) -> None:
-        self.by_peer: dict[int, PeerLink] = {}
+    def __init__(self, handshake: Handshake, events: PeerEventHandler, max_frame_bytes: int) -> None:
+        self.links: dict[int, PeerLink] = {}
         self._handshake = handshake
         self._events = events
         self._max_frame_bytes = max_frame_bytes
-        self._running = False
+        self._is_running = False
         self._tasks: dict[asyncio.Task[None], int] = {}
-        """-> peer; those of removed links too until their end was told."""
-        self._renewing: asyncio.Task[None] | None = None
-        self._has_old = False
-        """The certificates have changed since the links began to be made anew."""
+        """The peer id of each link task. A removed link's task stays here until it has reported the disconnect."""
+        self._reconnect_task: asyncio.Task[None] | None = None
+        self._needs_reconnect = False
+        """Whether the certificates have changed since the current round of reconnections began."""
 
     def start(self) -> None:
-        """Begin to dial the peers that are there; `ensure` dials at once from now on."""
-        self._running = True
-        for link in self.by_peer.values():
-            self._launch(link)
+        """Start dialing the known peers. From now on, `set_peer` dials immediately."""
+        self._is_running = True
+        for link in self.links.values():
+            self._start_link(link)
 
-    def ensure(self, peer: int, address: tuple[str, int]) -> None:
-        """Keep a link to `peer` at `address`.
+    def set_peer(self, peer: int, address: tuple[str, int]) -> None:
+        """Add a link to `peer`, or update its address.
 
-        A new address counts from the next dialling on, which is now where the peer is not
-        connected.  A connection that stands is left alone.
+        An established connection is kept, and the new address applies to the next dial. A disconnected link redials
+        immediately.
         """
-        link = self.by_peer.get(peer)
+        link = self.links.get(peer)
         if link is None:
             link = PeerLink(peer, address, self._handshake, self._events, self._max_frame_bytes)
-            self.by_peer[peer] = link
+            self.links[peer] = link
         elif link.address == address:
             return
         else:
             link.address = address
-            if link.connected:
+            if link.is_connected:
                 return
             link.cancel()
-        if self._running:
-            self._launch(link)
+        if self._is_running:
+            self._start_link(link)
 
     def remove(self, peer: int) -> None:
-        """Drop the link.  Where it was connected, `events.lost` follows from the loop, not from within this call."""
-        link = self.by_peer.pop(peer, None)
+        """Remove the link to `peer`. If it was connected, `events.on_disconnected` is called later from the event
+        loop.
+        """
+        link = self.links.pop(peer, None)
         if link is not None:
             link.remove()
 
-    def renew(self) -> None:
-        """Connect with every peer anew, one after the other: the certificates are others."""
-        self._has_old = True
-        if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.get_running_loop().create_task(self._renew(), name="renew-links")
+    def reconnect_all(self) -> None:
+        """Reconnect to all peers, one at a time, after the certificates have changed."""
+        self._needs_reconnect = True
+        if self._reconnect_task is None or self._reconnect_task.done():
+            self._reconnect_task = asyncio.get_running_loop().create_task(self._reconnect_links(), name="renew-links")
 
-    async def _renew(self) -> None:
-        while self._has_old:
-            self._has_old = False
-            for link in [*self.by_peer.values()]:
-                await link.renew()
-                await asyncio.sleep(RENEWAL_PAUSE_S)
+    async def _reconnect_links(self) -> None:
+        while self._needs_reconnect:
+            self._needs_reconnect = False
+            for link in [*self.links.values()]:
+                await link.reconnect()
+                await asyncio.sleep(RECONNECT_INTERVAL_S)
 
     @property
     def has_queued(self) -> bool:
-        """Whether something is queued for a peer."""
-        return any(link.has_queued for link in self.by_peer.values())
+        """Whether any link has queued messages."""
+        return any(link.has_queued for link in self.links.values())
 
     def flush(self) -> None:
-        """One frame to each peer that something is queued for."""
-        for link in self.by_peer.values():
+        """Send one frame to each peer that has queued messages."""
+        for link in self.links.values():
             link.flush()
 
     async def stop(self) -> None:
-        self._running = False
-        tasks = [*self._tasks, *([] if self._renewing is None else [self._renewing])]
+        self._is_running = False
+        tasks = [*self._tasks, *([] if self._reconnect_task is None else [self._reconnect_task])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _launch(self, link: PeerLink) -> None:
-        before = [task for task, peer in self._tasks.items() if peer == link.peer]
-        link.task = asyncio.get_running_loop().create_task(self._run(link, before), name=f"link-{link.peer}")
+    def _start_link(self, link: PeerLink) -> None:
+        previous_tasks = [task for task, peer in self._tasks.items() if peer == link.peer]
+        link.task = asyncio.get_running_loop().create_task(
+            self._run_link(link, previous_tasks), name=f"link-{link.peer}"
+        )
         self._tasks[link.task] = link.peer
-        link.task.add_done_callback(self._ended)
+        link.task.add_done_callback(self._on_link_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_link_task_done(self, task: asyncio.Task[None]) -> None:
         """Pass the task's exception to the event loop, which stops the node."""
         del self._tasks[task]
         if not task.cancelled():
             task.result()
 
-    async def _run(self, link: PeerLink, before: list[asyncio.Task[None]]) -> None:
-        """One after the other, so that the loss of the last connection is told before the next one stands."""
-        if before:
-            await asyncio.wait(before)
+    async def _run_link(self, link: PeerLink, previous_tasks: list[asyncio.Task[None]]) -> None:
+        """Run `link` after the peer's earlier tasks have ended, so that a disconnect is reported before the next
+        connect.
+        """
+        if previous_tasks:
+            await asyncio.wait(previous_tasks)
         await link.run()

@@ -1,7 +1,8 @@
-"""Listening sockets that let a crowd in, and the others with it.
+"""Creates listening sockets that accept connections in batches, so that a flood cannot lock out other clients.
 
-uvloop accepts one connection of a listening socket in each turn of the loop (libuv does since 1.45).  Whoever connects
-faster than a busy loop turns then keeps everybody else out, peers too.  So where one was accepted, more are here.
+uvloop accepts only one connection per listening socket in each event loop iteration (libuv 1.45 and later). A client
+that connects faster than a busy loop iterates would then keep out everyone else, including peers. So whenever the loop
+accepts a connection, this module accepts a batch of further ones.
 """
 
 from __future__ import annotations
@@ -16,45 +17,53 @@ from typing import Any, Final
 _log = logging.getLogger(__name__)
 
 BACKLOG: Final = 4096
-"""Connections that wait to be accepted.  If more come, the system has them try again after a second."""
-MOST_IN_A_TURN: Final = 16
-"""One costs a tenth of a millisecond or two, and a write takes several turns."""
-MOST_LOOKED_AT: Final = 256
-"""In a turn.  Many of a crowd have gone again, and cost little ..."""
-LOOKING_S: Final = 0.002
-"""... but on a slow machine no more than this."""
+"""Length of the kernel's accept queue. If it overflows, clients retry after a second."""
+ACCEPT_BATCH_SIZE: Final = 16
+"""Connections accepted per event loop iteration. Each costs 0.1 to 0.2 ms, and a write needs several iterations."""
+MAX_ACCEPT_ATTEMPTS: Final = 256
+"""Limit on `accept` calls per iteration. In a flood, many connections are already closed and are cheap to discard."""
+ACCEPT_BUDGET_S: Final = 0.002
+"""Time limit per iteration for discarding closed connections, which matters on slow machines."""
 LOG_INTERVAL_S: Final = 60.0
-KEEP_ALIVE: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
-"""In seconds, where the system has these.  Whoever only listens, to a watch of JSON for one, cannot be asked for a sign
-of life otherwise."""
+TCP_KEEPALIVE_OPTIONS: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
+"""TCP keep-alive settings (times in seconds), applied if the platform has them. They are the only way to detect a dead
+client that just reads, such as that of a JSON watch.
+"""
 
-Make = Callable[[], asyncio.BaseProtocol]
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
 async def listen(
-    make: Make,
+    protocol_factory: ProtocolFactory,
     host: str,
     port: int,
     *,
     backlog: int = BACKLOG,
-    ahead_bytes: int | None = None,
+    receive_buffer_bytes: int | None = None,
     start_serving: bool = True,
 ) -> asyncio.Server:
-    """As `loop.create_server`.  Raises OSError where the address cannot be listened on.
+    """Create a server like `loop.create_server`, with batched accepts and TCP keep-alive.
 
-    `ahead_bytes`: what the system takes of each connection before it is read.
+    `receive_buffer_bytes` sets the kernel's receive buffer size for each connection.
+
+    Raises:
+        OSError: The address cannot be bound.
     """
-    crowd = _Crowd(make)
+    acceptor = _BatchAcceptor(protocol_factory)
     loop = asyncio.get_running_loop()
     # With start_serving=True, asyncio yields after it has bound the port, and a cancellation there leaks the socket.
     server = await loop.create_server(
-        crowd.arrive, host, port, backlog=1 if _accepts_whole_backlog(loop) else backlog, start_serving=False
+        acceptor.create_protocol,
+        host,
+        port,
+        backlog=1 if _accepts_whole_backlog(loop) else backlog,
+        start_serving=False,
     )
-    crowd.server = server
+    acceptor.server = server
     try:
-        for listening in server.sockets:
-            if hasattr(listening, "fileno"):
-                _look_after_connections(_own(listening), ahead_bytes)
+        for listener in server.sockets:
+            if hasattr(listener, "fileno"):
+                _set_inherited_options(_borrow_socket(listener), receive_buffer_bytes)
         if start_serving:
             await start_accepting(server, backlog)
     except BaseException:
@@ -67,12 +76,12 @@ async def start_accepting(server: asyncio.Server, backlog: int = BACKLOG) -> Non
     """Start a server that `listen` returned with `start_serving=False`."""
     await server.start_serving()
     if _accepts_whole_backlog(asyncio.get_running_loop()):
-        for listening in server.sockets:
-            own = _own(listening)
+        for listener in server.sockets:
+            borrowed = _borrow_socket(listener)
             try:
-                own.listen(backlog)
+                borrowed.listen(backlog)
             finally:
-                own.detach()
+                borrowed.detach()
 
 
 def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
@@ -85,86 +94,90 @@ def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
     return isinstance(loop, asyncio.SelectorEventLoop)
 
 
-def _own(listening: Any) -> socket.socket:
-    """A loop's socket with all its methods.  `detach` it in the end: it is the loop's."""
-    own = socket.socket(listening.family, listening.type, listening.proto, listening.fileno())
-    own.setblocking(False)  # the descriptor already is, but gevent's sockets go by their own timeout
-    return own
+def _borrow_socket(listener: Any) -> socket.socket:
+    """Return a full socket object for the loop's descriptor. The caller must `detach` it, because the loop owns the
+    descriptor.
+    """
+    borrowed = socket.socket(listener.family, listener.type, listener.proto, listener.fileno())
+    borrowed.setblocking(False)  # gevent's sockets ignore the descriptor's non-blocking flag.
+    return borrowed
 
 
-def _look_after_connections(listening: socket.socket, ahead_bytes: int | None) -> None:
-    """What it accepts inherits this: a connection whose other machine is gone ends after a while."""
+def _set_inherited_options(listener: socket.socket, receive_buffer_bytes: int | None) -> None:
+    """Set TCP keep-alive and the receive buffer size, which accepted connections inherit, and then detach
+    `listener`.
+    """
     try:
-        if ahead_bytes is not None:
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, ahead_bytes)
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEP_ALIVE:
+        if receive_buffer_bytes is not None:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer_bytes)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in TCP_KEEPALIVE_OPTIONS:
             if hasattr(socket, name):
-                listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
     finally:
-        listening.detach()
+        listener.detach()
 
 
-class _Crowd:
-    """Who waits at one address."""
+class _BatchAcceptor:
+    """Accepts a batch of waiting connections whenever the event loop has accepted one."""
 
-    def __init__(self, make: Make) -> None:
+    def __init__(self, protocol_factory: ProtocolFactory) -> None:
         self.server: asyncio.Server | None = None
-        self._make = make
+        self._protocol_factory = protocol_factory
         self._loop = asyncio.get_running_loop()
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._is_due = False
-        self._logged_s: float | None = None
+        self._is_scheduled = False
+        self._last_logged_s: float | None = None
 
-    def arrive(self) -> asyncio.BaseProtocol:
-        """The loop has accepted one."""
-        if not self._is_due:
-            self._is_due = True
+    def create_protocol(self) -> asyncio.BaseProtocol:
+        """Return the protocol for a connection that the loop has accepted, and schedule a batch of further accepts."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._loop.call_soon(self._accept_more)
-        return self._make()
+        return self._protocol_factory()
 
     def _accept_more(self) -> None:
-        self._is_due = False
-        for listening in self.server.sockets if self.server is not None else ():
-            if hasattr(listening, "fileno"):  # a simulated loop accepts all by itself
-                self._accept_at(_own(listening))
+        self._is_scheduled = False
+        for listener in self.server.sockets if self.server is not None else ():
+            if hasattr(listener, "fileno"):  # The simulated loop accepts all connections itself.
+                self._accept_batch(_borrow_socket(listener))
 
-    def _accept_at(self, listening: socket.socket) -> None:
+    def _accept_batch(self, listener: socket.socket) -> None:
         try:
-            accepted = 0
-            until_s = time.perf_counter() + LOOKING_S
-            for _ in range(MOST_LOOKED_AT):
-                connection, _address = listening.accept()
+            accepted_count = 0
+            deadline_s = time.perf_counter() + ACCEPT_BUDGET_S
+            for _ in range(MAX_ACCEPT_ATTEMPTS):
+                connection, _address = listener.accept()
                 connection.setblocking(False)
-                if _is_gone(connection):
+                if _is_closed_by_peer(connection):
                     connection.close()
-                    if time.perf_counter() > until_s:
+                    if time.perf_counter() > deadline_s:
                         return
                     continue
-                task = self._loop.create_task(self._loop.connect_accepted_socket(self._make, connection))
+                task = self._loop.create_task(self._loop.connect_accepted_socket(self._protocol_factory, connection))
                 self._tasks[task] = None
-                task.add_done_callback(self._accepted)
-                accepted += 1
-                if accepted == MOST_IN_A_TURN:
+                task.add_done_callback(self._on_accept_done)
+                accepted_count += 1
+                if accepted_count == ACCEPT_BATCH_SIZE:
                     return
         except (BlockingIOError, ConnectionAbortedError):
             pass
         except OSError as error:
             now_s = self._loop.time()
-            if self._logged_s is None or now_s - self._logged_s > LOG_INTERVAL_S:
-                self._logged_s = now_s
-                _log.error("connections cannot be accepted: %s", error)
+            if self._last_logged_s is None or now_s - self._last_logged_s > LOG_INTERVAL_S:
+                self._last_logged_s = now_s
+                _log.error("cannot accept connections: %s", error)
         finally:
-            listening.detach()  # it is the server's
+            listener.detach()  # The server owns the descriptor.
 
-    def _accepted(self, task: asyncio.Task[Any]) -> None:
+    def _on_accept_done(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
         if not task.cancelled() and task.exception() is not None:
             _log.info("a connection was lost as soon as it was accepted: %s", task.exception())
 
 
-def _is_gone(connection: socket.socket) -> bool:
-    """Its other end has closed it, and left nothing to read."""
+def _is_closed_by_peer(connection: socket.socket) -> bool:
+    """Return whether the client has closed the connection without leaving any data to read."""
     try:
         return not connection.recv(1, socket.MSG_PEEK)
     except BlockingIOError:

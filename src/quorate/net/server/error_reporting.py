@@ -5,7 +5,7 @@ import asyncio
 from quorate.net.server.errors import ContainedError
 
 
-def report_contained(error: Exception) -> None:
+def report_contained_error(error: Exception) -> None:
     """Report an error that closed one connection, without interrupting the callback that serves the others."""
     contained = ContainedError(f"a connection was closed after an internal error: {error!r}")
     contained.__cause__ = error

@@ -2,7 +2,8 @@
 
 
 class ContainedError(Exception):
-    """A bug was hit while serving one connection or call, which has been closed.  `__cause__` is the original error.
+    """An internal error that affected only one connection or call, which has been closed.
 
-    A node logs this and keeps running.  Any other exception that escapes from a callback stops the node.
+    `__cause__` is the original error. A node logs this exception and keeps running, whereas any other exception that
+    escapes from a callback stops the node.
     """

@@ -1,12 +1,13 @@
-"""A turn of the loop gives each client connection a share of input, and all of them together some milliseconds.
+"""Schedules client input fairly, limiting the time that it may take in each event loop iteration.
 
-What a connection brings is mostly little, and is acted upon at once.  What is more than a share, or comes when the
-turn's time is up, waits here, and is handed out in parts: a share of each connection in turn, as long as the time of
-that turn lasts.  So however much some connections bring, heartbeats of peers, answers and the little that others ask
-for come in between.  While much of a connection waits, its socket is not read.
-All waiting input together has a limit.  Beyond it, the connection with the oldest large backlog is closed.
+Most reads are small and are processed immediately. Input that is large, or that arrives after the iteration's time
+budget is spent, is queued. The queues are served in round-robin order, one quantum of bytes per connection, until their
+time budget runs out. However much some clients send, peer heartbeats, responses and other clients' small requests are
+handled in between. A connection's socket is not read while it has a large backlog.
 
-Connections of peers take no part: they are never put off.
+The total size of queued input is limited. Above the limit, the connection with the oldest large backlog is closed.
+
+Established peer connections bypass the scheduler, so they are never delayed.
 """
 
 from __future__ import annotations
@@ -16,208 +17,236 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from quorate.net.server.errors import ContainedError
-from quorate.net.server.output_budget import Unsent
+from quorate.net.server.output_budget import BufferBudget
 
-LITTLE_BYTES: Final = 8 << 10
-"""More than the usual client has under way.  In so many bytes the smallest requests take some milliseconds."""
-FIRST_SHARE_BYTES: Final = 2 << 10
-SHARE_BYTES: Final = range(512, 64 << 10)
-"""Shares become larger where they are served quickly, and smaller where each byte costs much."""
-TURN_S: Final = 0.004
-"""For input that comes, or twice that; and as much again for the little that had waited."""
-HEAVY_TURN_S: Final = 0.001
-"""For clients that brought more, while others bring little: a write of theirs takes several turns.  Also for new
-clients, unless the connected ones have a backlog too."""
+SMALL_INPUT_BYTES: Final = 8 << 10
+"""More than a typical client has in flight. This many bytes of minimal requests take a few milliseconds to process."""
+INITIAL_QUANTUM_BYTES: Final = 2 << 10
+QUANTUM_RANGE_BYTES: Final = range(512, 64 << 10)
+"""A connection's quantum grows while it is processed quickly, and shrinks if its bytes are expensive."""
+TIME_BUDGET_S: Final = 0.004
+"""Time per iteration for immediate processing, which may take up to twice this. Queued small input gets the same time
+again.
+"""
+BULK_TIME_BUDGET_S: Final = 0.001
+"""Time per iteration for bulk input while small requests compete with it, because each of their writes needs several
+iterations. It also applies to new connections, unless established ones have a backlog too.
+"""
 
 
-CLOSED_AT_ONCE: Final = 50
-"""Connections whose clients have gone.  The system takes up to 50 us for each, and 10,000 may go together."""
+CLOSE_BATCH_SIZE: Final = 50
+"""Connections closed per iteration after their clients disconnect. Each close takes up to 50 us, and 10,000 clients may
+leave together.
+"""
 
 
-class Transport(Protocol):
-    """`asyncio.Transport`, as far as it is used here."""
+class Closeable(Protocol):
+    """The part of `asyncio.Closeable` that the input scheduler needs to close a connection."""
 
     def close(self) -> None: ...
 
 
-class Client(Protocol):
-    """A connection, as it is served here.  It sets `waits` to False when it is made, and to nothing else."""
+class ScheduledConnection(Protocol):
+    """A connection whose input is processed when the `InputScheduler` allows it.
 
-    waits: bool
-    """Something that it has brought is not served yet."""
+    The connection initializes `has_queued_input` to False. After that, only the scheduler changes it.
+    """
 
-    def serve(self, data: bytes) -> None:
-        """Act on the next of its input."""
+    has_queued_input: bool
+    """Whether the scheduler holds unprocessed input for this connection."""
+
+    def process_input(self, data: bytes) -> None:
+        """Process the next part of the connection's input."""
         ...
 
-    def adjust_reading(self) -> None:
-        """`waits` has changed: the socket is not to be read while it is true."""
+    def update_reading(self) -> None:
+        """Pause reading from the socket if `has_queued_input` is set, and otherwise allow it to resume."""
         ...
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the connection immediately."""
         ...
 
 
 class _Backlog:
-    """What a client has brought."""
+    """The queued input of one connection, which is consumed one adaptively sized quantum at a time."""
 
-    __slots__ = ("_at", "_client", "_data", "share_bytes")
+    __slots__ = ("_connection", "_data", "_offset", "quantum_bytes")
 
-    def __init__(self, client: Client, data: bytes) -> None:
-        self._client = client
+    def __init__(self, connection: ScheduledConnection, data: bytes) -> None:
+        self._connection = connection
         self._data = data
-        self._at = 0
-        """What is before this was handed out."""
-        self.share_bytes = FIRST_SHARE_BYTES
+        self._offset = 0
+        """The data before this offset has been processed."""
+        self.quantum_bytes = INITIAL_QUANTUM_BYTES
 
     def __len__(self) -> int:
-        return len(self._data) - self._at
+        return len(self._data) - self._offset
 
     def add(self, data: bytes) -> None:
-        """Seldom: its socket is not read."""
-        self._data = self._data[self._at :] + data
-        self._at = 0
+        """Append `data`. This copies the backlog, but is rare because the socket is usually paused."""
+        self._data = self._data[self._offset :] + data
+        self._offset = 0
 
     def held_bytes(self) -> int:
-        """With what was handed out already."""
+        """Return the memory held, including data that has already been processed."""
         return len(self._data)
 
-    def fall_behind(self) -> None:
-        """`quorate.net.server.output_budget.Reader`.  The backlog waits on until `Turns.forget`."""
-        self._client.abort()
+    def on_budget_exceeded(self) -> None:
+        """Abort the connection because the budget is exceeded. The backlog stays queued until
+        `InputScheduler.remove`.
+        """
+        self._connection.abort()
 
-    def take_share(self) -> bytes:
-        start, self._at = self._at, min(self._at + self.share_bytes, len(self._data))
-        return self._data[start : self._at]
+    def take_quantum(self) -> bytes:
+        start, self._offset = self._offset, min(self._offset + self.quantum_bytes, len(self._data))
+        return self._data[start : self._offset]
 
-    def adapt_share(self, took_s: float) -> None:
-        """To how long the last one took."""
-        if took_s < HEAVY_TURN_S / 4:
-            self.share_bytes = min(2 * self.share_bytes, SHARE_BYTES.stop)
-        elif took_s > HEAVY_TURN_S:
-            self.share_bytes = max(self.share_bytes // 2, SHARE_BYTES.start)
+    def adapt_quantum(self, elapsed_s: float) -> None:
+        """Grow or shrink the quantum according to how long the last one took to process."""
+        if elapsed_s < BULK_TIME_BUDGET_S / 4:
+            self.quantum_bytes = min(2 * self.quantum_bytes, QUANTUM_RANGE_BYTES.stop)
+        elif elapsed_s > BULK_TIME_BUDGET_S:
+            self.quantum_bytes = max(self.quantum_bytes // 2, QUANTUM_RANGE_BYTES.start)
 
 
-class Turns:
-    """Those of one node's loop, for all its listeners."""
+class InputScheduler:
+    """Shares the event loop's time fairly among the client connections of all listeners on one node."""
 
     def __init__(self, clock: Callable[[], float], call_soon: Callable[[Callable[[], None]], object]) -> None:
-        """`clock`: seconds that also pass within a turn.  `call_soon`: the loop's."""
+        """Create the scheduler.
+
+        Args:
+            clock: Returns the time in seconds. It must also advance within an event loop iteration.
+            call_soon: The event loop's `call_soon`.
+        """
         self.clock = clock
         self._call_soon = call_soon
-        self._late: dict[Client, _Backlog] = {}
-        """Who brought little, when the time was up -> what.  Whose turn comes first stands first."""
-        self._new: dict[Client, _Backlog] = {}
-        """Who has come for the first time then."""
-        self._heavy: dict[Client, _Backlog] = {}
-        """Who brought more.  They do not delay the others."""
-        self.held = Unsent()
-        """The backlogs that are more than little."""
-        self._has_begun = False
-        """The time that is running began in this turn."""
-        self._serves_others = False
-        """Some was little, and served at once."""
-        self._until_s = 0.0
-        """So long what comes is served at once."""
-        self._is_due = False
-        self._left: deque[Transport] = deque()
-        """Connections that are yet to be closed."""
+        self._small_queue: dict[ScheduledConnection, _Backlog] = {}
+        """Small input that arrived after the time budget was spent, in round-robin order."""
+        self._new_queue: dict[ScheduledConnection, _Backlog] = {}
+        """The first input of new connections."""
+        self._bulk_queue: dict[ScheduledConnection, _Backlog] = {}
+        """Large input, queued separately so that it does not delay the others."""
+        self.backlog_budget = BufferBudget()
+        """Limits the total size of the backlogs larger than `SMALL_INPUT_BYTES`."""
+        self._is_budget_started = False
+        """Whether the current time budget was started in this iteration."""
+        self._has_served_small = False
+        """Whether small input was processed immediately in this iteration."""
+        self._budget_end_s = 0.0
+        """Small input is processed immediately until this time."""
+        self._is_scheduled = False
+        self._close_queue: deque[Closeable] = deque()
+        """Transports that are waiting to be closed."""
 
-    def admit(self, client: Client, data: bytes, is_new: bool = False) -> bool:
-        """Whether to act on `data` now.  If not, `client.serve` is called with all of it, mostly still in this turn.
+    def admit(self, connection: ScheduledConnection, data: bytes, is_new: bool = False) -> bool:
+        """Decide whether the caller may process `data` now.
 
-        Clients that are new (`is_new`) have a time of their own: thousands may come at once.
+        Args:
+            connection: The connection that received the data.
+            data: The received bytes.
+            is_new: Whether this is the connection's first input. New connections have a separate budget, because
+                thousands may arrive together.
+
+        Returns:
+            True if the caller should process the data. Otherwise it is queued and passed to `connection.process_input`
+            later, usually within the same iteration.
         """
         now_s = self.clock()
-        if now_s >= self._until_s and not self._has_begun:
-            # Not in every turn: a lone request would cost the loop a second one.
-            self._has_begun = True
-            self._until_s = now_s + TURN_S
+        if now_s >= self._budget_end_s and not self._is_budget_started:
+            # Do not start a new budget in every iteration, because a single request would then cost an extra iteration.
+            self._is_budget_started = True
+            self._budget_end_s = now_s + TIME_BUDGET_S
             self._schedule()
-        if len(data) <= LITTLE_BYTES and now_s < self._until_s and not client.waits:
-            self._serves_others = True
+        if len(data) <= SMALL_INPUT_BYTES and now_s < self._budget_end_s and not connection.has_queued_input:
+            self._has_served_small = True
             return True
         self._schedule()
-        self._put_off(client, data, is_new)
+        self._enqueue(connection, data, is_new)
         return False
 
-    def forget(self, client: Client) -> None:
-        """It is closed."""
-        for waiting in (self._late, self._new, self._heavy):
-            backlog = waiting.pop(client, None)
+    def remove(self, connection: ScheduledConnection) -> None:
+        """Discard the queued input of a closed connection."""
+        for queue in (self._small_queue, self._new_queue, self._bulk_queue):
+            backlog = queue.pop(connection, None)
             if backlog is not None:
-                self.held.note(backlog, 0)
+                self.backlog_budget.update(backlog, 0)
 
-    def close_soon(self, transport: Transport) -> bool:
-        """Its client has gone.  For `eof_received` to return: who is still open is not closed at once."""
-        if not self._left:
-            self._call_soon(self._close_some)
-        self._left.append(transport)
+    def close_soon(self, transport: Closeable) -> bool:
+        """Queue `transport` to be closed in a batch. Return True, which `eof_received` returns to keep it open until
+        then.
+        """
+        if not self._close_queue:
+            self._call_soon(self._close_batch)
+        self._close_queue.append(transport)
         return True
 
-    def _close_some(self) -> None:
-        for _ in range(min(CLOSED_AT_ONCE, len(self._left))):
-            self._left.popleft().close()
-        if self._left:
-            self._call_soon(self._close_some)
+    def _close_batch(self) -> None:
+        for _ in range(min(CLOSE_BATCH_SIZE, len(self._close_queue))):
+            self._close_queue.popleft().close()
+        if self._close_queue:
+            self._call_soon(self._close_batch)
 
-    def _put_off(self, client: Client, data: bytes, is_new: bool) -> None:
-        if client.waits:
-            waiting = next(waiting for waiting in (self._late, self._new, self._heavy) if client in waiting)
-            backlog = waiting.pop(client)
-            self.held.note(backlog, 0)
+    def _enqueue(self, connection: ScheduledConnection, data: bytes, is_new: bool) -> None:
+        if connection.has_queued_input:
+            queue = next(
+                queue for queue in (self._small_queue, self._new_queue, self._bulk_queue) if connection in queue
+            )
+            backlog = queue.pop(connection)
+            self.backlog_budget.update(backlog, 0)
             backlog.add(data)
         else:
-            backlog = _Backlog(client, data)
-            client.waits = True
+            backlog = _Backlog(connection, data)
+            connection.has_queued_input = True
         if is_new:
-            self._new[client] = backlog
-            client.adjust_reading()
-        elif len(backlog) <= LITTLE_BYTES:
-            # Its turn comes soon: to stop reading, and to begin again, would cost more than the little that may follow.
-            self._late[client] = backlog
+            self._new_queue[connection] = backlog
+            connection.update_reading()
+        elif len(backlog) <= SMALL_INPUT_BYTES:
+            # Keep reading. This input is served soon, and pausing and resuming would cost more than the little data
+            # that may follow.
+            self._small_queue[connection] = backlog
         else:
-            self._heavy[client] = backlog
-            client.adjust_reading()
-        if len(backlog) > LITTLE_BYTES:
-            self.held.note(backlog, backlog.held_bytes())
+            self._bulk_queue[connection] = backlog
+            connection.update_reading()
+        if len(backlog) > SMALL_INPUT_BYTES:
+            self.backlog_budget.update(backlog, backlog.held_bytes())
 
     def _schedule(self) -> None:
-        if not self._is_due:
-            self._is_due = True
-            self._call_soon(self._next)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._call_soon(self._run_queues)
 
-    def _next(self) -> None:
-        alone = not (self._serves_others or self._late)
-        self._has_begun = self._serves_others = self._is_due = False
-        if self._late or self._new or self._heavy:
+    def _run_queues(self) -> None:
+        is_bulk_only = not (self._has_served_small or self._small_queue)
+        self._is_budget_started = self._has_served_small = self._is_scheduled = False
+        if self._small_queue or self._new_queue or self._bulk_queue:
             self._schedule()
-            self._hand_out(self._late, TURN_S)
-            # While connected clients fill every turn, a short time would starve the new ones.
-            self._hand_out(self._new, TURN_S if self._late else HEAVY_TURN_S)
-            self._hand_out(self._heavy, TURN_S if alone else HEAVY_TURN_S)
+            self._run_queue(self._small_queue, TIME_BUDGET_S)
+            # If established clients fill every iteration, the short budget would starve new connections.
+            self._run_queue(self._new_queue, TIME_BUDGET_S if self._small_queue else BULK_TIME_BUDGET_S)
+            self._run_queue(self._bulk_queue, TIME_BUDGET_S if is_bulk_only else BULK_TIME_BUDGET_S)
 
-    def _hand_out(self, waiting: dict[Client, _Backlog], time_s: float) -> None:
-        """A share to each in turn, while the time lasts."""
+    def _run_queue(self, queue: dict[ScheduledConnection, _Backlog], budget_s: float) -> None:
+        """Process one quantum per connection in round-robin order, until the queue is empty or `budget_s` is spent."""
         now_s = self.clock()
-        until_s = now_s + time_s
-        while waiting and now_s < until_s:
-            client = next(iter(waiting))
-            backlog = waiting.pop(client)
-            share = backlog.take_share()
-            client.waits = len(backlog) > 0
-            if client.waits:
-                waiting[client] = backlog
-            elif backlog.held_bytes() > LITTLE_BYTES:
-                self.held.note(backlog, 0)
+        deadline_s = now_s + budget_s
+        while queue and now_s < deadline_s:
+            connection = next(iter(queue))
+            backlog = queue.pop(connection)
+            quantum = backlog.take_quantum()
+            connection.has_queued_input = len(backlog) > 0
+            if connection.has_queued_input:
+                queue[connection] = backlog
+            elif backlog.held_bytes() > SMALL_INPUT_BYTES:
+                self.backlog_budget.update(backlog, 0)
             try:
-                client.serve(share)
+                connection.process_input(quantum)
             except Exception as error:
-                # As the loop does where `data_received` fails.
-                client.abort()
+                # Close the connection, as the event loop does if `data_received` raises.
+                connection.abort()
                 raise ContainedError(f"a connection was closed after an internal error: {error!r}") from error
-            if not client.waits:
-                client.adjust_reading()
-            began_s, now_s = now_s, self.clock()
-            backlog.adapt_share(now_s - began_s)
+            if not connection.has_queued_input:
+                connection.update_reading()
+            started_s, now_s = now_s, self.clock()
+            backlog.adapt_quantum(now_s - started_s)

@@ -1,6 +1,7 @@
-"""What one listener holds for clients that do not read their answers, or do not end their requests, all together.
+"""Limits the total memory that a listener holds for unread responses and incomplete requests.
 
-Each may leave some megabytes.  Thousands that do so would fill the machine, so there is a limit for all of them.
+Each client may hold a few megabytes. Thousands of slow clients would exhaust the machine's memory, so they also share a
+limit.
 """
 
 from __future__ import annotations
@@ -10,40 +11,44 @@ from typing import Final, Protocol
 MAX_UNSENT_BYTES: Final = 256 << 20
 
 
-class Reader(Protocol):
-    """A connection that has answers to read."""
+class BudgetedConnection(Protocol):
+    """A connection whose buffers are charged to a `BufferBudget`, which may ask it to close."""
 
-    def fall_behind(self) -> None:
-        """It has not read for longer than others that hold as much, and too much waits: close it."""
+    def on_budget_exceeded(self) -> None:
+        """Close the connection, because the budget is exceeded and it is the slowest of the large consumers."""
         ...
 
 
-class Unsent:
-    """Bytes by connection."""
+class BufferBudget:
+    """Tracks buffered bytes per connection, and closes the slowest connections when the total exceeds a limit."""
 
     def __init__(self) -> None:
-        self.most_bytes = MAX_UNSENT_BYTES
+        self.max_bytes = MAX_UNSENT_BYTES
         self._total_bytes = 0
-        self._bytes_of: dict[Reader, int] = {}
-        """Who has not read for the longest time stands first."""
+        self._bytes_by_connection: dict[BudgetedConnection, int] = {}
+        """Ordered by when each connection's buffer last shrank, oldest first."""
 
-    def note(self, reader: Reader, unsent_bytes: int) -> None:
-        """So much waits for this one now."""
-        before_bytes = self._bytes_of.get(reader, 0)
-        if unsent_bytes < before_bytes:
-            del self._bytes_of[reader]
-        if unsent_bytes:
-            self._bytes_of[reader] = unsent_bytes
-        self._total_bytes += unsent_bytes - before_bytes
-        while self._total_bytes > self.most_bytes:
+    def update(self, connection: BudgetedConnection, buffered_bytes: int) -> None:
+        """Set the number of bytes buffered for `connection`, and close connections until the total is within the
+        limit.
+        """
+        previous_bytes = self._bytes_by_connection.get(connection, 0)
+        if buffered_bytes < previous_bytes:
+            del self._bytes_by_connection[connection]
+        if buffered_bytes:
+            self._bytes_by_connection[connection] = buffered_bytes
+        self._total_bytes += buffered_bytes - previous_bytes
+        while self._total_bytes > self.max_bytes:
             slowest = self._find_slowest()
-            self.note(slowest, 0)
-            slowest.fall_behind()
+            self.update(slowest, 0)
+            slowest.on_budget_exceeded()
 
-    def _find_slowest(self) -> Reader:
-        """Of those that hold half of their share or more: to close the others would win little."""
-        share_bytes = self._total_bytes // len(self._bytes_of)
-        for reader, held_bytes in self._bytes_of.items():
-            if 2 * held_bytes >= share_bytes:
-                return reader
-        raise AssertionError("nobody holds as much as the average")
+    def _find_slowest(self) -> BudgetedConnection:
+        """Return the slowest connection that holds at least half the average. Closing a smaller one would free
+        little.
+        """
+        average_bytes = self._total_bytes // len(self._bytes_by_connection)
+        for connection, held_bytes in self._bytes_by_connection.items():
+            if 2 * held_bytes >= average_bytes:
+                return connection
+        raise AssertionError("at least one connection must hold the average")

@@ -1,6 +1,7 @@
-"""Connections that have not said anything yet; their first bytes tell HTTP/2 and HTTP/1.1 apart.
+"""Reads the first bytes of each new connection to distinguish HTTP/2 from HTTP/1.1.
 
-A thousand may bring their first bytes in one turn of the loop.  So little is read of each, and they go on in turns.
+A thousand connections may send their first bytes in the same event loop iteration, so the first read is small and goes
+through the input scheduler.
 """
 
 from __future__ import annotations
@@ -9,104 +10,114 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.input_scheduler import InputScheduler
 
-HTTP2: Final = b"PRI"
-"""How its preface begins, and no request of HTTP/1.1."""
-MAX_NEWCOMERS: Final = 1_000
-"""For one more the oldest is given up: whoever only opens connections does not keep out others."""
-FIRST_BYTES: Final = 4 << 10
-"""Read at once.  The loop would read up to 256 KB, and take 0.2 ms for it."""
+HTTP2_PREFIX: Final = b"PRI"
+"""The HTTP/2 connection preface starts with these bytes, and no supported HTTP/1.1 request does."""
+MAX_PENDING_CONNECTIONS: Final = 1_000
+"""Above this number the oldest connection is dropped, so that idle connections cannot lock out other clients."""
+FIRST_READ_BYTES: Final = 4 << 10
+"""Size of the first read. The event loop would otherwise read up to 256 KB, which takes 0.2 ms."""
 
 
-class Newcomers:
-    """Of one listener."""
+class ProtocolSniffer:
+    """Holds a listener's new connections until their first bytes reveal whether they use HTTP/2 or HTTP/1.1."""
 
     def __init__(
         self,
-        go_on: Callable[[asyncio.Transport, bytes], None],
-        is_crowded: Callable[[], bool],
-        patience_s: float,
-        turns: Turns,
+        on_detected: Callable[[asyncio.Transport, bytes], None],
+        is_over_capacity: Callable[[], bool],
+        timeout_s: float,
+        input_scheduler: InputScheduler,
     ) -> None:
-        """`go_on(transport, data)`: what is spoken there is known.  `is_crowded()`: somebody has to leave."""
-        self.go_on = go_on
-        self.patience_s = patience_s
-        self.turns = turns
-        self.buffer = bytearray(FIRST_BYTES)
-        """What is read goes on at once."""
-        self.waiting: dict[_Newcomer, None] = {}
-        """The oldest first."""
-        self._is_crowded = is_crowded
+        """Create the sniffer.
 
-    def arrive(self) -> asyncio.Protocol:
-        """For `loop.create_server`."""
-        return cast(asyncio.Protocol, _Newcomer(self))
+        Args:
+            on_detected: Takes over a connection, given its transport and the bytes read so far.
+            is_over_capacity: Returns whether a pending connection must be dropped.
+            timeout_s: Seconds to wait for a connection's first bytes.
+            input_scheduler: Schedules the processing of those bytes.
+        """
+        self.on_detected = on_detected
+        self.timeout_s = timeout_s
+        self.input_scheduler = input_scheduler
+        self.buffer = bytearray(FIRST_READ_BYTES)
+        """All connections share this read buffer, because its content is copied immediately."""
+        self.pending: dict[_PendingConnection, None] = {}
+        """Connections whose protocol is still unknown, oldest first."""
+        self._is_over_capacity = is_over_capacity
 
-    def take(self, newcomer: _Newcomer) -> None:
-        self.waiting[newcomer] = None
-        if len(self.waiting) > MAX_NEWCOMERS or self._is_crowded():
-            next(iter(self.waiting)).give_up()
+    def create_protocol(self) -> asyncio.Protocol:
+        """Return the protocol for a new connection. Pass this method to `loop.create_server`."""
+        return cast(asyncio.Protocol, _PendingConnection(self))
+
+    def register(self, connection: _PendingConnection) -> None:
+        self.pending[connection] = None
+        if len(self.pending) > MAX_PENDING_CONNECTIONS or self._is_over_capacity():
+            next(iter(self.pending)).drop()
 
     def close(self) -> None:
-        for newcomer in list(self.waiting):
-            newcomer.give_up()
+        for connection in list(self.pending):
+            connection.drop()
 
 
-class _Newcomer(asyncio.BufferedProtocol):
-    """A loop fills its buffer.  Whoever decrypts what the client says has a `Protocol` here."""
+class _PendingConnection(asyncio.BufferedProtocol):
+    """A temporary protocol that buffers a connection's first bytes until its HTTP version is known.
 
-    __slots__ = ("_newcomers", "_opening", "_patience", "_transport", "waits")
+    The event loop uses it as a `BufferedProtocol`, while the TLS layer calls `data_received` as on a plain `Protocol`.
+    """
 
-    def __init__(self, newcomers: Newcomers) -> None:
-        self.waits = False
-        """For its turn (`quorate.net.server.input_scheduler`)."""
-        self._newcomers = newcomers
-        self._opening = b""
+    __slots__ = ("_initial_data", "_sniffer", "_timeout_timer", "_transport", "has_queued_input")
+
+    def __init__(self, sniffer: ProtocolSniffer) -> None:
+        self.has_queued_input = False
+        """Whether received input is queued in the `InputScheduler`."""
+        self._sniffer = sniffer
+        self._initial_data = b""
         self._transport: asyncio.Transport
-        self._patience: asyncio.TimerHandle
+        self._timeout_timer: asyncio.TimerHandle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._patience = asyncio.get_running_loop().call_later(self._newcomers.patience_s, self.give_up)
-        self._newcomers.take(self)
+        self._timeout_timer = asyncio.get_running_loop().call_later(self._sniffer.timeout_s, self.drop)
+        self._sniffer.register(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._leave()
+        self._unregister()
 
     def get_buffer(self, sizehint: int) -> bytearray:
-        return self._newcomers.buffer
+        return self._sniffer.buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self.data_received(bytes(self._newcomers.buffer[:nbytes]))
+        self.data_received(bytes(self._sniffer.buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
-        if self._newcomers.turns.admit(self, data, is_new=True):
-            self.serve(data)
+        if self._sniffer.input_scheduler.admit(self, data, is_new=True):
+            self.process_input(data)
 
-    def serve(self, data: bytes) -> None:
-        self._opening += data
-        if self.waits:
+    def process_input(self, data: bytes) -> None:
+        self._initial_data += data
+        if self.has_queued_input:
             return
-        if len(self._opening) >= len(HTTP2) or not HTTP2.startswith(self._opening):
-            self._leave()
-            # The loop reads in another way for its next protocol.
+        if len(self._initial_data) >= len(HTTP2_PREFIX) or not HTTP2_PREFIX.startswith(self._initial_data):
+            self._unregister()
+            # Pause and resume, because the event loop reads differently for the next protocol, which is not buffered.
             self._transport.pause_reading()
-            self._newcomers.go_on(self._transport, self._opening)
+            self._sniffer.on_detected(self._transport, self._initial_data)
         self._transport.resume_reading()
 
-    def adjust_reading(self) -> None:
-        if self.waits:
+    def update_reading(self) -> None:
+        if self.has_queued_input:
             self._transport.pause_reading()
 
     def abort(self) -> None:
         self._transport.abort()
 
-    def give_up(self) -> None:
-        self._leave()
+    def drop(self) -> None:
+        self._unregister()
         self._transport.abort()
 
-    def _leave(self) -> None:
-        self._patience.cancel()
-        self._newcomers.waiting.pop(self, None)
-        self._newcomers.turns.forget(self)
+    def _unregister(self) -> None:
+        self._timeout_timer.cancel()
+        self._sniffer.pending.pop(self, None)
+        self._sniffer.input_scheduler.remove(self)

@@ -1,19 +1,21 @@
-"""Turns for a listener that gets none from a node."""
+"""Default input scheduler for a server that runs without a node."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.input_scheduler import InputScheduler
 
 
-def own_turns() -> Turns:
-    """They follow the loop that is running when they are used."""
-    return Turns(_loop_clock, lambda then: asyncio.get_running_loop().call_soon(then))
+def default_input_scheduler() -> InputScheduler:
+    """Return a scheduler that uses whichever event loop is running when it is called."""
+    return InputScheduler(_loop_clock, lambda callback: asyncio.get_running_loop().call_soon(callback))
 
 
 def _loop_clock() -> float:
-    """uvloop's clock stands still within a turn.  A simulated loop must never see real time."""
+    """Return the time in seconds. uvloop's clock is frozen within an iteration, but a simulated loop must never see
+    real time.
+    """
     loop = asyncio.get_running_loop()
     return time.perf_counter() if type(loop).__module__ == "uvloop" else loop.time()

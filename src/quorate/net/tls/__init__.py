@@ -1,1 +1,1 @@
-"""TLS contexts, credentials and the server-side TLS layer."""
+"""TLS contexts, reloadable credentials and the server-side TLS layer. Start with `server`."""

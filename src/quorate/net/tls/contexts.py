@@ -1,4 +1,4 @@
-"""TLS contexts out of PEM files: TLS 1.2 at least, and nobody is asked for a passphrase."""
+"""Builds TLS contexts from PEM files, requiring TLS 1.2 or later and never prompting for a passphrase."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NoReturn
 
 
-class EncryptedKey(OSError):
-    """A private key that would take a passphrase."""
+class EncryptedKeyError(OSError):
+    """A private key cannot be loaded because it is protected by a passphrase."""
 
 
 def server_context(
@@ -17,40 +17,51 @@ def server_context(
     key: Path,
     ca: Path | None = None,
     *,
-    asks: ssl.VerifyMode = ssl.CERT_REQUIRED,
+    verify_mode: ssl.VerifyMode = ssl.CERT_REQUIRED,
     protocols: Sequence[str] = (),
 ) -> ssl.SSLContext:
-    """For a server with this certificate (PEM, with its chain).
+    """Return a TLS context for a server.
 
-    With `ca`, clients are asked for a certificate from it; `asks` says whether they need one.  `protocols` are agreed
-    on by ALPN.  Raises OSError where a file cannot be read, ssl.SSLError (an OSError) where it is not what it should
-    be, EncryptedKey where the key is encrypted.
+    Args:
+        certificate: PEM file with the server's certificate and its chain.
+        key: PEM file with the private key.
+        ca: If given, clients are asked for a certificate issued by this CA.
+        verify_mode: Whether the client certificate is required or optional.
+        protocols: The protocols to offer through ALPN.
+
+    Raises:
+        OSError: A file cannot be read, or its content is invalid (`ssl.SSLError`).
+        EncryptedKeyError: The key requires a passphrase.
     """
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Or a client of OpenSSL 1.1 has one handshake after the other on its connection, and each costs the server most.
+    # Otherwise an OpenSSL 1.1 client could renegotiate endlessly, and each handshake costs the server more than the
+    # client.
     context.options |= ssl.OP_NO_RENEGOTIATION
-    _load_own(context, certificate, key)
+    _load_certificate(context, certificate, key)
     if protocols:
         context.set_alpn_protocols(list(protocols))
     if ca is not None:
         context.load_verify_locations(ca)
-        context.verify_mode = asks
+        context.verify_mode = verify_mode
     return context
 
 
-def node_context(certificate: Path, key: Path, ca: Path) -> ssl.SSLContext:
-    """For a node that dials another.  Whom it reached, the certificate's URI says, not the host.  Raises as above."""
+def peer_client_context(certificate: Path, key: Path, ca: Path) -> ssl.SSLContext:
+    """Return a TLS context for dialing another node. It raises the same errors as `server_context`.
+
+    Host names are not checked, because the URI in the certificate identifies the node.
+    """
     context = ssl.create_default_context(ssl.Purpose.SERVER_AUTH, cafile=str(ca))
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False
-    _load_own(context, certificate, key)
+    _load_certificate(context, certificate, key)
     return context
 
 
-def _load_own(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    def refuse() -> NoReturn:
-        # Without this, OpenSSL asks at the terminal, and a server that has none gets "Invalid argument".
-        raise EncryptedKey(f"{key} is encrypted")
+def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+    def reject_passphrase() -> NoReturn:
+        # Without this callback, OpenSSL prompts on the terminal, or fails with "Invalid argument" if there is none.
+        raise EncryptedKeyError(f"{key} is encrypted")
 
-    context.load_cert_chain(certificate, key, refuse)
+    context.load_cert_chain(certificate, key, reject_passphrase)

@@ -1,37 +1,39 @@
-"""What a listener shows of itself, and whom it trusts.  Both may change while it listens."""
+"""A listener's TLS certificate and trust settings, which can be replaced while it is running."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-Context: TypeAlias = Any
-"""An ssl.SSLContext; services are pure, and import none."""
+TlsContext: TypeAlias = Any
+"""An `ssl.SSLContext`. It is typed as `Any` because services are pure code and must not import `ssl`."""
 
 
 class Credentials:
-    """Of one listener that speaks TLS."""
+    """The reloadable TLS context and client trust policy of one listener."""
 
     def __init__(
         self,
-        context: Context,
+        context: TlsContext,
         *,
-        takes_clear: bool = False,
-        trusts: Callable[[bytes], bool] = lambda _: True,
+        allows_plaintext: bool = False,
+        is_trusted: Callable[[bytes], bool] = lambda _: True,
     ) -> None:
         self.context = context
-        """For connections from now on."""
-        self.takes_clear = takes_clear
-        """Who does not speak TLS is served, too."""
-        self.trusts = trusts
-        """Whether a certificate (DER) that was accepted once would still be."""
-        self.heard_by: dict[Callable[[], None], None] = {}
-        """Called after a change."""
-        self.turned_away: Callable[[object, str], None] = lambda address, why: None
-        """Told of clients that are not let in."""
+        """The context for new connections."""
+        self.allows_plaintext = allows_plaintext
+        """Whether clients that do not use TLS are also served."""
+        self.is_trusted = is_trusted
+        """Returns whether a previously accepted certificate (DER) is still trusted."""
+        self.change_callbacks: dict[Callable[[], None], None] = {}
+        """Called after each `update`."""
+        self.on_rejected: Callable[[object, str], None] = lambda address, reason: None
+        """Called with the address and the reason when a client is rejected."""
 
-    def change(self, context: Context, trusts: Callable[[bytes], bool]) -> None:
-        """Connections whose certificate is trusted no more are closed."""
-        self.context, self.trusts = context, trusts
-        for hear in list(self.heard_by):
-            hear()
+    def update(self, context: TlsContext, is_trusted: Callable[[bytes], bool]) -> None:
+        """Replace the context and the trust check. Listeners then close connections whose certificate is no longer
+        trusted.
+        """
+        self.context, self.is_trusted = context, is_trusted
+        for callback in list(self.change_callbacks):
+            callback()

@@ -1,13 +1,14 @@
-"""TLS for the server's side of any protocol, on any loop, with every connection counted from accept on.
+"""Server-side TLS for any asyncio protocol, with limits that apply from the moment a connection is accepted.
 
-A loop's own TLS shows a connection when its handshake is done.  Until then nobody counts it, and a thousand handshakes
-that come together are done in one turn of the loop.  Here a listener makes its connections through an `Entrance`:
+The event loop's built-in TLS exposes a connection only after its handshake. Until then the connection cannot be
+counted, and a thousand simultaneous handshakes all run in one event loop iteration. Listeners therefore create their
+connections through a `TlsAcceptor`:
 
-    entrance = Entrance(credentials, turns, make_connection, handshake_s)
-    server = await loop.create_server(entrance.arrive, host, port)
+    acceptor = TlsAcceptor(credentials, input_scheduler, protocol_factory, handshake_timeout_s)
+    server = await loop.create_server(acceptor.create_protocol, host, port)
 
-What comes before the end of a handshake takes its turn (`quorate.net.server.input_scheduler`); behind it the connection
-itself does. Where the credentials allow it, whoever does not begin with a TLS handshake is served in the clear.
+Handshake input goes through the `InputScheduler`. After the handshake, the application protocol schedules its own
+input. If the credentials allow plaintext, a client that does not start with a TLS handshake is served without TLS.
 """
 
 from __future__ import annotations
@@ -19,151 +20,163 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from quorate.net.server.input_scheduler import Turns
-from quorate.net.server.rejection_log import Refusals
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.server.rejection_log import LogThrottle
 from quorate.net.tls.credentials import Credentials
 
 _log = logging.getLogger(__name__)
 
-MAX_ARRIVING: Final = 1_000
-"""Handshakes under way at one listener.  For one more the oldest is given up: whoever only opens connections does not
-keep out others, who are done in some round trips."""
+MAX_PENDING_HANDSHAKES: Final = 1_000
+"""Above this number of handshakes per listener, the oldest is dropped. Idle connections thus cannot lock out real
+clients, which finish in a few round trips.
+"""
 _READ_BYTES: Final = 256 << 10
-_HANDSHAKE: Final = b"\x16"
-"""The first byte of TLS, and of no other protocol of ours."""
+_HANDSHAKE_RECORD_TYPE: Final = b"\x16"
+"""The first byte of a TLS handshake. No other supported protocol starts with it."""
 
 
-class Entrance:
-    """Of one listener."""
+class TlsAcceptor:
+    """Wraps a listener's connections in TLS, limits pending handshakes and closes connections that lose trust."""
 
     def __init__(
         self,
         credentials: Credentials | ssl.SSLContext,
-        turns: Turns,
-        make: Callable[[], asyncio.Protocol],
-        handshake_s: float,
+        input_scheduler: InputScheduler,
+        protocol_factory: Callable[[], asyncio.Protocol],
+        handshake_timeout_s: float,
     ) -> None:
-        """`make()`: the connection above TLS, once there is one.  A mere context is one that never changes."""
+        """Create the acceptor.
+
+        Args:
+            credentials: Reloadable credentials, or a fixed TLS context.
+            input_scheduler: Schedules the processing of handshakes.
+            protocol_factory: Creates the application protocol once the handshake is complete.
+            handshake_timeout_s: Seconds allowed for a handshake.
+        """
         self.credentials = credentials if isinstance(credentials, Credentials) else Credentials(credentials)
-        self.credentials.heard_by[self._look_again] = None
-        self.turns = turns
-        self.make = make
-        self.handshake_s = handshake_s
-        self.arriving: dict[_Wire, None] = {}
-        """Whose handshake is not done, oldest first."""
-        self.certified: dict[_Wire, bytes] = {}
-        """Who was let in with a certificate -> that (DER)."""
-        self.refusals = Refusals()
-        self.given_up = 0
-        """Handshakes that failed, took too long, or were too many."""
+        self.credentials.change_callbacks[self._close_untrusted] = None
+        self.input_scheduler = input_scheduler
+        self.protocol_factory = protocol_factory
+        self.handshake_timeout_s = handshake_timeout_s
+        self.pending_handshakes: dict[_TlsProtocol, None] = {}
+        """Connections whose handshake is incomplete, oldest first."""
+        self.client_certificates: dict[_TlsProtocol, bytes] = {}
+        """The certificate (DER) of each connection that authenticated with one."""
+        self.log_throttle = LogThrottle()
+        self.failed_handshakes = 0
+        """Number of handshakes that failed, timed out or were dropped because of the limit."""
 
-    def arrive(self) -> asyncio.Protocol:
-        """For `loop.create_server`."""
-        return _Wire(self)
+    def create_protocol(self) -> asyncio.Protocol:
+        """Return the protocol for a new connection. Pass this method to `loop.create_server`."""
+        return _TlsProtocol(self)
 
-    def take(self, wire: _Wire) -> None:
-        self.arriving[wire] = None
-        if len(self.arriving) > MAX_ARRIVING:
-            next(iter(self.arriving)).give_up("there are too many handshakes")
+    def register(self, tls_protocol: _TlsProtocol) -> None:
+        self.pending_handshakes[tls_protocol] = None
+        if len(self.pending_handshakes) > MAX_PENDING_HANDSHAKES:
+            next(iter(self.pending_handshakes)).reject("too many TLS handshakes are in progress")
 
-    def _look_again(self) -> None:
-        """The credentials have changed."""
-        for wire, certificate in list(self.certified.items()):
-            if not self.credentials.trusts(certificate):
-                _log.warning("closing %s: its certificate is trusted no more", wire.where())
-                self.credentials.turned_away(wire.where(), "its certificate is trusted no more")
-                wire.abort()
+    def _close_untrusted(self) -> None:
+        """Close the connections whose certificates are not trusted after a change of credentials."""
+        for tls_protocol, certificate in list(self.client_certificates.items()):
+            if not self.credentials.is_trusted(certificate):
+                _log.warning("closing %s: its certificate is no longer trusted", tls_protocol.peer_address())
+                self.credentials.on_rejected(tls_protocol.peer_address(), "its certificate is no longer trusted")
+                tls_protocol.abort()
 
     def close(self) -> None:
-        """Give up all that have not arrived."""
-        self.credentials.heard_by.pop(self._look_again, None)
-        for wire in list(self.arriving):
-            wire.abort()
+        """Abort all pending handshakes and stop watching the credentials."""
+        self.credentials.change_callbacks.pop(self._close_untrusted, None)
+        for tls_protocol in list(self.pending_handshakes):
+            tls_protocol.abort()
 
 
-class _Wire(asyncio.Protocol):
-    """A connection below TLS."""
+class _TlsProtocol(asyncio.Protocol):
+    """Runs TLS on one accepted socket and passes the decrypted data to the application protocol."""
 
-    def __init__(self, entrance: Entrance) -> None:
-        self.waits = False
-        self._entrance = entrance
+    def __init__(self, acceptor: TlsAcceptor) -> None:
+        self.has_queued_input = False
+        self._acceptor = acceptor
         self._transport: asyncio.Transport
         self._tls: ssl.SSLObject | None = None
-        """Made for the first bytes: a silent connection costs little."""
+        """Created when the first bytes arrive, so that an idle connection is cheap."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._above: asyncio.Protocol | None = None
-        """Once the handshake is done, or proved to be none."""
-        self._patience: asyncio.TimerHandle
-        self.is_paused = False
-        """The connection above does not want to read."""
+        self._app_protocol: asyncio.Protocol | None = None
+        """Set once the handshake is complete or the client turns out to use plaintext."""
+        self._handshake_timer: asyncio.TimerHandle
+        self.is_app_paused = False
+        """Whether the application protocol has paused reading."""
 
-    # --- the transport's side ----------------------------------------------------------------
+    # --- Transport callbacks -----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
-        self._patience = loop.call_later(self._entrance.handshake_s, self.give_up, "there was no handshake in time")
-        self._entrance.take(self)
+        self._handshake_timer = loop.call_later(
+            self._acceptor.handshake_timeout_s, self.reject, "the TLS handshake timed out"
+        )
+        self._acceptor.register(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._leave_entrance()
-        self._entrance.turns.forget(self)
-        self._entrance.certified.pop(self, None)
-        # The connection above refers to this one, and a node frees old cycles only rarely
-        # (`quorate.node.host.gc_tuning`).
-        above, self._above = self._above, None
-        if above is not None:
-            above.connection_lost(exc)
+        self._end_handshake_phase()
+        self._acceptor.input_scheduler.remove(self)
+        self._acceptor.client_certificates.pop(self, None)
+        # Break the reference cycle with the application protocol, because a node rarely collects old cycles (see
+        # `quorate.node.host.gc_tuning`).
+        app_protocol, self._app_protocol = self._app_protocol, None
+        if app_protocol is not None:
+            app_protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        if self._above is not None:
-            self._above.pause_writing()
+        if self._app_protocol is not None:
+            self._app_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        if self._above is not None:
-            self._above.resume_writing()
+        if self._app_protocol is not None:
+            self._app_protocol.resume_writing()
 
     def eof_received(self) -> bool | None:
-        if self._above is not None and self._tls is None:
-            return self._above.eof_received()
-        return self._entrance.turns.close_soon(self._transport)
+        if self._app_protocol is not None and self._tls is None:
+            return self._app_protocol.eof_received()
+        return self._acceptor.input_scheduler.close_soon(self._transport)
 
     def data_received(self, data: bytes) -> None:
-        if (self._above is not None and not self.waits) or self._entrance.turns.admit(self, data):
-            self.serve(data)
+        if (self._app_protocol is not None and not self.has_queued_input) or self._acceptor.input_scheduler.admit(
+            self, data
+        ):
+            self.process_input(data)
 
-    # --- in turns ----------------------------------------------------------------------------
+    # --- Scheduled input ---------------------------------------------------------------------
 
-    def serve(self, data: bytes) -> None:
+    def process_input(self, data: bytes) -> None:
         if self._transport.is_closing():
             return
-        if self._tls is None and not (self._above is None and self._begins(data)):
-            self._pass_on(data)
+        if self._tls is None and not (self._app_protocol is None and self._should_use_tls(data)):
+            self._forward_plaintext(data)
             return
         self._incoming.write(data)
         try:
-            if self._above is None:
-                self._shake_hands()
-            received, has_ended = self._decrypt()
+            if self._app_protocol is None:
+                self._do_handshake()
+            plaintext, is_eof = self._decrypt()
         except ssl.SSLWantReadError:
-            self.send()
+            self.flush()
             return
         except ssl.SSLError as error:
-            self.send()  # why: an alert
-            self.give_up(getattr(error, "verify_message", None) or error.reason or str(error))
+            self.flush()  # Send the TLS alert.
+            self.reject(getattr(error, "verify_message", None) or error.reason or str(error))
             return
-        self.send()
-        if received and self._above is not None:
-            self._above.data_received(received)
-        if has_ended:
+        self.flush()
+        if plaintext and self._app_protocol is not None:
+            self._app_protocol.data_received(plaintext)
+        if is_eof:
             self._transport.close()
 
-    def hand_over(self, above: asyncio.Protocol) -> None:
-        """Another connection goes on above."""
-        self._above = above
+    def set_app_protocol(self, app_protocol: asyncio.Protocol) -> None:
+        """Replace the application protocol."""
+        self._app_protocol = app_protocol
 
-    def adjust_reading(self) -> None:
-        if self.waits or self.is_paused:
+    def update_reading(self) -> None:
+        if self.has_queued_input or self.is_app_paused:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
@@ -171,146 +184,148 @@ class _Wire(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def where(self) -> object:
+    def peer_address(self) -> object:
         return self._transport.get_extra_info("peername")
 
-    # --- in the clear ------------------------------------------------------------------------
+    # --- Plaintext ---------------------------------------------------------------------------
 
-    def _begins(self, data: bytes) -> bool:
-        """TLS, by the first byte."""
-        return data.startswith(_HANDSHAKE) or not self._entrance.credentials.takes_clear
+    def _should_use_tls(self, data: bytes) -> bool:
+        """Return whether the first byte starts a TLS handshake or plaintext is not allowed."""
+        return data.startswith(_HANDSHAKE_RECORD_TYPE) or not self._acceptor.credentials.allows_plaintext
 
-    def _pass_on(self, data: bytes) -> None:
-        if self._above is None:
-            self._leave_entrance()
-            self._above = self._entrance.make()
-            self._above.connection_made(_Clear(self, self._transport))
-        self._above.data_received(data)
+    def _forward_plaintext(self, data: bytes) -> None:
+        if self._app_protocol is None:
+            self._end_handshake_phase()
+            self._app_protocol = self._acceptor.protocol_factory()
+            self._app_protocol.connection_made(_PlaintextTransport(self, self._transport))
+        self._app_protocol.data_received(data)
 
     # --- TLS ---------------------------------------------------------------------------------
 
-    def _shake_hands(self) -> None:
-        """Raises SSLWantReadError until it is done, SSLError where it fails."""
+    def _do_handshake(self) -> None:
+        """Advance the handshake. Raise `ssl.SSLWantReadError` if it needs more input, or `ssl.SSLError` if it fails."""
         if self._tls is None:
-            self._tls = self._entrance.credentials.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+            self._tls = self._acceptor.credentials.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._tls.do_handshake()
-        self._leave_entrance()
+        self._end_handshake_phase()
         if certificate := self._tls.getpeercert(binary_form=True):
-            self._entrance.certified[self] = certificate
-        self._above = self._entrance.make()
-        self._above.connection_made(_Encrypted(self, self._transport, self._tls))
+            self._acceptor.client_certificates[self] = certificate
+        self._app_protocol = self._acceptor.protocol_factory()
+        self._app_protocol.connection_made(_TlsTransport(self, self._transport, self._tls))
 
     def _decrypt(self) -> tuple[bytes, bool]:
-        """All that has come whole, and whether it is the last.  Raises SSLError."""
+        """Return the plaintext of all complete records, and whether the client has closed TLS. May raise
+        `ssl.SSLError`.
+        """
         assert self._tls is not None
-        parts = []
+        chunks = []
         try:
-            while part := self._tls.read(_READ_BYTES):
-                parts.append(part)
+            while chunk := self._tls.read(_READ_BYTES):
+                chunks.append(chunk)
         except ssl.SSLWantReadError:
-            return b"".join(parts), False
+            return b"".join(chunks), False
         except ssl.SSLZeroReturnError:
             pass
-        return b"".join(parts), True
+        return b"".join(chunks), True
 
     def encrypt(self, data: bytes | bytearray | memoryview) -> None:
         assert self._tls is not None
-        rest = memoryview(data)
+        remaining = memoryview(data)
         try:
-            while rest:
-                rest = rest[self._tls.write(rest) :]
+            while remaining:
+                remaining = remaining[self._tls.write(remaining) :]
         except ssl.SSLError as error:
             # For example, the client has sent only the start of a post-handshake message.
-            self.give_up(f"cannot write: {error}")
+            self.reject(f"cannot write: {error}")
             return
-        self.send()
+        self.flush()
 
-    def end(self) -> None:
-        """Say that no more will come."""
+    def send_close_notify(self) -> None:
+        """Send the TLS close_notify alert."""
         assert self._tls is not None
-        with contextlib.suppress(ssl.SSLError):  # it would like to hear the same of the other end
+        with contextlib.suppress(ssl.SSLError):  # `unwrap` wants the client's close_notify too.
             self._tls.unwrap()
-        self.send()
+        self.flush()
 
-    def send(self) -> None:
+    def flush(self) -> None:
         if self._outgoing.pending:
             self._transport.write(self._outgoing.read())
 
-    def give_up(self, why: str) -> None:
-        """The client does not speak TLS as it should."""
-        self._entrance.given_up += 1
-        if self._entrance.refusals.is_news(self.where(), why):
-            _log.info("closing %s: %s", self.where(), why)
-        self._entrance.credentials.turned_away(self.where(), why)
-        self._leave_entrance()
+    def reject(self, reason: str) -> None:
+        """Report a TLS failure and close the connection."""
+        self._acceptor.failed_handshakes += 1
+        if self._acceptor.log_throttle.should_log(self.peer_address(), reason):
+            _log.info("closing %s: %s", self.peer_address(), reason)
+        self._acceptor.credentials.on_rejected(self.peer_address(), reason)
+        self._end_handshake_phase()
         self._transport.close()
 
-    def _leave_entrance(self) -> None:
-        self._patience.cancel()
-        self._entrance.arriving.pop(self, None)
+    def _end_handshake_phase(self) -> None:
+        self._handshake_timer.cancel()
+        self._acceptor.pending_handshakes.pop(self, None)
 
 
-class _Clear(asyncio.Transport):
-    """What a connection writes to that is served through an entrance, and does not speak TLS."""
+class _PlaintextTransport(asyncio.Transport):
+    """The transport given to the application protocol when a client of a `TlsAcceptor` uses plaintext."""
 
-    def __init__(self, wire: _Wire, below: asyncio.Transport) -> None:
+    def __init__(self, tls_protocol: _TlsProtocol, raw_transport: asyncio.Transport) -> None:
         super().__init__()
-        self._wire = wire
-        self._below = below
+        self._tls_protocol = tls_protocol
+        self._raw_transport = raw_transport
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._below.get_extra_info(name, default)
+        return self._raw_transport.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._wire.hand_over(cast(asyncio.Protocol, protocol))
+        self._tls_protocol.set_app_protocol(cast(asyncio.Protocol, protocol))
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self._below.write(data)
+        self._raw_transport.write(data)
 
     def close(self) -> None:
-        self._below.close()
+        self._raw_transport.close()
 
     def abort(self) -> None:
-        self._below.abort()
+        self._raw_transport.abort()
 
     def is_closing(self) -> bool:
-        return self._below.is_closing()
+        return self._raw_transport.is_closing()
 
     def pause_reading(self) -> None:
-        self._wire.is_paused = True
-        self._wire.adjust_reading()
+        self._tls_protocol.is_app_paused = True
+        self._tls_protocol.update_reading()
 
     def resume_reading(self) -> None:
-        self._wire.is_paused = False
-        self._wire.adjust_reading()
+        self._tls_protocol.is_app_paused = False
+        self._tls_protocol.update_reading()
 
     def is_reading(self) -> bool:
-        return self._below.is_reading()
+        return self._raw_transport.is_reading()
 
     def get_write_buffer_size(self) -> int:
-        return self._below.get_write_buffer_size()
+        return self._raw_transport.get_write_buffer_size()
 
     def can_write_eof(self) -> bool:
         return False
 
 
-class _Encrypted(_Clear):
-    """What the connection above TLS writes to."""
+class _TlsTransport(_PlaintextTransport):
+    """The transport given to the application protocol on a TLS connection, which encrypts all writes."""
 
-    def __init__(self, wire: _Wire, below: asyncio.Transport, tls: ssl.SSLObject) -> None:
-        super().__init__(wire, below)
+    def __init__(self, tls_protocol: _TlsProtocol, raw_transport: asyncio.Transport, tls: ssl.SSLObject) -> None:
+        super().__init__(tls_protocol, raw_transport)
         self._tls = tls
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "ssl_object":
             return self._tls
-        return self._tls.getpeercert() if name == "peercert" else self._below.get_extra_info(name, default)
+        return self._tls.getpeercert() if name == "peercert" else self._raw_transport.get_extra_info(name, default)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._below.is_closing():
-            self._wire.encrypt(data)
+        if not self._raw_transport.is_closing():
+            self._tls_protocol.encrypt(data)
 
     def close(self) -> None:
-        if not self._below.is_closing():
-            self._wire.end()
-            self._below.close()
+        if not self._raw_transport.is_closing():
+            self._tls_protocol.send_close_notify()
+            self._raw_transport.close()

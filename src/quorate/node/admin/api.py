@@ -1,4 +1,4 @@
-"""The part of a node that administrative operations use."""
+"""The interface through which administrative operations access a node."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Any, Protocol
 
 from quorate.net.peer.handshake import Handshake, LocalIdentity
 from quorate.node.config.config import NodeConfig
-from quorate.node.membership.peer_status import Neighbours
+from quorate.node.membership.peer_status import PeerStatus
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import HandOvers
+from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.snapshotter import Snapshotter
-from quorate.services.membership.frontend import ClusterDoor
+from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 
 
@@ -19,10 +19,10 @@ class NodeApi(Protocol):
 
     config: NodeConfig
     members: ClusterStore
-    cluster_door: ClusterDoor | None
+    cluster_frontend: ClusterFrontend | None
     handshake: Handshake
-    neighbours: Neighbours
-    hand_overs: HandOvers
+    peer_status: PeerStatus
+    leader_transfer: LeaderTransfer
     snapshotter: Snapshotter
 
     def groups(self) -> list[ReplicatedGroup]:
@@ -33,11 +33,11 @@ class NodeApi(Protocol):
         """Return the identity that the node presents in peer handshakes."""
         ...
 
-    def admin_of(self, node: int) -> str:
+    def admin_address(self, node: int) -> str:
         """Return the admin address of a member."""
         ...
 
-    def ask_leader(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
+    def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
         """Ask `leader` to transfer the group's leadership to `target`.  Return False if `leader` is not connected."""
         ...
 
@@ -45,7 +45,7 @@ class NodeApi(Protocol):
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
         ...
 
-    def reset_longest_stop(self) -> dict[str, Any]:
+    def reset_max_stall(self) -> dict[str, Any]:
         """Reset the longest recorded event loop stall, and return a JSON response with its previous value."""
         ...
 

@@ -1,4 +1,4 @@
-"""What clients of a service ask of the cluster itself: `services.interface.Cluster`, as the admin listener does it."""
+"""Cluster administration for requests that arrive on a client port, such as etcd's MemberAdd and MoveLeader."""
 
 from __future__ import annotations
 
@@ -7,112 +7,128 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
-from quorate.net.peer.handshake_messages import HandshakeRefused
+from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import NodeApi
-from quorate.node.admin.operations import PROBE_TIMEOUT_S, CannotChange, Operations, has_everything
+from quorate.node.admin.operations import (
+    PROBE_TIMEOUT_S,
+    AdminOperations,
+    MembershipUnavailableError,
+    wait_until_caught_up,
+)
 from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.security.authorizer import Gate
+from quorate.node.security.authorizer import Authorizer
 from quorate.security.principal import Principal
-from quorate.services.api import Member, NotDone, WhyNot
+from quorate.services.api import ClusterChangeError, ClusterErrorCode, Member
 from quorate.services.membership.commands import Add, Promote, Remove
-from quorate.services.membership.safety_check import Transfer, judge
+from quorate.services.membership.safety_check import Transfer, assess_change
 
-PATIENCE_S: Final = 2.0
-"""For what soon passes by itself: etcd's tools wait for an answer for five seconds."""
+CHANGE_WAIT_TIMEOUT_S: Final = 2.0
+"""How long a change waits for a temporary obstacle to clear. etcd's tools time out after five seconds."""
 
 _log = logging.getLogger(__name__)
 
 
-class DoorRequests:
-    """For the door of one service."""
+class ClusterApi:
+    """Implements the `Cluster` interface for one service's frontend, using the same operations as the admin API."""
 
-    def __init__(self, node: NodeApi, service: str, gate: Gate) -> None:
+    def __init__(self, node: NodeApi, service: str, authorizer: Authorizer) -> None:
         self._node = node
-        self._operations = Operations(node)
+        self._operations = AdminOperations(node)
         self._service = service
-        self._gate = gate
+        self._authorizer = authorizer
 
-    def permits(self, who: Principal) -> bool:
-        return self._gate.permits(who, self._service)
+    def is_authorized(self, principal: Principal) -> bool:
+        return self._authorizer.is_operator(principal, self._service)
 
     def operator_by_token(self, token: str) -> Principal | None:
-        return self._gate.operator_by_token(token)
+        return self._authorizer.operator_by_token(token)
 
     def members(self) -> Sequence[Member]:
         return [
             Member(
                 member.node,
                 member.address,
-                member.voter or member.refilling,
+                member.voter or member.auto_promote,
                 member.name,
-                dict(member.clients).get(self._service, ""),
+                dict(member.client_addresses).get(self._service, ""),
             )
             for member in self._node.members.members.values()
         ]
 
-    async def catch_up(self) -> bool:
-        await self._operations.first_moment()
-        return bool(self._node.members.version) and await has_everything(self._group_of(CLUSTER_GROUP))
+    async def sync_members(self) -> bool:
+        await self._operations.wait_for_bootstrap()
+        return bool(self._node.members.version) and await wait_until_caught_up(self._group_by_id(CLUSTER_GROUP))
 
-    async def add(self, address: str, *, votes: bool) -> NodeId:
-        node = await self._who_is_at(address)
-        await self._change(Add(0, node, address, votes=votes))
-        _log.info("node %d was added at %s: its settings say join = true and node = %d", node, address, node)
+    async def add(self, address: str, *, is_voter: bool) -> NodeId:
+        node = await self._choose_node_id(address)
+        await self._change_membership(Add(0, node, address, auto_promote=is_voter))
+        _log.info("node %d was added at %s: configure it with join = true and node = %d", node, address, node)
         return node
 
     async def promote(self, node: NodeId) -> None:
-        await self._change(Promote(0, node))
+        await self._change_membership(Promote(0, node))
 
     async def remove(self, node: NodeId) -> None:
-        await self._change(Remove(0, node))
+        await self._change_membership(Remove(0, node))
 
-    async def _change(self, change: Add | Promote | Remove) -> None:
+    async def _change_membership(self, change: Add | Promote | Remove) -> None:
         operations = self._operations
         try:
-            decision = await operations.change(change, patience_s=PATIENCE_S)
-            if isinstance(change, Remove) and decision.refusal is not None and decision.verdict.after.spare == 0:
-                # Of etcd's three members one may go while the others are there: so its manual replaces a member.
-                decision = await operations.change(change, force=True)
-        except CannotChange as error:
-            raise NotDone(WhyNot.FORBIDDEN, str(error)) from error
-        if decision.refusal is not None:
-            is_danger = decision.refusal == decision.verdict.danger
-            why = WhyNot.UNKNOWN if decision.is_unknown else WhyNot.DANGEROUS if is_danger else WhyNot.FORBIDDEN
-            raise NotDone(why, decision.refusal)
+            result = await operations.change_membership(change, wait_timeout_s=CHANGE_WAIT_TIMEOUT_S)
+            if isinstance(change, Remove) and result.rejection is not None and result.verdict.after.spare == 0:
+                # etcd allows removing one of three members while the others are healthy, and its manual replaces a
+                # member that way.
+                result = await operations.change_membership(change, force=True)
+        except MembershipUnavailableError as error:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from error
+        if result.rejection is not None:
+            is_dangerous = result.rejection == result.verdict.danger
+            code = (
+                ClusterErrorCode.UNKNOWN
+                if result.is_outcome_unknown
+                else ClusterErrorCode.DANGEROUS
+                if is_dangerous
+                else ClusterErrorCode.FORBIDDEN
+            )
+            raise ClusterChangeError(code, result.rejection)
 
-    async def _who_is_at(self, address: str) -> NodeId:
-        """The node that listens there and waits to be let in; else an id that nobody ever had."""
+    async def _choose_node_id(self, address: str) -> NodeId:
+        """Return the ID of the node that is waiting to join at `address`, or else an ID that has never been used."""
         local = self._node.local_identity()
         try:
             parsed = parse_address(address)
-            portrait = await probe((parsed.host, parsed.port), self._node.handshake, PROBE_TIMEOUT_S)
-            if portrait.cluster == local.cluster and portrait.node not in self._node.members.members:
-                return portrait.node
-        except (HandshakeRefused, OSError, TimeoutError, ValueError):
+            node_info = await probe((parsed.host, parsed.port), self._node.handshake, PROBE_TIMEOUT_S)
+            if node_info.cluster == local.cluster and node_info.node not in self._node.members.members:
+                return node_info.node
+        except (HandshakeError, OSError, TimeoutError, ValueError):
             pass
         store = self._node.members
         return max([*store.members, *store.leaving, *store.removed.values()]) + 1
 
-    async def hand_over(self, node: NodeId) -> None:
-        group = self._group()
-        if not group.leads():
-            raise NotDone(WhyNot.NOT_LEADER, "this node does not lead")
+    async def transfer_leadership(self, node: NodeId) -> None:
+        group = self._service_group()
+        if not group.is_ready_leader():
+            raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, "this node is not the leader")
         if node == group.node_id:
             return
-        neighbours = self._node.neighbours
-        problem = judge(self._node.members, Transfer(node), neighbours.alive(), neighbours.lags()).problem
-        problem = problem or await self._node.hand_overs.hand_over(group, "request", "a client asked for it", node)
+        peer_status = self._node.peer_status
+        problem = assess_change(
+            self._node.members, Transfer(node), peer_status.connected_nodes(), peer_status.lags()
+        ).problem
+        problem = problem or await self._node.leader_transfer.transfer(
+            group, "request", "a client requested a transfer", node
+        )
         if problem is not None:
-            raise NotDone(WhyNot.FORBIDDEN, problem)
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
 
-    def free_log(self) -> bool:
-        return bool(self._node.snapshotter.ask())
+    def reclaim_wal_space(self) -> bool:
+        return bool(self._node.snapshotter.request_all())
 
-    def _group(self) -> ReplicatedGroup:
+    def _service_group(self) -> ReplicatedGroup:
         return next(group for group in self._node.groups() if group.service_name == self._service)
 
-    def _group_of(self, group_id: int) -> ReplicatedGroup:
+    def _group_by_id(self, group_id: int) -> ReplicatedGroup:
         return next(group for group in self._node.groups() if group.group_id == group_id)

@@ -1,16 +1,16 @@
-"""The console: the page of a cluster, and what it asks its node.
+"""The HTTP backend of the web console: static files, login, the status stream and the data browser.
 
-    GET  /                 the page; its other files are under /-/
-    POST /-/login          {"link": ...} or {"token": ...}: a cookie and two keys (`node.security.browser_sessions`)
-    POST /-/logout
-    GET  /-/link           a link that logs in at another node
-    GET  /-/stream         what changes (`node.admin.status_stream`)
-    GET  /-/data           ?service=etcd&view=entries&path=...: a service's data (`services.common.browse`)
-    POST /delete           {"service": "etcd", "path": ...}
-    POST /unlock           {"service": "etcd", "path": ..., "token": 812}
+    GET  /             the HTML page (its other files are under /-/)
+    POST /-/login      exchange {"link": ...} or {"token": ...} for a cookie and two session keys
+    POST /-/logout     clear the cookie
+    GET  /-/link       create a login link for another node
+    GET  /-/stream     server-sent status events (see `status_stream`)
+    GET  /-/data       ?service=etcd&view=entries&path=... (see `services.common.browse`)
+    POST /delete       {"service": "etcd", "path": ...}
+    POST /unlock       {"service": "etcd", "path": ..., "token": 812}
 
-The files are for everybody, and all else is for those whom the gate lets in.  Observers see the names of keys and who
-holds what.  Values are for operators, as backups are.
+The static files, login and logout are public (see `node.security.browser_sessions`). Everything else requires
+authentication. Observers can see key names and lock holders. Values, like backups, are restricted to operators.
 """
 
 from __future__ import annotations
@@ -24,189 +24,225 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec.structs import replace
 
-from quorate.net.http1.messages import Answer, Answering, BadRequest, Request, Stream, json_answer, text_answer
-from quorate.node.admin.status_stream import MAX_PAGES, Lookout
+from quorate.net.http1.messages import (
+    BadRequestError,
+    HandlerResult,
+    Request,
+    Response,
+    StreamingResponse,
+    json_response,
+    text_response,
+)
+from quorate.node.admin.status_stream import MAX_SUBSCRIBERS, StatusStream
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.audit_log import AuditLog
-from quorate.node.security.authorizer import KEY, RIGHTS, Gate, Right, Visitor, cookie_name, cookie_of
-from quorate.node.security.browser_sessions import STAY_S
-from quorate.security.principal import ANYBODY
-from quorate.services.common.browse import Showcase, as_bytes
-from quorate.web import read_page
+from quorate.node.security.authorizer import (
+    ROLE_PERMISSIONS,
+    SESSION_KEY_HEADER,
+    Authorizer,
+    Caller,
+    Permission,
+    cookie_name,
+    session_cookie,
+)
+from quorate.node.security.browser_sessions import SESSION_TTL_S
+from quorate.security.principal import ANONYMOUS
+from quorate.services.common.browse import DataBrowser, as_bytes
+from quorate.web import load_page
 
 Body = dict[str, Any] | None
 
-KEPT_MS: Final = 1_000
-"""A view is computed at most once in this time, however many pages request it."""
-MAX_KEPT: Final = 100
-MAX_LOOKING: Final = 4
-"""Requests for data that are answered at a time.  Each takes about a millisecond of each turn of the loop."""
+CACHE_TTL_MS: Final = 1_000
+"""A view is computed at most once in this time, however many browsers request it."""
+MAX_CACHED_VIEWS: Final = 100
+MAX_CONCURRENT_VIEWS: Final = 4
+"""The number of views that are computed concurrently. Each takes about a millisecond per event loop iteration."""
 
 
-class _Credentials(msgspec.Struct, forbid_unknown_fields=True):
+class _LoginRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /-/login`: either a login link or a bearer token."""
+
     link: str = ""
     token: str = ""
 
 
-class _Deletion(msgspec.Struct, forbid_unknown_fields=True):
+class _DeleteRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /delete`: the item to delete."""
+
     service: str
     path: str
 
 
-class _Unlock(msgspec.Struct, forbid_unknown_fields=True):
+class _UnlockRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /unlock`: the lock holder's key and fencing token."""
+
     service: str
     path: str
     token: int
 
 
 class Console:
-    """Of one node."""
+    """Handles the web console's HTTP requests on one node, and briefly caches data browser views."""
 
     def __init__(
         self,
-        gate: Gate,
-        lookout: Lookout,
+        authorizer: Authorizer,
+        status_stream: StatusStream,
         groups: Callable[[], Sequence[ReplicatedGroup]],
-        hello: Mapping[str, Any],
+        node_info: Mapping[str, Any],
         now_ms: Callable[[], int],
         audit: AuditLog | None,
     ) -> None:
-        """`hello`: what a page should know of its node."""
-        self._gate = gate
-        self._lookout = lookout
+        """Create the handlers. `node_info` is sent to each browser in the first event of its status stream."""
+        self._authorizer = authorizer
+        self._status_stream = status_stream
         self._groups = groups
-        self._hello = hello
+        self._node_info = node_info
         self._now_ms = now_ms
         self._audit = audit
-        self._files = read_page("console")
-        self._kept: dict[tuple[str, ...], tuple[int, int, Answer]] = {}
-        """Cached responses by query: the expiry time, the log position that the response reflects, and the response."""
-        self._looking = asyncio.Semaphore(MAX_LOOKING)
+        self._static_files = load_page("console")
+        self._cache: dict[tuple[str, ...], tuple[int, int, Response]] = {}
+        """Cached responses by query: the expiry time, the log index that the response reflects, and the response."""
+        self._view_slots = asyncio.Semaphore(MAX_CONCURRENT_VIEWS)
 
-    def greet(self, request: Request) -> Answering | None:
-        """What everybody may ask; None: it is something else."""
+    def handle_public(self, request: Request) -> HandlerResult | None:
+        """Handle a request that needs no authentication. Return None if the request is for another route."""
         path = request.path
-        if request.method in ("GET", "HEAD") and path in self._files:
-            return self._files[path]
+        if request.method in ("GET", "HEAD") and path in self._static_files:
+            return self._static_files[path]
         if request.method != "POST" or path not in ("/-/login", "/-/logout"):
             return None
-        if (refusal := self._gate.refusal(request)) is not None:
-            return refusal
+        if (rejection := self._authorizer.check_origin(request)) is not None:
+            return rejection
         return self._log_in(request) if path == "/-/login" else _log_out(request)
 
-    def show(self, request: Request, visitor: Visitor) -> Answering | None:
-        """What those may ask who may look; None: it is something else."""
+    def handle_authenticated(self, request: Request, caller: Caller) -> HandlerResult | None:
+        """Handle a read-only console request from an authenticated caller. Return None if it is for another route."""
         if request.method != "GET" or request.path not in ("/-/link", "/-/stream", "/-/data"):
             return None
-        if (refusal := self._gate.refusal(request)) is not None:
-            return refusal
+        if (rejection := self._authorizer.check_origin(request)) is not None:
+            return rejection
         if request.path == "/-/link":
-            return json_answer({"link": self._gate.badges.link_for(cookie_of(request), request.headers.get(KEY, ""))})
+            return json_response(
+                {
+                    "link": self._authorizer.browser_sessions.create_link(
+                        session_cookie(request), request.headers.get(SESSION_KEY_HEADER, "")
+                    )
+                }
+            )
         if request.path == "/-/data":
-            return self._look(dict(parse_qsl(request.query)), visitor.right >= Right.CHANGE)
-        if self._lookout.pages >= MAX_PAGES:
-            return text_answer("too many pages are open\n", HTTPStatus.SERVICE_UNAVAILABLE)
-        # The stream is asked for with the key of who only looks, whatever else its holder may do.
-        held = self._gate.badges.holder_of(cookie_of(request), request.headers.get(KEY, ""))
-        most = visitor.right if held is None else max(visitor.right, RIGHTS[held.kind])
-        who = {"user": visitor.principal.name, "may_change": most >= Right.CHANGE}
-        return Stream("text/event-stream", self._lookout.follow({**self._hello, **who}))
+            return self._get_view(dict(parse_qsl(request.query)), caller.permission >= Permission.WRITE)
+        if self._status_stream.subscriber_count >= MAX_SUBSCRIBERS:
+            return text_response("too many console pages are open\n", HTTPStatus.SERVICE_UNAVAILABLE)
+        # The browser opens the stream with its read-only key, so look up the user's full permission.
+        session = self._authorizer.browser_sessions.authenticate(
+            session_cookie(request), request.headers.get(SESSION_KEY_HEADER, "")
+        )
+        max_permission = (
+            caller.permission if session is None else max(caller.permission, ROLE_PERMISSIONS[session.kind])
+        )
+        user_info = {"user": caller.principal.name, "may_change": max_permission >= Permission.WRITE}
+        return StreamingResponse("text/event-stream", self._status_stream.subscribe({**self._node_info, **user_info}))
 
-    # --- who it is ---------------------------------------------------------------------------
+    # --- login -------------------------------------------------------------------------------
 
-    def _log_in(self, request: Request) -> Answer:
-        given = _read(request.body, _Credentials)
-        login = self._gate.badges.log_in(given.link, given.token)
+    def _log_in(self, request: Request) -> Response:
+        credentials = _decode_json(request.body, _LoginRequest)
+        login = self._authorizer.browser_sessions.log_in(credentials.link, credentials.token)
         if login is None:
             if self._audit is not None:
-                self._audit.refuse("admin", ANYBODY, request.host, "POST /-/login", "unauthorized")
-            return json_answer({"problem": "the link or token is wrong, too old, or was used"}, HTTPStatus.UNAUTHORIZED)
-        answer = json_answer({"look": login.look, "change": login.change})
-        return replace(answer, headers=(_cookie(request, login.cookie, STAY_S),))
+                self._audit.record_denial("admin", ANONYMOUS, request.host, "POST /-/login", "unauthorized")
+            return json_response(
+                {"problem": "the link or token is invalid, expired or already used"}, HTTPStatus.UNAUTHORIZED
+            )
+        response = json_response({"look": login.read_key, "change": login.write_key})
+        return replace(response, headers=(_set_cookie_header(request, login.cookie, SESSION_TTL_S),))
 
     # --- data --------------------------------------------------------------------------------
 
-    async def _look(self, query: Mapping[str, str], sees_values: bool) -> Answer:
+    async def _get_view(self, query: Mapping[str, str], include_values: bool) -> Response:
         """Return a view that reflects every write applied before this request.
 
         A page requests a view again only after the next write, so it would show an outdated response indefinitely.
         """
-        asked = tuple(query.get(name, "") for name in ("service", "view", "path", "after", "search"))
-        key, needed = (*asked, str(sees_values)), self._position(asked[0])
-        until_ms, position, _ = self._kept.get(key, (0, needed, None))
-        if position < needed and (wait_ms := until_ms - self._now_ms()) > 0:
+        params = tuple(query.get(name, "") for name in ("service", "view", "path", "after", "search"))
+        key, min_index = (*params, str(include_values)), self._applied_index(params[0])
+        expires_ms, index, _ = self._cache.get(key, (0, min_index, None))
+        if index < min_index and (wait_ms := expires_ms - self._now_ms()) > 0:
             await asyncio.sleep(wait_ms / 1000)
-        async with self._looking:
-            until_ms, position, kept = self._kept.get(key, (0, 0, None))
-            if kept is not None and position >= needed and self._now_ms() < until_ms:
-                return kept
-            return await self._show_data(key, sees_values)
+        async with self._view_slots:
+            expires_ms, index, cached = self._cache.get(key, (0, 0, None))
+            if cached is not None and index >= min_index and self._now_ms() < expires_ms:
+                return cached
+            return await self._compute_view(key, include_values)
 
-    def _position(self, service: str) -> int:
-        return next((group.applied_position for group in self._groups() if group.service_name == service), 0)
+    def _applied_index(self, service: str) -> int:
+        return next((group.applied_index for group in self._groups() if group.service_name == service), 0)
 
-    async def _show_data(self, key: tuple[str, ...], sees_values: bool) -> Answer:
+    async def _compute_view(self, key: tuple[str, ...], include_values: bool) -> Response:
         service, view, path, after, search, _ = key
-        now_ms, position = self._now_ms(), self._position(service)
-        case = self._showcase(service)
-        found: Awaitable[Any]
+        now_ms, index = self._now_ms(), self._applied_index(service)
+        browser = self._browser(service)
+        result: Awaitable[Any]
         match view:
             case "entries":
-                found = case.entries(as_bytes(path), as_bytes(after), as_bytes(search))
+                result = browser.entries(as_bytes(path), as_bytes(after), as_bytes(search))
             case "item":
-                found = case.item(as_bytes(path), sees_values)
+                result = browser.item(as_bytes(path), include_values)
             case "locks":
-                found = case.lines()
+                result = browser.wait_queues()
             case "sessions":
-                found = case.sessions()
+                result = browser.sessions()
             case _:
-                raise BadRequest(f"view={view!r}: there are entries, item, locks and sessions")
-        answer = Answer(HTTPStatus.OK, "application/json", msgspec.json.encode(await found))
-        if view != "item":  # which is large, and seldom asked for twice
-            if len(self._kept) >= MAX_KEPT:
-                self._kept.clear()
-            self._kept[key] = now_ms + KEPT_MS, position, answer
-        return answer
+                raise BadRequestError(f"unknown view {view!r}: expected entries, item, locks or sessions")
+        response = Response(HTTPStatus.OK, "application/json", msgspec.json.encode(await result))
+        if view != "item":  # items are large and rarely requested twice
+            if len(self._cache) >= MAX_CACHED_VIEWS:
+                self._cache.clear()
+            self._cache[key] = now_ms + CACHE_TTL_MS, index, response
+        return response
 
-    def _showcase(self, service: str) -> Showcase:
-        """Raises BadRequest."""
+    def _browser(self, service: str) -> DataBrowser:
+        """Return the data browser of a service. Raises BadRequest if there is none."""
         for group in self._groups():
-            if group.service_name == service and (case := group.door.showcase()) is not None:
-                return case
-        raise BadRequest(f"there is no service {service!r} with data to show")
+            if group.service_name == service and (browser := group.frontend.data_browser()) is not None:
+                return browser
+        raise BadRequestError(f"service {service!r} does not exist or has no data to browse")
 
-    async def delete(self, body: Body) -> Answer:
-        """`POST /delete`, for operators."""
+    async def delete(self, body: Body) -> Response:
+        """Handle `POST /delete`: delete one item of a service. Requires an operator."""
         try:
-            asked = msgspec.convert(body or {}, _Deletion)
+            request = msgspec.convert(body or {}, _DeleteRequest)
         except msgspec.ValidationError as error:
-            raise BadRequest(str(error)) from error
-        problem = await self._showcase(asked.service).delete(as_bytes(asked.path))
-        self._kept.clear()
-        return json_answer({"done": problem is None, "problem": problem})
+            raise BadRequestError(str(error)) from error
+        problem = await self._browser(request.service).delete(as_bytes(request.path))
+        self._cache.clear()
+        return json_response({"done": problem is None, "problem": problem})
 
-    async def unlock(self, body: Body) -> Answer:
-        """`POST /unlock`, for operators: release one holder of a lock, identified by its key and fencing token."""
+    async def unlock(self, body: Body) -> Response:
+        """Handle `POST /unlock`: release one lock holder, identified by its key and fencing token. Requires an
+        operator.
+        """
         try:
-            asked = msgspec.convert(body or {}, _Unlock)
+            request = msgspec.convert(body or {}, _UnlockRequest)
         except msgspec.ValidationError as error:
-            raise BadRequest(str(error)) from error
-        problem = await self._showcase(asked.service).unlock(as_bytes(asked.path), asked.token)
-        self._kept.clear()
-        return json_answer({"done": problem is None, "problem": problem})
+            raise BadRequestError(str(error)) from error
+        problem = await self._browser(request.service).unlock(as_bytes(request.path), request.token)
+        self._cache.clear()
+        return json_response({"done": problem is None, "problem": problem})
 
 
-def _read(body: bytes, shape: type[_Credentials]) -> _Credentials:
+def _decode_json(body: bytes, request_type: type[_LoginRequest]) -> _LoginRequest:
     try:
-        return msgspec.json.decode(body, type=shape)
+        return msgspec.json.decode(body, type=request_type)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BadRequest(str(error)) from error
+        raise BadRequestError(str(error)) from error
 
 
-def _log_out(request: Request) -> Answer:
-    return replace(json_answer({}), headers=(_cookie(request, "", 0),))
+def _log_out(request: Request) -> Response:
+    return replace(json_response({}), headers=(_set_cookie_header(request, "", 0),))
 
 
-def _cookie(request: Request, value: str, age_s: int) -> tuple[str, str]:
-    # `Secure` would keep it from browsers that speak in the clear with this machine.
-    return "set-cookie", f"{cookie_name(request)}={value}; Path=/; Max-Age={age_s}; HttpOnly; SameSite=Strict"
+def _set_cookie_header(request: Request, value: str, max_age_s: int) -> tuple[str, str]:
+    # The cookie is not `Secure`, because browsers on this machine may connect over plain HTTP.
+    return "set-cookie", f"{cookie_name(request)}={value}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Strict"

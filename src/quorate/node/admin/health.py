@@ -1,12 +1,12 @@
-"""Health pages: what a node's status comes to.  Pure functions of the status document (`GET /status`).
+"""The liveness, readiness and health checks, as pure functions of a node's status document.
 
-Three questions, because three different things follow from the answers:
+There are three checks because each failure calls for a different reaction:
 
-    livez    is the process worth keeping?    a supervisor starts it again where not
-    readyz   can it serve a client now?       a load balancer sends clients elsewhere meanwhile
-    health   is anything wrong with it?       a person looks
+    livez    Is the process working?        If not, a supervisor restarts it.
+    readyz   Can it serve clients now?      If not, a load balancer routes around it.
+    health   Is everything in order?        If not, an operator investigates.
 
-So a node without a quorum is alive: starting it again would help nobody.
+A node without a quorum still counts as live, because restarting it would not help.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
 MAX_LAG_ENTRIES: Final = 10_000
-"""A node this far behind what it knows to be committed is not sent clients: their reads would wait."""
+"""A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""
 CLUSTER_SERVICE: Final = "cluster"
-"""The cluster's own group: without its leader no members change, and clients are served all the same."""
+"""The name of the cluster group. Readiness ignores it, because only membership changes need its leader."""
 
-Verdict: TypeAlias = tuple[bool, dict[str, Any]]
-"""(yes or no, the JSON that says why)"""
+CheckResult: TypeAlias = tuple[bool, dict[str, Any]]
+"""Whether the check passed, and the JSON response body with the details."""
 
 
-def livez(status: Mapping[str, Any]) -> Verdict:
-    """The loop turns, or nobody would answer, and the node has not failed."""
+def livez(status: Mapping[str, Any]) -> CheckResult:
+    """Check that the node has not failed. Getting any response also proves that the event loop is running."""
     failure = status["failure"]
     return failure is None, {"live": failure is None, "reasons": [] if failure is None else [failure]}
 
 
-def readyz(status: Mapping[str, Any]) -> Verdict:
-    """A client of any of the services can be served, reads and writes."""
-    reasons = _reasons(status)
+def readyz(status: Mapping[str, Any]) -> CheckResult:
+    """Check that every service can serve both reads and writes."""
+    reasons = _not_ready_reasons(status)
     return not reasons, {"ready": not reasons, "reasons": reasons}
 
 
-def _reasons(status: Mapping[str, Any]) -> list[str]:
+def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
     reasons = []
     if status["failure"] is not None:
         reasons.append(f"the node has failed: {status['failure']}")
@@ -43,7 +43,7 @@ def _reasons(status: Mapping[str, Any]) -> list[str]:
         waiting = f": {status['waiting_for']}" if status["waiting_for"] else ""
         reasons.append(f"the node is {status['state']}{waiting}")
     if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
-        reasons.append("the node lost its data and is being refilled from its peers")
+        reasons.append("the node lost its data and is resyncing from its peers")
     for group in status["groups"]:
         if group["service"] == CLUSTER_SERVICE:
             continue
@@ -51,34 +51,34 @@ def _reasons(status: Mapping[str, Any]) -> list[str]:
         if group["leader"] is None:
             reasons.append(f"{group['service']}: no leader is known")
         elif group["role"] == "leader" and not group["ready"]:
-            reasons.append(f"{group['service']}: this node leads and is not ready yet")
+            reasons.append(f"{group['service']}: this node is the leader but is not ready yet")
         elif not group["serving"] and group["frontend"].get("code_hash") == 0:
-            reasons.append(
-                f"{group['service']}: the code of its objects is not loaded; if that lasts, the log says why"
-            )
+            reasons.append(f"{group['service']}: the object code is not loaded; if this persists, check the node's log")
         elif not group["serving"]:
-            reasons.append(f"{group['service']}: what was committed before the start is not applied yet")
+            reasons.append(f"{group['service']}: still applying the entries that were committed before startup")
         if status["node"] in group["divergent_voters"]:
-            reasons.append(f"{group['service']}: this node's data differs from that of others")
+            reasons.append(f"{group['service']}: this node's data differs from that of other voters")
         if lag > MAX_LAG_ENTRIES:
             reasons.append(f"{group['service']}: {lag} committed entries are not applied yet")
     if status["disk_full"]:
-        reasons.append("the disk is full: writes are refused")
+        reasons.append("the disk is full: writes are rejected")
     return reasons
 
 
-def health(status: Mapping[str, Any]) -> Verdict:
-    """Every group, the cluster's own included, has a leader and the same data everywhere; the disk has room."""
+def health(status: Mapping[str, Any]) -> CheckResult:
+    """Check that the node is a working member with free disk space, and that every group has a leader and consistent
+    data.
+    """
     leaderless = [group["service"] for group in status["groups"] if group["leader"] is None]
-    differing = {group["service"]: group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
-    is_sound = not leaderless and not differing and not status["disk_full"]
-    healthy = is_sound and status["state"] == "member" and status["failure"] is None
+    divergent = {group["service"]: group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
+    is_data_healthy = not leaderless and not divergent and not status["disk_full"]
+    healthy = is_data_healthy and status["state"] == "member" and status["failure"] is None
     return healthy, {
         "healthy": healthy,
         "state": status["state"],
         "waiting_for": status["waiting_for"],
         "leaderless": leaderless,
-        "divergent_voters": differing,
+        "divergent_voters": divergent,
         "disk_full": status["disk_full"],
         "failure": status["failure"],
     }

@@ -1,15 +1,16 @@
-"""What people may ask a node to do: change the members, hand a leadership over, give a backup.
+"""Handlers for the admin API's operations: membership changes, leadership transfers, snapshots and backups.
 
     POST /members    {"change": "add" | "promote" | "remove" | "replace", "node": 3, "address": "host:port",
                       "new_node": 4, "dry_run": false, "force": false, "expected": 0}
     POST /transfer   {"service": "zookeeper" | "etcd" | "cluster" | null, "node": 2 | null, "dry_run": false}
-    GET  /backup     a backup of all groups (`storage.backup`)
+    GET  /backup     stream a backup of all groups (see `storage.backup`)
     POST /snapshot   start a snapshot of every group
     POST /outbound/enable   let a restored cluster send the outbound requests of its objects
+    POST /reset-max-stall   reset the longest recorded event loop stall
 
-A change is judged first (`services.membership.safety_check`): what it would do to the quorum is said,
-and what would lose it is refused unless it is forced.  The answer comes once the change is
-decided; the groups follow it afterwards, which `GET /members` shows.
+A membership change first goes through `services.membership.safety_check`. The response describes its effect on the
+quorum, and a change that endangers the quorum is rejected unless it is forced. The response is sent once the cluster
+group has committed the change. The other groups reconfigure afterwards, and `GET /members` shows their progress.
 """
 
 from __future__ import annotations
@@ -23,256 +24,279 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from quorate._version import __version__
-from quorate.net.http1.messages import Answer, BadRequest, Stream, json_answer
+from quorate.net.http1.messages import BadRequestError, Response, StreamingResponse, json_response
 from quorate.net.peer.handshake import LocalIdentity
-from quorate.net.peer.handshake_messages import HandshakeRefused, Portrait
+from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import NodeApi
 from quorate.node.admin.server import Body, Handler, Route
-from quorate.node.config.address import parse_address, why_unreachable
-from quorate.node.config.protocols import why_members_stay
+from quorate.node.config.address import parse_address, unreachable_reason
+from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.snapshotter import SnapshotFailed
+from quorate.node.replication.snapshotter import SnapshotError
 from quorate.services.api import OutboundSender
-from quorate.services.membership.commands import NOBODY, Add, Promote, Remove
-from quorate.services.membership.frontend import ChangeRefused, OutcomeUnknown
-from quorate.services.membership.safety_check import Transfer, Verdict, judge
+from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
+from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.safety_check import Assessment, Transfer, assess_change
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.snapshots import SnapshotInfo
 
 PROBE_TIMEOUT_S: Final = 2.0
-PATIENCE_S: Final = 10.0
-BARRIER_TIMEOUT_S: Final = 10.0
+CHANGE_WAIT_TIMEOUT_S: Final = 10.0
+READ_INDEX_TIMEOUT_S: Final = 10.0
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 
 
 class _ChangeRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /members`: a membership change and its options."""
+
     change: str
     node: int
     address: str = ""
-    new_node: int = NOBODY
+    new_node: int = NO_NODE
     dry_run: bool = False
     force: bool = False
     expected: int = 0
 
 
 class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /transfer`: which service's leadership to transfer, and to which node."""
+
     service: str | None = None
     node: int | None = None
     dry_run: bool = False
     forward: bool = False
-    """If another node leads, ask it to hand over.  What comes of it, the status shows."""
+    """If another node is the leader, forward the request to it. The outcome then appears only in the status."""
 
 
 class _EmptyRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Rejects options such as `dry_run`, which would otherwise be ignored."""
+    """A request body that allows no fields, so that options such as `dry_run` are rejected instead of ignored."""
 
 
 _Request = TypeVar("_Request")
 
 
-class CannotChange(Exception):
-    """Members cannot be changed through this node, whatever the change."""
+class MembershipUnavailableError(Exception):
+    """This node cannot make any membership change, because it is not a member or the membership is fixed."""
 
     def __init__(self, problem: str, status: HTTPStatus = HTTPStatus.OK) -> None:
         super().__init__(problem)
         self.status = status
 
 
-class Decision(NamedTuple):
-    """What came of a change that was asked for."""
+class ChangeResult(NamedTuple):
+    """The result of a requested membership change, including its safety check."""
 
-    verdict: Verdict
+    verdict: Assessment
     version: int
-    """Of the members after it."""
+    """The membership version after the request."""
     lines: list[str]
-    refusal: str | None
-    """Why it was not made."""
-    is_unknown: bool
-    """It may have been made all the same."""
+    rejection: str | None
+    """Why the change was not made, or None if it was accepted."""
+    is_outcome_unknown: bool
+    """Whether the change may have been committed even though `rejection` is set."""
 
 
-class Operations:
-    """The handlers, for the admin listener of one node."""
+class AdminOperations:
+    """Performs membership changes, leadership transfers and backups on one node for the admin API."""
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
 
-    def pages(self) -> dict[Route, Handler]:
+    def routes(self) -> dict[Route, Handler]:
         return {
-            ("POST", "/members"): self._change_members,
-            ("POST", "/transfer"): self._transfer,
+            ("POST", "/members"): self._handle_members,
+            ("POST", "/transfer"): self._handle_transfer,
             ("GET", "/backup"): self.backup,
-            ("POST", "/snapshot"): lambda _: json_answer(self._node.start_snapshots()),
-            ("POST", "/outbound/enable"): self._enable_outbound,
-            ("POST", "/reset-max-stall"): lambda _: json_answer(self._node.reset_longest_stop()),
+            ("POST", "/snapshot"): lambda _: json_response(self._node.start_snapshots()),
+            ("POST", "/outbound/enable"): self._handle_enable_outbound,
+            ("POST", "/reset-max-stall"): lambda _: json_response(self._node.reset_max_stall()),
         }
 
-    # --- members -----------------------------------------------------------------------------
+    # --- membership --------------------------------------------------------------------------
 
-    async def _change_members(self, body: Body) -> Answer:
-        request = _read(body, _ChangeRequest)
+    async def _handle_members(self, body: Body) -> Response:
+        request = _parse_body(body, _ChangeRequest)
         try:
-            decision = await self.change(_change(request), dry_run=request.dry_run, force=request.force)
-        except CannotChange as error:
-            return _refused(str(error), error.status)
-        status = HTTPStatus.SERVICE_UNAVAILABLE if decision.is_unknown else HTTPStatus.OK
-        done = decision.refusal is None and not request.dry_run
-        return _said(decision.verdict, done, decision.version, decision.lines, decision.refusal, status)
+            result = await self.change_membership(_to_command(request), dry_run=request.dry_run, force=request.force)
+        except MembershipUnavailableError as error:
+            return _rejection_response(str(error), error.status)
+        status = HTTPStatus.SERVICE_UNAVAILABLE if result.is_outcome_unknown else HTTPStatus.OK
+        done = result.rejection is None and not request.dry_run
+        return _change_response(result.verdict, done, result.version, result.lines, result.rejection, status)
 
-    async def change(
+    async def change_membership(
         self,
         change: Add | Promote | Remove,
         *,
         dry_run: bool = False,
         force: bool = False,
-        patience_s: float = PATIENCE_S,
-    ) -> Decision:
-        """Judge a change, and have it decided unless it is refused.  Raises CannotChange."""
-        node = self._node
-        if node.cluster_door is None:
-            raise CannotChange("this node is no member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
-        if (fixed := why_members_stay(node.local_identity().protocol)) is not None:
-            raise CannotChange(fixed)
-        await self.first_moment()
-        verdict = await self._judge(change, 0.0 if dry_run or force else patience_s)
-        refusal = verdict.refusal(force)
-        # What was judged is what is decided: had the members changed meanwhile, it might cost something else.
-        change = msgspec.structs.replace(change, expected=change.expected or node.members.version)
-        lines = list(verdict.lines)
-        if refusal is None and isinstance(change, Add):
-            refusal, more = await self._look_at_newcomer(change)
-            lines += more
-        version, unknown = node.members.version, False
-        if refusal is None and not dry_run:
-            try:
-                outcome = await node.cluster_door.submit(change)
-                refusal, version = outcome.problem, outcome.version
-            except (ChangeRefused, OutcomeUnknown) as error:
-                refusal, unknown = str(error), True
-        return Decision(verdict, version, lines, refusal, unknown)
+        wait_timeout_s: float = CHANGE_WAIT_TIMEOUT_S,
+    ) -> ChangeResult:
+        """Check the safety of a membership change and, unless it is rejected, submit it to the cluster group.
 
-    async def first_moment(self) -> None:
-        """A cluster that was formed a moment ago has yet to write its first list of members."""
-        deadline_s = asyncio.get_running_loop().time() + PATIENCE_S
+        Args:
+            change: The membership command.
+            dry_run: Only report what would happen.
+            force: Make the change even if it endangers the quorum.
+            wait_timeout_s: Seconds to wait for a temporary obstacle to clear. Ignored with `dry_run` or `force`.
+
+        Raises:
+            MembershipUnavailableError: This node is not a member, or the membership is fixed.
+        """
+        node = self._node
+        if node.cluster_frontend is None:
+            raise MembershipUnavailableError(
+                "this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE
+            )
+        if (fixed_reason := fixed_membership_reason(node.local_identity().protocol)) is not None:
+            raise MembershipUnavailableError(fixed_reason)
+        await self.wait_for_bootstrap()
+        verdict = await self._check_safety(change, 0.0 if dry_run or force else wait_timeout_s)
+        rejection = verdict.rejection_reason(force)
+        # Pin the membership version that was checked, because a concurrent change could invalidate the check.
+        change = msgspec.structs.replace(change, expected_version=change.expected_version or node.members.version)
+        lines = list(verdict.lines)
+        if rejection is None and isinstance(change, Add):
+            rejection, notes = await self._probe_new_node(change)
+            lines += notes
+        version, is_outcome_unknown = node.members.version, False
+        if rejection is None and not dry_run:
+            try:
+                outcome = await node.cluster_frontend.submit(change)
+                rejection, version = outcome.problem, outcome.version
+            except (ChangeRejectedError, OutcomeUnknownError) as error:
+                rejection, is_outcome_unknown = str(error), True
+        return ChangeResult(verdict, version, lines, rejection, is_outcome_unknown)
+
+    async def wait_for_bootstrap(self) -> None:
+        """Wait, up to a timeout, until a newly bootstrapped cluster has committed its initial membership."""
+        deadline_s = asyncio.get_running_loop().time() + CHANGE_WAIT_TIMEOUT_S
         while not self._node.members.version and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
-    async def _judge(self, change: Add | Promote | Remove, patience_s: float) -> Verdict:
-        """What soon passes by itself is waited for: an earlier change, a learner that is only just coming."""
+    async def _check_safety(self, change: Add | Promote | Remove, wait_timeout_s: float) -> Assessment:
+        """Run the safety check, and retry while an earlier change is in progress or the learner may still catch up."""
         node = self._node
-        deadline_s = asyncio.get_running_loop().time() + patience_s
+        deadline_s = asyncio.get_running_loop().time() + wait_timeout_s
         while True:
-            verdict = judge(node.members, change, node.neighbours.alive(), node.neighbours.lags())
-            if verdict.refusal(forced=False) is None or asyncio.get_running_loop().time() >= deadline_s:
+            verdict = assess_change(node.members, change, node.peer_status.connected_nodes(), node.peer_status.lags())
+            if verdict.rejection_reason(forced=False) is None or asyncio.get_running_loop().time() >= deadline_s:
                 return verdict
             member = node.members.member(change.node)
-            comes = isinstance(change, Promote) and member is not None and not member.voter
-            if not comes and not node.members.under_way():
+            is_catching_up = isinstance(change, Promote) and member is not None and not member.voter
+            if not is_catching_up and not node.members.pending_groups():
                 return verdict
             await asyncio.sleep(0.1)
 
-    async def _look_at_newcomer(self, change: Add) -> tuple[str | None, list[str]]:
-        """Who listens at the new address: (why the change is refused, what to say)."""
+    async def _probe_new_node(self, change: Add) -> tuple[str | None, list[str]]:
+        """Probe the address of the node to be added. Return the reason to reject it, if any, and notes for the
+        operator.
+        """
         local = self._node.local_identity()
         try:
-            portrait = await probe(_endpoint(change.address), self._node.handshake, PROBE_TIMEOUT_S)
-        except HandshakeRefused as error:
-            return f"what listens at {change.address} cannot be added: {error}", []
+            node_info = await probe(_parse_endpoint(change.address), self._node.handshake, PROBE_TIMEOUT_S)
+        except HandshakeError as error:
+            return f"the server at {change.address} cannot be added: {error}", []
         except (OSError, TimeoutError) as error:
-            why = str(error) or "no answer"
-            return None, [f"note: nothing answers at {change.address} yet ({why}): start node {change.node} there"]
-        return _objection(portrait, change, local), []
+            reason = str(error) or "no response"
+            return None, [f"note: {change.address} is not reachable yet ({reason}): start node {change.node} there"]
+        return _check_new_node(node_info, change, local), []
 
     # --- leadership --------------------------------------------------------------------------
 
-    async def _transfer(self, body: Body) -> Answer:
-        request = _read(body, _TransferRequest)
+    async def _handle_transfer(self, body: Body) -> Response:
+        request = _parse_body(body, _TransferRequest)
         node = self._node
         groups = [group for group in node.groups() if request.service in (None, group.service_name)]
         if not groups:
-            known = ", ".join(group.service_name for group in node.groups()) or "none yet"
-            return _refused(f"there is no service {request.service!r} on this node; there are {known}")
-        led = [group for group in groups if group.leads()]
-        if not led:
+            available = ", ".join(group.service_name for group in node.groups()) or "none yet"
+            return _rejection_response(f"this node has no service {request.service!r}; available services: {available}")
+        led_groups = [group for group in groups if group.is_ready_leader()]
+        if not led_groups:
             leader = groups[0].leadership.leader
             if request.forward and leader is not None and request.node is not None:
-                sent = all(node.ask_leader(group, leader, request.node) for group in groups)
-                return json_answer({"done": sent, "problem": None if sent else f"node {leader} does not answer"})
-            admin = node.admin_of(leader) if leader is not None else ""
-            return json_answer(
-                {"problem": "this node does not lead", "leader": leader, "leader_admin": admin}, HTTPStatus.CONFLICT
+                sent = all(node.request_leader_transfer(group, leader, request.node) for group in groups)
+                return json_response({"done": sent, "problem": None if sent else f"node {leader} is not connected"})
+            admin = node.admin_address(leader) if leader is not None else ""
+            return json_response(
+                {"problem": "this node is not the leader", "leader": leader, "leader_admin": admin}, HTTPStatus.CONFLICT
             )
-        target = request.node if request.node is not None else node.neighbours.best_successor(led[0])
+        target = request.node if request.node is not None else node.peer_status.best_successor(led_groups[0])
         if target is None:
-            return _refused("there is no other voter that could lead")
+            return _rejection_response("there is no other voter that could become leader")
         if target == node.config.node:
-            return _refused(f"node {target} leads already")
-        verdict = judge(node.members, Transfer(target), node.neighbours.alive(), node.neighbours.lags())
+            return _rejection_response(f"node {target} is already the leader")
+        verdict = assess_change(
+            node.members, Transfer(target), node.peer_status.connected_nodes(), node.peer_status.lags()
+        )
         problem: str | None = verdict.problem
         lines = list(verdict.lines)
         if problem is None and not request.dry_run:
-            for group in led:
-                problem = problem or await node.hand_overs.hand_over(group, "request", "it was asked for", target)
+            for group in led_groups:
+                problem = problem or await node.leader_transfer.transfer(
+                    group, "request", "a transfer was requested", target
+                )
                 if problem is None:
-                    lines.append(f"{group.service_name}: node {target} leads")
+                    lines.append(f"{group.service_name}: node {target} is now the leader")
         done = problem is None and not request.dry_run
-        return _said(verdict, done, node.members.version, lines, problem, HTTPStatus.OK)
+        return _change_response(verdict, done, node.members.version, lines, problem, HTTPStatus.OK)
 
     # --- outbound requests -------------------------------------------------------------------
 
-    async def _enable_outbound(self, body: Body) -> Answer:
-        _read(body, _EmptyRequest)
-        senders = [door for group in self._node.groups() if isinstance(door := group.door, OutboundSender)]
+    async def _handle_enable_outbound(self, body: Body) -> Response:
+        _parse_body(body, _EmptyRequest)
+        senders = [frontend for group in self._node.groups() if isinstance(frontend := group.frontend, OutboundSender)]
         if not senders:
-            return _refused("this node serves no objects, so it has no outbound requests")
+            return _rejection_response("this node serves no objects, so it has no outbound requests")
         for sender in senders:
             if not await sender.enable_outbound():
-                return _refused("no leader confirmed the change", HTTPStatus.SERVICE_UNAVAILABLE)
-        return json_answer({"done": True, "lines": ["outbound requests are enabled"]})
+                return _rejection_response("no leader confirmed the change", HTTPStatus.SERVICE_UNAVAILABLE)
+        return json_response({"done": True, "lines": ["outbound requests are enabled"]})
 
     # --- backup ------------------------------------------------------------------------------
 
-    async def backup(self, body: Body) -> Answer | Stream:
+    async def backup(self, body: Body) -> Response | StreamingResponse:
+        """Handle `GET /backup`: stream a backup that contains every write acknowledged before the request."""
         groups = self._node.groups()
         if not groups:
-            return _refused("this node is no member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
+            return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         for group in groups:
-            if not await has_everything(group):
-                return _refused(
-                    f"this node cannot tell whether it has everything: no leader of {group.service_name} answers it "
-                    "(a cluster whose quorum is lost for good is for `quorate recover`)",
+            if not await wait_until_caught_up(group):
+                return _rejection_response(
+                    f"this node cannot confirm that it is up to date: no leader of {group.service_name} responded (if "
+                    "the quorum is permanently lost, use `quorate recover`)",
                     HTTPStatus.SERVICE_UNAVAILABLE,
                 )
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
-                infos = [await self._snapshot(group) for group in groups]
-        except SnapshotFailed as error:
-            return _refused(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
-        return Stream("application/octet-stream", self._encode(infos))
+                snapshots = [await self._fresh_snapshot(group) for group in groups]
+        except SnapshotError as error:
+            return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
+        return StreamingResponse("application/octet-stream", self._stream_backup(snapshots))
 
-    async def _snapshot(self, group: ReplicatedGroup) -> SnapshotInfo:
-        """A snapshot of the group that is not older than this call.  Raises SnapshotFailed."""
-        position, snapshotter = group.applied_position, self._node.snapshotter
-        has_begun = False
+    async def _fresh_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo:
+        """Return a snapshot that includes everything the group has applied so far. Raises SnapshotFailed."""
+        index, snapshotter = group.applied_index, self._node.snapshotter
+        has_started = False
         while True:
             info = snapshotter.newest(group.group_id)
-            if info is not None and info.position >= position:
+            if info is not None and info.index >= index:
                 return info
-            if has_begun and snapshotter.failure is not None:
-                raise snapshotter.failure
-            has_begun |= snapshotter.start(group)
+            if has_started and snapshotter.last_error is not None:
+                raise snapshotter.last_error
+            has_started |= snapshotter.start(group)
             await asyncio.sleep(0.02)
 
-    async def _encode(self, infos: list[SnapshotInfo]) -> AsyncIterator[bytes]:
+    async def _stream_backup(self, snapshots: list[SnapshotInfo]) -> AsyncIterator[bytes]:
         node = self._node
         local = node.local_identity()
         encoder = BackupEncoder(local.format)
         header = BackupHeader(
-            node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, node.members.content()
+            node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, node.members.serialize()
         )
         yield encoder.begin(header)
-        for info in infos:
+        for info in snapshots:
             file = node.snapshotter.open(info)
             try:
                 for chunk in encoder.snapshot(info, file):
@@ -282,72 +306,78 @@ class Operations:
         yield encoder.finish()
 
 
-async def has_everything(group: ReplicatedGroup) -> bool:
-    """Whether this node has applied all that was acknowledged anywhere before this call."""
-    passed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-    group.barrier(lambda done: None if passed.done() else passed.set_result(done))
+async def wait_until_caught_up(group: ReplicatedGroup) -> bool:
+    """Wait until this node has applied every write acknowledged before this call. Return False if that cannot be
+    confirmed.
+    """
+    confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+    group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result(is_confirmed))
     try:
-        async with asyncio.timeout(BARRIER_TIMEOUT_S):
-            return await passed
+        async with asyncio.timeout(READ_INDEX_TIMEOUT_S):
+            return await confirmed
     except TimeoutError:
         return False
 
 
-def _read(body: Body, shape: type[_Request]) -> _Request:
+def _parse_body(body: Body, request_type: type[_Request]) -> _Request:
     try:
-        return msgspec.convert(body or {}, shape)
+        return msgspec.convert(body or {}, request_type)
     except msgspec.ValidationError as error:
-        raise BadRequest(str(error)) from error
+        raise BadRequestError(str(error)) from error
 
 
-def _change(request: _ChangeRequest) -> Add | Promote | Remove:
+def _to_command(request: _ChangeRequest) -> Add | Promote | Remove:
     if request.change in ("add", "replace") and not request.address:
-        raise BadRequest(f'{request.change} needs "address": "host:port", where the other nodes reach the new one')
+        raise BadRequestError(f'{request.change} requires "address": "host:port", the peer address of the new node')
     match request.change:
         case "add":
             return Add(request.expected, request.node, request.address)
-        case "replace" if request.new_node == NOBODY:
-            raise BadRequest('replace needs "new_node"')
+        case "replace" if request.new_node == NO_NODE:
+            raise BadRequestError('replace requires "new_node"')
         case "replace":
             return Add(request.expected, request.new_node, request.address, replaces=request.node)
         case "promote":
             return Promote(request.expected, request.node)
         case "remove":
             return Remove(request.expected, request.node)
-    raise BadRequest(f'"change" is {request.change!r}; it must be add, promote, remove or replace')
+    raise BadRequestError(f'"change" is {request.change!r}; it must be add, promote, remove or replace')
 
 
-def _endpoint(address: str) -> tuple[str, int]:
+def _parse_endpoint(address: str) -> tuple[str, int]:
     parsed = parse_address(address)
-    if problem := why_unreachable(parsed):
-        raise BadRequest(f"{address}: {problem}")
+    if problem := unreachable_reason(parsed):
+        raise BadRequestError(f"{address}: {problem}")
     return parsed.host, parsed.port
 
 
-def _objection(portrait: Portrait, change: Add, local: LocalIdentity) -> str | None:
-    where = f"the node at {change.address}"
-    if portrait.cluster != local.cluster:
-        return f"{where} belongs to cluster {portrait.cluster!r}, not to {local.cluster!r}"
-    if portrait.cluster_id and portrait.cluster_id != local.cluster_id:
+def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> str | None:
+    """Return why the probed node cannot join this cluster, or None if it can."""
+    subject = f"the node at {change.address}"
+    if node_info.cluster != local.cluster:
+        return f"{subject} belongs to cluster {node_info.cluster!r}, not to {local.cluster!r}"
+    if node_info.cluster_id and node_info.cluster_id != local.cluster_id:
         return (
-            f"{where} belongs to another cluster, with id {portrait.cluster_id[:8]} instead of {local.cluster_id[:8]}"
+            f"{subject} belongs to another cluster, with id {node_info.cluster_id[:8]} instead of "
+            f"{local.cluster_id[:8]}"
         )
-    if portrait.node != change.node:
-        return f"{where} is node {portrait.node}, not node {change.node}"
-    if portrait.services != local.services:
+    if node_info.node != change.node:
+        return f"{subject} is node {node_info.node}, not node {change.node}"
+    if node_info.services != local.services:
         services = json.dumps(local.services)
-        return f"{where} serves {' and '.join(portrait.services)}: set services = {services} in its settings"
-    if portrait.protocol != local.protocol:
-        return f'{where} runs the protocol {portrait.protocol}: set protocol = "{local.protocol}" in its settings'
-    if portrait.cluster_id:
-        return f"{where} has data of this cluster from an earlier membership: give it an empty folder"
+        return f"{subject} serves {' and '.join(node_info.services)}: set services = {services} in its configuration"
+    if node_info.protocol != local.protocol:
+        return (
+            f'{subject} runs the protocol {node_info.protocol}: set protocol = "{local.protocol}" in its configuration'
+        )
+    if node_info.cluster_id:
+        return f"{subject} has data from an earlier membership in this cluster: start it with an empty data directory"
     return None
 
 
-def _said(
-    verdict: Verdict, done: bool, version: int, lines: list[str], problem: str | None, status: HTTPStatus
-) -> Answer:
-    return json_answer(
+def _change_response(
+    verdict: Assessment, done: bool, version: int, lines: list[str], problem: str | None, status: HTTPStatus
+) -> Response:
+    return json_response(
         {
             "done": done,
             "version": version,
@@ -361,5 +391,5 @@ def _said(
     )
 
 
-def _refused(problem: str, status: HTTPStatus = HTTPStatus.OK) -> Answer:
-    return json_answer({"done": False, "version": 0, "lines": [], "problem": problem, "danger": None}, status)
+def _rejection_response(problem: str, status: HTTPStatus = HTTPStatus.OK) -> Response:
+    return json_response({"done": False, "version": 0, "lines": [], "problem": problem, "danger": None}, status)

@@ -1,18 +1,18 @@
-"""The admin listener: what a node tells over HTTP, and what it lets people do.
+"""The admin HTTP server, which authorizes requests, routes them to handlers and writes the audit log.
 
-`AdminPages` is a table from (method, path) to handlers, which the node fills: with
-`observing_pages` of this module, and with what it lets people do.
+`AdminRouter` maps a method and a path to a handler. The node registers the routes of `operations` and these read-only
+routes:
 
-    GET /status    all that this node knows of itself, as JSON
-    GET /members   the part of it that is about the members
-    GET /health, /livez, /readyz   200 or 503, and why (`node.admin.health`)
-    GET /metrics   for Prometheus (`node.monitoring.metrics`)
-    GET /          a page for people (`node.admin.console`)
+    GET /status    the node's status document, as JSON
+    GET /members   the membership part of the status
+    GET /health, /livez, /readyz   200 or 503, with reasons (see `health`)
+    GET /metrics   Prometheus metrics (see `node.monitoring.metrics`)
+    GET /          the web console (see `console`)
 
-A handler takes the request's JSON body, None where there is none, and gives an `Answer`, an
-awaitable of one, or a `Stream`.  Whether somebody may ask is known before (`node.security.authorizer`), and
-whoever was refused or has changed something is in the audit log.  One request a connection is
-all that its users need, so every answer closes.
+A handler takes the request's JSON body, or None if there is none, and returns a response, an awaitable of one, or a
+stream. Requests are authorized before the handler runs (see `node.security.authorizer`). Denied requests and operator
+actions are recorded in the audit log. Admin clients need only one request per connection, so the connection closes
+after each response.
 """
 
 from __future__ import annotations
@@ -25,65 +25,69 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.net.http1.messages import (
-    Answer,
-    Answering,
-    BadRequest,
-    Reply,
+    AnyResponse,
+    BadRequestError,
+    HandlerResult,
     Request,
+    Response,
     bad_request,
-    json_answer,
-    text_answer,
+    json_response,
+    text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.node.admin import health
 from quorate.node.admin.console import Console
-from quorate.node.admin.status_stream import MAX_PAGES
+from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
 from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
-from quorate.node.security.authorizer import Gate, Right, Visitor
+from quorate.node.security.authorizer import Authorizer, Caller, Permission
 
-OPTIONS: Final = HttpOptions(max_connections=MAX_PAGES + 64, max_body_bytes=64 << 10)
-"""Fewer connections than the files that are kept free for them (`descriptors.RESERVED`)."""
+HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=64 << 10)
+"""The connection limit stays below `RESERVED_FDS`, the number of file descriptors that are kept free of clients."""
 
-KEPT_MS: Final = 100
+CACHE_TTL_MS: Final = 100
 
 Body: TypeAlias = dict[str, Any] | None
-Handler: TypeAlias = Callable[[Body], Answering]
+Handler: TypeAlias = Callable[[Body], HandlerResult]
 Route: TypeAlias = tuple[str, str]
-"""(method, path)"""
+"""An HTTP method and a path."""
 
-PROBES: Final = ("/livez", "/readyz")
-"""Whoever asks is answered, since supervisors and load balancers have no secrets."""
-FOR_OPERATORS: Final = ("/backup",)
-"""They change nothing, and hand out all data."""
-UNKNOWN: Final = replace(
-    json_answer(
+PROBE_PATHS: Final = ("/livez", "/readyz")
+"""Paths that need no authentication, because supervisors and load balancers have no credentials."""
+OPERATOR_ONLY_PATHS: Final = ("/backup",)
+"""Read-only paths that still require an operator, because they expose all data."""
+UNAUTHORIZED_RESPONSE: Final = replace(
+    json_response(
         {
-            "problem": "say who you are: with a certificate of an operator or observer, or with the header "
+            "problem": "authentication required: present an operator or observer certificate, or send the header "
             "`Authorization: Bearer TOKEN`"
         },
         HTTPStatus.UNAUTHORIZED,
     ),
     headers=(("www-authenticate", "Bearer"),),
 )
-ONLY_LOOKS: Final = json_answer({"problem": "observers may look: this is for operators"}, HTTPStatus.FORBIDDEN)
+FORBIDDEN_RESPONSE: Final = json_response(
+    {"problem": "this request requires an operator: observers have read-only access"}, HTTPStatus.FORBIDDEN
+)
 
 
-def observing_pages(status: Callable[[], dict[str, Any]], metrics: Callable[[], bytes]) -> dict[Route, Handler]:
-    """The pages that only look.  `status` gives the status document, `metrics` the page for Prometheus."""
+def read_only_routes(status: Callable[[], dict[str, Any]], metrics: Callable[[], bytes]) -> dict[Route, Handler]:
+    """Return the read-only routes. `status` returns the status document, and `metrics` renders the Prometheus
+    metrics.
+    """
     return {
-        ("GET", "/status"): lambda _: json_answer(status()),
-        ("GET", "/members"): lambda _: json_answer(members_of(status())),
-        ("GET", "/health"): lambda _: _verdict(health.health(status())),
-        ("GET", "/livez"): lambda _: _verdict(health.livez(status())),
-        ("GET", "/readyz"): lambda _: _verdict(health.readyz(status())),
-        ("GET", "/metrics"): lambda _: Answer(HTTPStatus.OK, CONTENT_TYPE, metrics()),
+        ("GET", "/status"): lambda _: json_response(status()),
+        ("GET", "/members"): lambda _: json_response(members_from_status(status())),
+        ("GET", "/health"): lambda _: _health_response(health.health(status())),
+        ("GET", "/livez"): lambda _: _health_response(health.livez(status())),
+        ("GET", "/readyz"): lambda _: _health_response(health.readyz(status())),
+        ("GET", "/metrics"): lambda _: Response(HTTPStatus.OK, CONTENT_TYPE, metrics()),
     }
 
 
-def members_of(status: Mapping[str, Any]) -> dict[str, Any]:
-    """What `GET /members` says, out of the status document."""
+def members_from_status(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Extract the response to `GET /members` from the status document."""
     membership = status["membership"]
     return {
         "cluster": status["cluster"],
@@ -94,120 +98,133 @@ def members_of(status: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _verdict(verdict: health.Verdict) -> Answer:
-    good, body = verdict
-    return json_answer(body, HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE)
+def _health_response(result: health.CheckResult) -> Response:
+    passed, body = result
+    return json_response(body, HTTPStatus.OK if passed else HTTPStatus.SERVICE_UNAVAILABLE)
 
 
-class Kept:
-    """A page that takes some milliseconds to make.  It is made ten times a second at most, however many ask for it."""
+class CachedResponse:
+    """Caches a response body that takes milliseconds to render, so that it is rendered at most ten times a second."""
 
-    def __init__(self, make: Callable[[], bytes], now_ms: Callable[[], int]) -> None:
-        self._make = make
+    def __init__(self, render: Callable[[], bytes], now_ms: Callable[[], int]) -> None:
+        self._render = render
         self._now_ms = now_ms
-        self._page = b""
-        self._until_ms = 0
+        self._body = b""
+        self._expires_ms = 0
 
     def __call__(self) -> bytes:
         now_ms = self._now_ms()
-        if now_ms >= self._until_ms:
-            self._page = self._make()
-            self._until_ms = now_ms + KEPT_MS
-        return self._page
+        if now_ms >= self._expires_ms:
+            self._body = self._render()
+            self._expires_ms = now_ms + CACHE_TTL_MS
+        return self._body
 
 
-class AdminPages:
-    """Which handler answers which request.  A GET answers HEAD too."""
+class AdminRouter:
+    """Authorizes admin HTTP requests, dispatches them to their handlers and audits them.
+
+    A GET handler also serves HEAD requests.
+    """
 
     def __init__(
         self,
         routes: Mapping[Route, Handler],
-        gate: Gate,
+        authorizer: Authorizer,
         audit: AuditLog | None = None,
         console: Console | None = None,
     ) -> None:
         self._routes = routes
-        self._gate = gate
+        self._authorizer = authorizer
         self._audit = audit
         self._console = console
 
-    def answer(self, request: Request) -> Answering:
-        """Whatever the request deserves; a handler's failure is an answer too."""
-        if self._console is not None and (greeting := self._console.greet(request)) is not None:
-            return greeting
-        visitor = self._gate.enter(request)
+    def handle(self, request: Request) -> HandlerResult:
+        """Authorize and dispatch a request. A handler that raises BadRequest produces an error response."""
+        if self._console is not None and (public_response := self._console.handle_public(request)) is not None:
+            return public_response
+        caller = self._authorizer.authenticate(request)
         method, path = "GET" if request.method == "HEAD" else request.method, request.path
-        if method == "GET" and path in PROBES and not visitor.right:
-            return self._answer_stranger(path)
-        changes = method != "GET" or path in FOR_OPERATORS
-        if (refusal := self._refusal(request, visitor, changes)) is not None:
+        if method == "GET" and path in PROBE_PATHS and not caller.permission:
+            return self._anonymous_probe(path)
+        needs_operator = method != "GET" or path in OPERATOR_ONLY_PATHS
+        if (rejection := self._authorize(request, caller, needs_operator)) is not None:
             if self._audit is not None:
-                why = refusal.status.phrase.lower()
-                self._audit.refuse("admin", visitor.principal, request.host, f"{request.method} {path}", why)
-            return refusal
-        if self._console is not None and (shown := self._console.show(request, visitor)) is not None:
-            return shown
+                reason = rejection.status.phrase.lower()
+                self._audit.record_denial("admin", caller.principal, request.host, f"{request.method} {path}", reason)
+            return rejection
+        if (
+            self._console is not None
+            and (console_response := self._console.handle_authenticated(request, caller)) is not None
+        ):
+            return console_response
         handler = self._routes.get((method, path))
         if handler is None:
-            return self._not_there(path)
+            return self._no_route_response(path)
         try:
             body = _read_body(request.body) if method == "POST" else None
             reply = handler(body)
-        except BadRequest as error:
+        except BadRequestError as error:
             return bad_request(error)
-        if self._audit is None or not changes:
+        if self._audit is None or not needs_operator:
             return reply
-        return self._note(self._audit, request, visitor, body, reply)
+        return self._audit_request(self._audit, request, caller, body, reply)
 
-    def _refusal(self, request: Request, visitor: Visitor, changes: bool) -> Answer | None:
-        if not visitor.right:
-            return UNKNOWN
-        if not changes:
+    def _authorize(self, request: Request, caller: Caller, needs_operator: bool) -> Response | None:
+        """Return an error response if the caller may not make this request, otherwise None."""
+        if not caller.permission:
+            return UNAUTHORIZED_RESPONSE
+        if not needs_operator:
             return None
-        return ONLY_LOOKS if visitor.right < Right.CHANGE else self._gate.refusal(request)
+        return FORBIDDEN_RESPONSE if caller.permission < Permission.WRITE else self._authorizer.check_origin(request)
 
-    def _answer_stranger(self, path: str) -> Answer:
-        """Without the reasons, which tell of the cluster."""
-        verdict = self._routes["GET", path](None)
-        assert isinstance(verdict, Answer)
-        return text_answer(f"{verdict.status.phrase}\n", verdict.status)
+    def _anonymous_probe(self, path: str) -> Response:
+        """Respond to an unauthenticated probe with only the status, because the reasons reveal details of the
+        cluster.
+        """
+        result = self._routes["GET", path](None)
+        assert isinstance(result, Response)
+        return text_response(f"{result.status.phrase}\n", result.status)
 
-    async def _note(self, audit: AuditLog, request: Request, visitor: Visitor, body: Body, reply: Answering) -> Reply:
-        """Once its outcome is known."""
-        outcome = "unknown: whoever asked did not wait for it"
+    async def _audit_request(
+        self, audit: AuditLog, request: Request, caller: Caller, body: Body, reply: HandlerResult
+    ) -> AnyResponse:
+        """Wait for the reply, and record the request and its outcome in the audit log."""
+        outcome = "unknown: the client did not wait for the response"
         try:
             if isinstance(reply, Awaitable):
                 reply = await reply
-            outcome = _outcome_of(reply)
+            outcome = _audit_outcome(reply)
             return reply
         except Exception as error:
             outcome = str(error) or type(error).__name__
             raise
         finally:
-            call = f"{request.method} {request.path}"
-            audit.note("admin", visitor.principal, request.host, call, body, outcome)
+            operation = f"{request.method} {request.path}"
+            audit.record("admin", caller.principal, request.host, operation, body, outcome)
 
-    def _not_there(self, path: str) -> Answer:
-        if methods := [method for method, known in self._routes if known == path]:
-            return text_answer(f"{path} takes {' or '.join(sorted(methods))}\n", HTTPStatus.METHOD_NOT_ALLOWED)
-        known = ", ".join(sorted({known for _, known in self._routes}))
-        return text_answer(f"nothing is at {path}; there are {known}\n", HTTPStatus.NOT_FOUND)
+    def _no_route_response(self, path: str) -> Response:
+        if methods := [method for method, known_path in self._routes if known_path == path]:
+            return text_response(
+                f"method not allowed: {path} accepts {' or '.join(sorted(methods))}\n", HTTPStatus.METHOD_NOT_ALLOWED
+            )
+        known_path = ", ".join(sorted({known_path for _, known_path in self._routes}))
+        return text_response(f"{path} not found; available paths: {known_path}\n", HTTPStatus.NOT_FOUND)
 
 
-class _Said(msgspec.Struct):
-    """What answers to changes have in common."""
+class _OperationResult(msgspec.Struct):
+    """The fields of an operation's JSON response that determine its outcome in the audit log."""
 
     done: bool = True
     problem: str | None = None
     danger: str | None = None
 
 
-def _outcome_of(reply: Reply) -> str:
-    """ "ok", or why nothing was changed."""
-    if not isinstance(reply, Answer):
+def _audit_outcome(reply: AnyResponse) -> str:
+    """Return "ok", or the reason why the operation was not performed."""
+    if not isinstance(reply, Response):
         return "ok"
-    said = msgspec.json.decode(reply.body, type=_Said)
-    return said.problem or (None if said.done else said.danger) or "ok"
+    result = msgspec.json.decode(reply.body, type=_OperationResult)
+    return result.problem or (None if result.done else result.danger) or "ok"
 
 
 def _read_body(body: bytes) -> Body:
@@ -216,14 +233,14 @@ def _read_body(body: bytes) -> Body:
     try:
         content = msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequest(f"the body is not JSON: {error}") from error
+        raise BadRequestError(f"the body is not JSON: {error}") from error
     if not isinstance(content, dict):
-        raise BadRequest("the body is JSON but not an object: it must look like {...}")
+        raise BadRequestError("the body is JSON but not an object: it must look like {...}")
     return content
 
 
 class AdminListener(HttpServer):
-    """Listens for admin requests."""
+    """The HTTP server that listens on a node's admin address and passes requests to an `AdminRouter`."""
 
-    def __init__(self, pages: AdminPages, turns: Turns | None = None) -> None:
-        super().__init__(pages.answer, OPTIONS, turns)
+    def __init__(self, router: AdminRouter, input_scheduler: InputScheduler | None = None) -> None:
+        super().__init__(router.handle, HTTP_OPTIONS, input_scheduler)

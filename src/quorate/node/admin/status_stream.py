@@ -1,12 +1,13 @@
-"""The console's one stream of changes: what all nodes are and do, once a second, while somebody looks.
+"""Streams the status of all nodes to the web console as server-sent events.
 
-Whoever looks at the page of a node has that node ask the others, over the links that they have anyway (`wire.Look`).
-What comes back is put together once, and goes to all pages.  While nobody looks, nobody is asked.
+While a browser is subscribed, its node polls the other nodes once a second over the existing peer links (the
+`StatusRequest` message). The responses are encoded once and sent to all subscribers. Without subscribers, no node is
+polled.
 
-    event: hello      who looks, and where
-    event: history    samples of the last ten minutes, by node: once, at the beginning
-    event: events     what happened lately, by node: at the beginning, and whenever there is more
-    event: now        the status of each node that answers, and more: every second, and at once after a change
+    event: hello      the user and the node, sent first
+    event: history    each node's samples of the last ten minutes, sent once
+    event: events     each node's recent events, sent at the start and whenever there are new ones
+    event: now        the status of each reachable node, sent every second and after each change
 """
 
 from __future__ import annotations
@@ -19,148 +20,159 @@ from typing import Any, Final
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.net.peer.transport import Links
+from quorate.net.peer.transport import PeerTransport
 from quorate.node.admin.legacy_status import from_legacy, to_legacy
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.monitoring.event_log import MAX_HAPPENINGS, Chronicle, Happening
-from quorate.node.replication.messages import Look, Report
+from quorate.node.monitoring.event_log import MAX_EVENTS, ClusterEvent, EventLog
+from quorate.node.replication.messages import StatusRequest, StatusResponse
 
-INTERVAL_S: Final = 1.0
-ANSWERS_S: Final = 0.03
-"""For the others to answer.  Who takes longer is in the next look."""
-MAX_PAGES: Final = 128
+POLL_INTERVAL_S: Final = 1.0
+RESPONSE_WAIT_S: Final = 0.03
+"""How long a poll waits for the peers' responses. Late responses are published with the next poll."""
+MAX_SUBSCRIBERS: Final = 128
 
 
-class Lookout:
-    """Of one node."""
+class StatusStream:
+    """Polls all nodes for their status and publishes the results to the subscribed web consoles."""
 
     def __init__(
         self,
         node: NodeId,
-        describe: Callable[[], Mapping[str, Any]],
-        chronicle: Chronicle,
-        links: Links,
-        schedule: Callable[[], None],
+        local_status: Callable[[], Mapping[str, Any]],
+        event_log: EventLog,
+        links: PeerTransport,
+        schedule_flush: Callable[[], None],
     ) -> None:
-        """`describe`: this node's own report.  `schedule`: have what was queued for links leave."""
+        """Create the stream. `local_status` returns this node's status, and `schedule_flush` sends the queued peer
+        messages.
+        """
         self._node = node
-        self._describe = describe
-        self._chronicle = chronicle
+        self._local_status = local_status
+        self._event_log = event_log
         self._links = links
-        self._schedule = schedule
+        self._schedule_flush = schedule_flush
         self._encode = msgspec.json.Encoder().encode
-        self.pages = 0
-        """That are open."""
+        self.subscriber_count = 0
+        """The number of open streams."""
         self._reports: dict[NodeId, bytes] = {}
-        """As JSON, of the last look."""
+        """The latest status of each node, as JSON."""
         self._samples: dict[NodeId, bytes] = {}
-        self._happenings: dict[NodeId, deque[Happening]] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        """The next look."""
-        self._publishing: asyncio.TimerHandle | None = None
-        """Answers are waited for."""
+        self._events_by_node: dict[NodeId, deque[ClusterEvent]] = {}
+        self._poll_timer: asyncio.TimerHandle | None = None
+        """Starts the next poll."""
+        self._publish_timer: asyncio.TimerHandle | None = None
+        """Set while a poll is waiting for responses."""
         self._published = asyncio.Event()
-        """A new one for each time."""
-        self._now = self._events = self._history = b""
-        """As pages get them."""
-        self._news = 0
-        """How often `_events` has changed."""
-        self._newcomers = 0
-        """Pages so far; each wants the history once ..."""
-        self._served = 0
-        """... and so many can have it."""
-        chronicle.heard = self.hurry
+        """Wakes the subscribers. It is replaced after each publication."""
+        self._status_frame = self._events_frame = self._history_frame = b""
+        """The latest server-sent events, already encoded."""
+        self._events_version = 0
+        """Incremented whenever `_events_frame` changes."""
+        self._last_subscriber_id = 0
+        """Subscribers are numbered from 1. Each one needs the history once."""
+        self._history_ready_id = 0
+        """`_history_frame` is recent enough for the subscribers up to this ID."""
+        event_log.on_event = self.poll_now
 
-    # --- pages -------------------------------------------------------------------------------
+    # --- subscribers -------------------------------------------------------------------------
 
-    async def follow(self, hello: Mapping[str, Any]) -> AsyncIterator[bytes]:
-        """The stream of one page."""
-        self.pages += 1
-        self._newcomers += 1
-        number, news = self._newcomers, 0
+    async def subscribe(self, hello: Mapping[str, Any]) -> AsyncIterator[bytes]:
+        """Yield the encoded server-sent events for one browser, starting with `hello`."""
+        self.subscriber_count += 1
+        self._last_subscriber_id += 1
+        subscriber_id, sent_version = self._last_subscriber_id, 0
         try:
-            yield self._event("hello", hello)
-            self.hurry()
+            yield self._encode_frame("hello", hello)
+            self.poll_now()
             while True:
                 await self._published.wait()
-                if number and number <= self._served:
-                    number = 0
-                    yield self._history
-                if news != self._news:
-                    news = self._news
-                    yield self._events
-                yield self._now
+                if subscriber_id and subscriber_id <= self._history_ready_id:
+                    subscriber_id = 0
+                    yield self._history_frame
+                if sent_version != self._events_version:
+                    sent_version = self._events_version
+                    yield self._events_frame
+                yield self._status_frame
         finally:
-            self.pages -= 1
+            self.subscriber_count -= 1
 
-    def _event(self, name: str, data: Any) -> bytes:
+    def _encode_frame(self, name: str, data: Any) -> bytes:
         return b"event: %b\ndata: %b\n\n" % (name.encode(), self._encode(data))
 
-    # --- looking -----------------------------------------------------------------------------
+    # --- polling -----------------------------------------------------------------------------
 
-    def hurry(self) -> None:
-        """Something has changed: tell it now."""
-        if self.pages and self._publishing is None:
-            self._look()
+    def poll_now(self) -> None:
+        """Poll immediately because something has changed, unless there are no subscribers or a poll is in progress."""
+        if self.subscriber_count and self._publish_timer is None:
+            self._poll()
 
-    def _look(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if not self.pages:
+    def _poll(self) -> None:
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+            self._poll_timer = None
+        if not self.subscriber_count:
             self._reports.clear()
             return
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(INTERVAL_S, self._look)
-        wants_samples = self._served < self._newcomers
-        for peer, link in self._links.by_peer.items():
-            known = self._happenings.get(peer)
-            link.queue((CLUSTER_GROUP, Look(known[-1].at_ms if known else 0, wants_samples)))
-        self._schedule()
-        if self._publishing is None:
-            self._publishing = loop.call_later(ANSWERS_S, self._publish, self._newcomers)
+        self._poll_timer = loop.call_later(POLL_INTERVAL_S, self._poll)
+        wants_samples = self._history_ready_id < self._last_subscriber_id
+        for peer, link in self._links.links.items():
+            events = self._events_by_node.get(peer)
+            link.enqueue((CLUSTER_GROUP, StatusRequest(events[-1].at_ms if events else 0, wants_samples)))
+        self._schedule_flush()
+        if self._publish_timer is None:
+            self._publish_timer = loop.call_later(RESPONSE_WAIT_S, self._publish, self._last_subscriber_id)
 
-    def _publish(self, newcomers: int) -> None:
-        self._publishing = None
-        self._take(self._node, self._report(Look(self._last_ms(self._node), self._served < newcomers)))
-        here = {peer for peer, link in self._links.by_peer.items() if link.connected} | {self._node}
-        reports = {str(node): msgspec.Raw(report) for node, report in self._reports.items() if node in here}
-        self._now = self._event("now", {"reports": reports})
-        if self._served < newcomers:
-            self._served = newcomers
+    def _publish(self, last_subscriber_id: int) -> None:
+        self._publish_timer = None
+        self._store_report(
+            self._node,
+            self._build_report(
+                StatusRequest(self._last_event_ms(self._node), self._history_ready_id < last_subscriber_id)
+            ),
+        )
+        reachable = {peer for peer, link in self._links.links.items() if link.is_connected} | {self._node}
+        reports = {str(node): msgspec.Raw(report) for node, report in self._reports.items() if node in reachable}
+        self._status_frame = self._encode_frame("now", {"reports": reports})
+        if self._history_ready_id < last_subscriber_id:
+            self._history_ready_id = last_subscriber_id
             samples = {str(node): msgspec.Raw(samples) for node, samples in self._samples.items()}
-            self._history = self._event("history", samples)
+            self._history_frame = self._encode_frame("history", samples)
         published, self._published = self._published, asyncio.Event()
         published.set()
 
-    def _last_ms(self, node: NodeId) -> int:
-        known = self._happenings.get(node)
-        return known[-1].at_ms if known else 0
+    def _last_event_ms(self, node: NodeId) -> int:
+        events = self._events_by_node.get(node)
+        return events[-1].at_ms if events else 0
 
-    def _take(self, node: NodeId, report: Report) -> None:
+    def _store_report(self, node: NodeId, report: StatusResponse) -> None:
         self._reports[node] = self._encode(from_legacy(msgspec.json.decode(report.status)))
         if report.samples:
             self._samples[node] = report.samples
-        if report.happenings:
-            self._happenings.setdefault(node, deque(maxlen=MAX_HAPPENINGS)).extend(report.happenings)
-            self._news += 1
-            self._events = self._event("events", {str(of): [*all_] for of, all_ in self._happenings.items()})
+        if report.events:
+            self._events_by_node.setdefault(node, deque(maxlen=MAX_EVENTS)).extend(report.events)
+            self._events_version += 1
+            self._events_frame = self._encode_frame(
+                "events", {str(node_id): [*events] for node_id, events in self._events_by_node.items()}
+            )
 
-    # --- between nodes -----------------------------------------------------------------------
+    # --- peer messages -----------------------------------------------------------------------
 
-    def hear(self, peer: NodeId, message: Look | Report) -> None:
-        if isinstance(message, Report):
-            if self.pages:
-                self._take(peer, message)
-        elif (link := self._links.by_peer.get(peer)) is not None:
-            link.queue((CLUSTER_GROUP, self._report(message)))
-            self._schedule()
+    def on_message(self, peer: NodeId, message: StatusRequest | StatusResponse) -> None:
+        if isinstance(message, StatusResponse):
+            if self.subscriber_count:
+                self._store_report(peer, message)
+        elif (link := self._links.links.get(peer)) is not None:
+            link.enqueue((CLUSTER_GROUP, self._build_report(message)))
+            self._schedule_flush()
 
-    def _report(self, look: Look) -> Report:
-        samples = self._encode([*self._chronicle.samples]) if look.wants_samples else b""
-        return Report(self._encode(to_legacy(self._describe())), self._chronicle.since(look.after_ms), samples)
+    def _build_report(self, request: StatusRequest) -> StatusResponse:
+        samples = self._encode([*self._event_log.samples]) if request.wants_samples else b""
+        return StatusResponse(
+            self._encode(to_legacy(self._local_status())), self._event_log.events_since(request.after_ms), samples
+        )
 
     def stop(self) -> None:
-        for timer in (self._timer, self._publishing):
+        for timer in (self._poll_timer, self._publish_timer):
             if timer is not None:
                 timer.cancel()

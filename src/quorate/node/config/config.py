@@ -1,15 +1,15 @@
-"""A node's settings: what they are, what is allowed, and how they are read from TOML.
+"""Defines a node's configuration, and reads, validates and writes it as TOML.
 
-The dataclasses below are the only list of settings.  Reading, checking and writing walk
-their fields, so a setting is added in one place.  All that is wrong with a file is
-reported together, because mending a file one error at a time is a chore:
+The dataclasses are the schema: their field names are the TOML keys, and their field docstrings are the configuration
+reference. Reading, validation and writing iterate over the fields, so a setting is added to a section in one place. All
+problems in a file are reported together, so that they can be fixed in one pass:
 
     node.toml: 2 problems
       timing.heartbeat_interval_ms = 300: must be at most a third of timing.election_timeout_ms (300), ...
       limits.max_conections: no such setting; did you mean limits.max_connections?
 
-A relative `data` folder is relative to the file that names it, not to where the node was
-started, so that a node finds the same data from everywhere.
+Relative paths are resolved against the directory of the configuration file, so a node finds the same data regardless of
+its working directory.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from pathlib import Path
 from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
 
-from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, why_unreachable
+from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
 from quorate.node.config.log import read_log, render_log
 from quorate.node.config.objects import ObjectsConfig, read_objects, render_objects
-from quorate.node.config.protocols import EXAMPLE, PROTOCOL_NAMES, check_quorums, protocol_text, protocols_of
+from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, toml_value
 from quorate.node.config.security import (
     LISTENERS,
     AdminConfig,
     AuditConfig,
-    exposure,
+    exposure_problem,
     is_loopback,
     read_admin,
     read_audit,
@@ -42,7 +42,7 @@ from quorate.node.config.security import (
     read_tls,
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
-from quorate.node.config.security import render as render_protection
+from quorate.node.config.security import render_security as render_protection
 from quorate.runtime.log_config import LogConfig
 
 SettingValue: TypeAlias = str | int
@@ -51,20 +51,20 @@ DEFAULT_REVISION_BUMP = 1_000_000_000
 """How far a restore advances revisions. etcd's recovery guide uses this value: a week of 1,500 writes per second."""
 
 SERVICE_GROUPS: Mapping[str, int] = MappingProxyType({"zookeeper": 1, "etcd": 2, "objects": 3})
-"""Names that the setting `services` may have -> the group that replicates each.
+"""Maps each valid value of the `services` setting to the ID of the group that replicates the service.
 
-The numbers stand in logs, snapshots and messages, so they never change; 0 is the cluster's own group.
+The IDs are stored in the WAL, snapshots and messages, so they must never change. ID 0 is the cluster group.
 """
 
 DEFAULT_SERVICES = ("zookeeper", "etcd")
-"""Objects need code to serve."""
+"""The objects service is off by default, because it needs the user's code."""
 
 MAX_MEMBERS = 9
-"""A write waits for a majority, so more members than this make a cluster slower and hardly safer."""
+"""Every write waits for a majority, so a larger cluster would be slower and hardly safer."""
 
 
 class ConfigError(Exception):
-    """One or more settings are wrong.  Each problem names the setting, what came and what is allowed."""
+    """The configuration is invalid. Each entry of `problems` names a setting, its value and the allowed values."""
 
     def __init__(self, source: str, problems: Iterable[str]) -> None:
         self.source = source
@@ -83,37 +83,47 @@ DEFAULT_ETCD = Address("127.0.0.1", 2379)
 DEFAULT_OBJECTS = Address("127.0.0.1", 8000)
 
 
-def _number(default: int, low: int, high: int) -> Any:
-    """A whole number from `low` to `high`, both allowed."""
+def _int_field(default: int, low: int, high: int) -> Any:
+    """Declare an integer setting with a valid range from `low` to `high`, inclusive."""
     return field(default=default, metadata={"low": low, "high": high})
 
 
 @dataclass(frozen=True, slots=True)
 class ListenConfig:
-    """Where this node listens."""
+    """The `[listen]` section: the `host:port` addresses that this node listens on.
+
+    An address that other machines can reach requires TLS, unless its listener is named in `insecure`.
+    """
 
     peer: Address
-    """For the other nodes.  Default: the node's own address in [members]."""
+    """The address for replication traffic from other nodes. Defaults to this node's address in `[members]`."""
     admin: Address = DEFAULT_ADMIN
-    """For `quorate status`, health checks and metrics (HTTP)."""
+    """The address of the admin HTTP API, which serves `quorate status`, health checks, metrics and the web console."""
     zookeeper: Address = DEFAULT_ZOOKEEPER
-    """For ZooKeeper clients."""
+    """The address for ZooKeeper clients. Used only if `services` includes `zookeeper`."""
     etcd: Address = DEFAULT_ETCD
-    """For etcd clients."""
+    """The address for etcd clients. Used only if `services` includes `etcd`."""
     objects: Address = DEFAULT_OBJECTS
-    """For callers of objects (HTTP)."""
+    """The address of the HTTP API for calling objects. It may be set only if `services` includes `objects`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimingConfig:
-    """Milliseconds.  The same on every node of a cluster."""
+    """The `[timing]` section: election and heartbeat timing. Use the same values on every node."""
 
-    election_timeout_ms: int = _number(300, 50, 60_000)
-    """A follower stands for election after this long without its leader, and up to as long again by chance."""
-    max_election_timeout_ms: int = _number(0, 0, 600_000)
-    """Where round trips take long, the election timeout grows with them up to this; 0 for ten times the shortest."""
-    heartbeat_interval_ms: int = _number(80, 5, 20_000)
-    """At most a third of the election timeout, so that two lost heartbeats do not unseat a leader."""
+    election_timeout_ms: int = _int_field(300, 50, 60_000)
+    """Milliseconds that a follower waits without hearing from its leader before it starts an election. The actual wait
+    is randomized between this value and twice this value. A lower value gives faster failover but risks needless
+    elections.
+    """
+    max_election_timeout_ms: int = _int_field(0, 0, 600_000)
+    """The upper bound, in milliseconds, for the election timeout, which grows automatically when round trips are slow.
+    0 means ten times `election_timeout_ms`.
+    """
+    heartbeat_interval_ms: int = _int_field(80, 5, 20_000)
+    """Milliseconds between a leader's heartbeats. It must be at most a third of `election_timeout_ms`, so that two lost
+    heartbeats do not cause an election.
+    """
 
     @property
     def longest_election_timeout_ms(self) -> int:
@@ -122,160 +132,239 @@ class TimingConfig:
 
 @dataclass(frozen=True, slots=True)
 class LimitsConfig:
-    """What a node bears before it slows somebody down or sends them away.  Sizes in bytes."""
+    """The `[limits]` section: resource limits at which a node applies backpressure or rejects requests."""
 
-    max_request_bytes: int = _number(1 << 20, 1 << 10, 64 << 20)
-    """The largest request that a client may send."""
-    max_connections: int = _number(10_000, 1, 1_000_000)
-    """Client connections to one service of this node."""
-    max_requests_in_flight: int = _number(1_000, 1, 1_000_000)
-    """Unanswered requests of one connection before the node stops reading from it."""
-    max_output_buffer_bytes: int = _number(4 << 20, 64 << 10, 1 << 30)
-    """Further unsent replies that a client which has stopped reading may gather before the node closes it."""
-    quota_bytes: int = _number(2 << 30, 1 << 20, 1 << 40)
-    """Znodes take at most this, and so do objects; then they cannot grow.  Keys have `etcd.quota_bytes`."""
-    max_in_flight_bytes: int = _number(16 << 20, 64 << 10, 128 << 20)
-    """Log entries sent to one peer and not yet acknowledged by it."""
-    max_message_bytes: int = _number(1 << 20, 4 << 10, 64 << 20)
-    """Log entries in one message to a peer, unless a single entry is larger."""
-    max_uncommitted_bytes: int = _number(64 << 20, 64 << 10, 4 << 30)
-    """A leader takes no more writes while this much waits to be committed."""
-    max_log_cache_bytes: int = _number(32 << 20, 64 << 10, 4 << 30)
-    """Committed log entries kept in memory for lagging peers; one further behind gets a snapshot."""
-    leader_wait_timeout_ms: int = _number(3_000, 0, 60_000)
-    """How long (ms) a write waits for a leader to be elected before it is refused."""
+    max_request_bytes: int = _int_field(1 << 20, 1 << 10, 64 << 20)
+    """The maximum size of a client request, in bytes. Larger requests are rejected. The etcd service uses
+    `etcd.max_request_bytes` instead.
+    """
+    max_connections: int = _int_field(10_000, 1, 1_000_000)
+    """The maximum number of client connections to each service on this node. It is lowered at startup, with a warning,
+    if the process's open file limit is too small.
+    """
+    max_requests_in_flight: int = _int_field(1_000, 1, 1_000_000)
+    """The maximum number of unanswered requests on one ZooKeeper connection. At the limit, the node stops reading from
+    the connection until responses have been sent.
+    """
+    max_output_buffer_bytes: int = _int_field(4 << 20, 64 << 10, 1 << 30)
+    """The maximum number of bytes of additional responses that may queue up for a client that has stopped reading.
+    Beyond it, the node closes the connection. It must be at least `max_request_bytes`.
+    """
+    quota_bytes: int = _int_field(2 << 30, 1 << 20, 1 << 40)
+    """The storage quota, in bytes, which applies separately to ZooKeeper's znodes and to objects. Once it is reached,
+    writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead.
+    """
+    max_in_flight_bytes: int = _int_field(16 << 20, 64 << 10, 128 << 20)
+    """The maximum number of bytes of log entries that a leader has sent to one peer without an acknowledgment. At the
+    limit, replication to that peer pauses.
+    """
+    max_message_bytes: int = _int_field(1 << 20, 4 << 10, 64 << 20)
+    """The maximum number of bytes of log entries in one message to a peer. A larger entry is sent in a message of its
+    own.
+    """
+    max_uncommitted_bytes: int = _int_field(64 << 20, 64 << 10, 4 << 30)
+    """The maximum number of bytes of uncommitted log entries on a leader. At the limit, the leader accepts no more
+    writes until some are committed. It must be at least `max_request_bytes` and `etcd.max_request_bytes`.
+    """
+    max_log_cache_bytes: int = _int_field(32 << 20, 64 << 10, 4 << 30)
+    """The maximum number of bytes of committed log entries that are kept in memory for lagging peers. A peer that falls
+    further behind receives a snapshot instead.
+    """
+    leader_wait_timeout_ms: int = _int_field(3_000, 0, 60_000)
+    """Milliseconds that a write waits for a leader to be elected before it is rejected."""
 
 
 @dataclass(frozen=True, slots=True)
 class StorageConfig:
-    """The log on disk.  Sizes in bytes."""
+    """The `[storage]` section: the size of WAL segments and the frequency of snapshots."""
 
-    segment_bytes: int = _number(16 << 20, 1 << 16, 1 << 30)
-    """Size of one preallocated file of the log."""
-    snapshot_threshold_bytes: int = _number(64 << 20, 1 << 17, 64 << 30)
-    """A snapshot is taken when the log has grown by this much since the last one."""
+    segment_bytes: int = _int_field(16 << 20, 1 << 16, 1 << 30)
+    """The size of each preallocated WAL segment file, in bytes. Disk space is reclaimed in whole segments."""
+    snapshot_threshold_bytes: int = _int_field(64 << 20, 1 << 17, 64 << 30)
+    """The number of bytes that the WAL may grow by before the next snapshot is taken. A higher value means fewer
+    snapshots, but more disk usage and slower restarts. It must be at least twice `segment_bytes`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdConfig:
-    """The etcd service.  The same on every node of a cluster.  Sizes in bytes; the defaults are etcd's, but for one."""
+    """The `[etcd]` section: settings of the etcd service. Use the same values on every node.
 
-    quota_bytes: int = _number(2 << 30, 1 << 20, 1 << 40)
-    """Keys and values, with their history, take at most this; then writes are refused until some are deleted."""
-    max_request_bytes: int = _number(3 << 19, 1 << 10, 64 << 20)
-    """The largest request that a client may send."""
-    max_txn_ops: int = _number(128, 1, 1_000_000)
-    """Operations in one branch of a transaction."""
-    watch_progress_interval_ms: int = _number(600_000, 100, 86_400_000)
-    """A watch that asked for it is told of progress after this long (ms) without events."""
+    The defaults match etcd's, except that automatic compaction is enabled.
+    """
+
+    quota_bytes: int = _int_field(2 << 30, 1 << 20, 1 << 40)
+    """The storage quota for keys, values and their history, in bytes. Once it is reached, writes are rejected until
+    space is freed (etcd's `--quota-backend-bytes`).
+    """
+    max_request_bytes: int = _int_field(3 << 19, 1 << 10, 64 << 20)
+    """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""
+    max_txn_ops: int = _int_field(128, 1, 1_000_000)
+    """The maximum number of operations in one branch of a transaction. Larger transactions are rejected (etcd's
+    `--max-txn-ops`).
+    """
+    watch_progress_interval_ms: int = _int_field(600_000, 100, 86_400_000)
+    """Milliseconds without events after which a watch that requested progress notifications receives one."""
     auth_token: str = "simple"
-    """What users are given when they log in: "simple", or "jwt,..." as etcd's `--auth-token`."""
-    auth_token_ttl_s: int = _number(300, 1, 86_400 * 365)
-    """A simple token is good for so long after its last use."""
-    bcrypt_cost: int = _number(10, 4, 31)
-    """Of hashing a password: each more takes twice as long."""
-    auto_compaction_retention_s: int = _number(3_600, 0, 86_400 * 3_650)
-    """Older versions of keys are forgotten after this long (s).  0, as in etcd: only when a client compacts them."""
+    """The type of auth token that users receive when they authenticate: `simple`, or `jwt,...` with the options of
+    etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory.
+    """
+    auth_token_ttl_s: int = _int_field(300, 1, 86_400 * 365)
+    """Seconds after its last use at which a simple auth token expires (etcd's `--auth-token-ttl`)."""
+    bcrypt_cost: int = _int_field(10, 4, 31)
+    """The bcrypt cost factor for hashing passwords. Each increment doubles the time that a hash or a login takes."""
+    auto_compaction_retention_s: int = _int_field(3_600, 0, 86_400 * 3_650)
+    """Seconds of key history to keep. Older revisions are compacted automatically and can no longer be read or watched.
+    0, which is etcd's default, keeps the history until a client compacts it.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ZooKeeperConfig:
-    """Settings of the ZooKeeper service.  Use the same values on every node.  The defaults are ZooKeeper's."""
+    """The `[zookeeper]` section: settings of the ZooKeeper service. Use the same values on every node.
 
-    min_session_timeout_ms: int = _number(4_000, 100, 86_400_000)
-    """A client that requests a shorter session timeout gets this one (ZooKeeper's `minSessionTimeout`)."""
-    max_session_timeout_ms: int = _number(40_000, 100, 86_400_000)
-    """A client that requests a longer session timeout gets this one (ZooKeeper's `maxSessionTimeout`)."""
+    The defaults match ZooKeeper's.
+    """
+
+    min_session_timeout_ms: int = _int_field(4_000, 100, 86_400_000)
+    """The minimum session timeout, in milliseconds. A client that requests less gets this value (ZooKeeper's
+    `minSessionTimeout`).
+    """
+    max_session_timeout_ms: int = _int_field(40_000, 100, 86_400_000)
+    """The maximum session timeout, in milliseconds. A client that requests more gets this value (ZooKeeper's
+    `maxSessionTimeout`).
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """All that one node is told.  Build it with `load_config` or `make_config`, which check it."""
+    """The complete configuration of one node. Create it with `load_config` or `make_config`, which validate it.
+
+    Example:
+        ```python
+        config = make_config(
+            {"cluster": "demo", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}}
+        )
+        ```
+    """
 
     cluster: str
-    """The same on each node of a cluster; nodes refuse peers of another cluster."""
+    """The cluster's name: 1 to 64 letters, digits, `.`, `_` or `-`. It must be the same on every node, because nodes
+    reject peers with another cluster name.
+    """
     node: int
-    """This node's id: a key of `members`."""
+    """This node's ID. It must be one of the keys of `members`."""
     data: Path
-    """The node's data folder, absolute."""
+    """The data directory, which holds this node's WAL and snapshots. A relative path is resolved against the
+    configuration file's directory.
+    """
     members: Mapping[int, Address]
-    """All nodes of the cluster, with the address where their peers reach them."""
+    """The `[members]` section, which maps the ID of each node (at most 9) to the `host:port` at which its peers reach
+    it. It is used to bootstrap or join the cluster. To change the membership later, use `quorate member`.
+    """
     listen: ListenConfig
     protocol: str | None = None
-    """Which one each group runs on (`protocols.protocol_text`); None for that of the data folder, or the defaults."""
-    join: bool | None = None
-    """True: this node is added to a cluster that exists (`quorate member add`); `members` says where some of it is.
+    """The consensus protocol: `raft`, `paxos` or `zab` for all groups, or a list such as `etcd=paxos,zookeeper=zab`.
+    `paxos:4+2` selects Paxos with quorums of 4 for elections and 2 for writes, and rules out membership changes.
 
-    False: the members form a new cluster.  None: the same, but the only member of a new cluster listens first for
-    others who know it (`roster.ALONE_MS`), in case that this cluster has grown since and the folder was lost.
+    If unset, an existing data directory keeps its protocol, and a new cluster uses ZAB for ZooKeeper and Raft for
+    everything else. The protocol cannot be changed after the cluster is bootstrapped.
+    """
+    join: bool | None = None
+    """Whether a node with an empty data directory joins an existing cluster or bootstraps a new one.
+
+    If true, the node joins a cluster to which it was added with `quorate member add`, and `members` must list some of
+    that cluster's nodes. If false, the nodes in `members` bootstrap a new cluster. Leaving it unset is like false,
+    except that a sole member first waits briefly for peers that know it, in case the cluster has since grown and this
+    node has lost its data.
     """
     timing: TimingConfig = TimingConfig()
     limits: LimitsConfig = LimitsConfig()
     storage: StorageConfig = StorageConfig()
     services: tuple[str, ...] = DEFAULT_SERVICES
-    """What the cluster serves, in the order of `SERVICE_GROUPS`; decided for good when it is formed."""
+    """The services that the cluster provides: any of `zookeeper`, `etcd` and `objects`. The list must be the same on
+    every node and cannot be changed after the cluster is bootstrapped. It is stored in the order of `SERVICE_GROUPS`.
+    """
     etcd: EtcdConfig = EtcdConfig()
     tls: TlsConfig | None = None
-    """Of every listener without one of its own; None: they speak in the clear."""
+    """The `[tls]` section, which applies to every listener that has no section of its own. If unset, those listeners
+    use plaintext.
+    """
     tls_of: Mapping[str, TlsConfig] = field(default_factory=lambda: MappingProxyType({}))
-    """Listener -> its own."""
+    """The `[tls.LISTENER]` sections, by listener name. Each inherits the keys that it omits from `[tls]`."""
     secret_file: Path | None = None
-    """File with what all nodes of the cluster know, and nobody else: who does not is no peer."""
+    """The path of a file with a secret, at least 32 characters long, that all nodes share. If set, peers must prove
+    that they know the secret before they are admitted. The file must not be world-readable.
+    """
     insecure: tuple[str, ...] = ()
-    """Listeners that may be reached in the clear from other machines."""
+    """The listeners that may accept plaintext connections from other machines: any of `peer`, `admin`, `zookeeper`,
+    `etcd` and `objects`, or `true` for all. Otherwise a listener on a non-loopback address requires TLS.
+    """
     admin: AdminConfig = field(default_factory=AdminConfig)
     audit: AuditConfig = field(default_factory=AuditConfig)
     log: LogConfig = field(default_factory=LogConfig)
     objects: ObjectsConfig = field(default_factory=ObjectsConfig)
     name: str = ""
-    """What clients of etcd see this node called; empty for `node-N`."""
+    """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
     requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False)
-    """The configured limits, if `limits` had to be lowered to fit this machine.  Not a setting."""
+    """The configured limits, if `limits` had to be lowered to fit this machine. This is not a setting."""
     zookeeper: ZooKeeperConfig = ZooKeeperConfig()
 
-    def called(self) -> str:
+    def display_name(self) -> str:
         return self.name or f"node-{self.node}"
 
-    def reachable(self) -> tuple[tuple[str, str], ...]:
-        """(service, host:port where its clients reach this node): not the wildcard on which it may listen."""
-        own = self.members[self.node]
+    def advertised_addresses(self) -> tuple[tuple[str, str], ...]:
+        """Return each service with the `host:port` at which clients reach it. A wildcard host is replaced by the node's
+        own.
+        """
+        peer_address = self.members[self.node]
         return tuple(
-            (service, str(Address(own.host, address.port) if address.host in WILDCARD_HOSTS else address))
-            for service, address in self.clients().items()
+            (service, str(Address(peer_address.host, address.port) if address.host in WILDCARD_HOSTS else address))
+            for service, address in self.client_listeners().items()
         )
 
-    def clients(self) -> dict[str, Address]:
-        """Service -> where its clients connect, of those that are served."""
+    def client_listeners(self) -> dict[str, Address]:
+        """Return the listen address of each enabled service."""
         return {service: getattr(self.listen, service) for service in self.services}
 
-    def tls_at(self, listener: str) -> TlsConfig | None:
-        """None where it speaks in the clear.  Nodes speak TLS with one another only if they know who signs for them."""
+    def tls_for(self, listener: str) -> TlsConfig | None:
+        """Return a listener's TLS settings, or None if it uses plaintext. The peer listener uses TLS only if `ca` is
+        set.
+        """
         tls = self.tls_of.get(listener, self.tls)
         return None if listener == "peer" and (tls is None or tls.ca is None) else tls
 
 
-def refuse_exposed(config: NodeConfig, source: str) -> None:
-    """To listen to the world is a decision.  Raises ConfigError where nobody has made it."""
+def check_exposed_listeners(config: NodeConfig, source: str) -> None:
+    """Raise ConfigError if a listener is open to other machines without protection and is not listed in `insecure`."""
     problems = []
-    for name, address in {"peer": config.listen.peer, "admin": config.listen.admin, **config.clients()}.items():
+    for name, address in {
+        "peer": config.listen.peer,
+        "admin": config.listen.admin,
+        **config.client_listeners(),
+    }.items():
         if not is_loopback(address.host) and name not in config.insecure:
-            problem = exposure(name, config.tls_at(name), config.admin)
+            problem = exposure_problem(name, config.tls_for(name), config.admin)
             problems += [f'listen.{name} = "{address}": {problem}'] if problem else []
     if problems:
         raise ConfigError(source, problems)
 
 
-def protections(config: NodeConfig) -> dict[str, list[str]]:
+def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
     """Return what restricts access to each listener, so that `quorate status` can compare the nodes.
 
-    The values are "loopback" (only this machine can connect), "tls" (plaintext is refused), and the credentials that
+    The values are "loopback" (only this machine can connect), "tls" (plaintext is rejected), and the credentials that
     are required: "certificate", "secret", "token", or for the admin listener "login" (a certificate or a token).
     """
-    found = {}
-    for name, address in {"peer": config.listen.peer, "admin": config.listen.admin, **config.clients()}.items():
+    result = {}
+    for name, address in {
+        "peer": config.listen.peer,
+        "admin": config.listen.admin,
+        **config.client_listeners(),
+    }.items():
         if address == NO_ADDRESS:
             continue
-        tls = config.tls_at(name)
+        tls = config.tls_for(name)
         needs_tls = tls is not None and name not in config.insecure
         applies = {"loopback": is_loopback(address.host), "tls": needs_tls}
         if name == "admin":
@@ -285,29 +374,39 @@ def protections(config: NodeConfig) -> dict[str, list[str]]:
         else:
             applies["certificate"] = needs_tls and tls is not None and tls.client_ca is not None
             applies["token"] = name == "objects" and config.objects.token_file is not None
-        found[name] = [protection for protection, is_set in applies.items() if is_set]
-    return found
+        result[name] = [protection for protection, is_set in applies.items() if is_set]
+    return result
 
 
-def settings_of(config: NodeConfig) -> dict[str, Any]:
+def config_to_dict(config: NodeConfig) -> dict[str, Any]:
     """Return the configuration in the shape of the parsed TOML file, with absolute paths."""
     return tomllib.loads(render_config(replace(config, limits=config.requested_limits or config.limits)))
 
 
 def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None) -> NodeConfig:
-    """Read a TOML file.  `overrides` maps dotted names (`"listen.zookeeper"`) to values that win over the file's.
+    """Read and validate a TOML configuration file.
 
-    Raises ConfigError, with all problems at once.
+    Args:
+        path: The file. Relative paths in it are resolved against its directory.
+        overrides: Values that take precedence over the file, by dotted key such as `"listen.zookeeper"`.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid. The error lists all problems.
+
+    Example:
+        ```python
+        config = load_config(Path("node.toml"), {"timing.election_timeout_ms": 1000})
+        ```
     """
     try:
         settings = tomllib.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
-        raise ConfigError(str(path), ["there is no such file"]) from None
+        raise ConfigError(str(path), ["file not found"]) from None
     except OSError as error:
         raise ConfigError(str(path), [f"cannot be read: {error.strerror}"]) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(str(path), [f"is not TOML: {error}"]) from error
-    return make_config(settings, overrides, source=str(path), folder=path.parent)
+        raise ConfigError(str(path), [f"is not valid TOML: {error}"]) from error
+    return make_config(settings, overrides, source=str(path), directory=path.parent)
 
 
 def make_config(
@@ -315,37 +414,44 @@ def make_config(
     overrides: Mapping[str, SettingValue] | None = None,
     *,
     source: str = "configuration",
-    folder: Path | None = None,
+    directory: Path | None = None,
 ) -> NodeConfig:
-    """Check settings shaped like the TOML file.  `folder` is what relative paths in it are relative to.
+    """Validate settings that have the structure of the TOML file, and return the configuration.
 
-    Raises ConfigError, with all problems at once.
+    Args:
+        settings: The settings, with a nested dictionary for each section.
+        overrides: Values that take precedence over `settings`, by dotted key.
+        source: Names the origin of the settings in error messages.
+        directory: The base for relative paths. Defaults to the working directory.
+
+    Raises:
+        ConfigError: The settings are invalid. The error lists all problems.
     """
-    tree = _copied(settings)
-    for dotted, value in (overrides or {}).items():
-        *sections, name = dotted.split(".")
+    tree = _copy_tree(settings)
+    for dotted_key, value in (overrides or {}).items():
+        *sections, name = dotted_key.split(".")
         target: Any = tree
         for section in sections:
             target = target.setdefault(section, {}) if isinstance(target, dict) else None
         if isinstance(target, dict):
-            target[name] = _parse_override(dotted, value) if isinstance(value, str) else value
-    reader = _Reader(tree, folder or Path())
-    config = reader.config()
+            target[name] = _parse_override(dotted_key, value) if isinstance(value, str) else value
+    reader = _NodeConfigReader(tree, directory or Path())
+    config = reader.read()
     if config is None or reader.problems:
         raise ConfigError(source, reader.problems)
     return config
 
 
-def _parse_override(dotted: str, text: str) -> object:
+def _parse_override(dotted_key: str, text: str) -> object:
     """Convert command-line text to the declared type of a setting.
 
     Text that does not convert is returned unchanged, so that the reader reports it with the allowed values.
     """
     declared: Any = NodeConfig
-    for name in dotted.split("."):
+    for name in dotted_key.split("."):
         declared = get_type_hints(declared).get(name) if is_dataclass(declared) else None
     types = get_args(declared) if isinstance(declared, UnionType) else (declared,)
-    if text in ("true", "false") and (bool in types or dotted == "insecure"):
+    if text in ("true", "false") and (bool in types or dotted_key == "insecure"):
         return text == "true"
     if int in types and re.fullmatch(r"-?[0-9]{1,30}(_[0-9]{3}){0,9}", text):
         return int(text)
@@ -357,12 +463,12 @@ def _parse_override(dotted: str, text: str) -> object:
     return text
 
 
-def _copied(settings: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: _copied(value) if isinstance(value, Mapping) else value for name, value in settings.items()}
+def _copy_tree(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: _copy_tree(value) if isinstance(value, Mapping) else value for name, value in settings.items()}
 
 
 def render_config(config: NodeConfig) -> str:
-    """The TOML text that reads back as `config`.  Settings at their default are left out."""
+    """Return TOML text that parses back to `config`. Most settings that have their default value are omitted."""
     lines = [
         f"cluster = {toml_value(config.cluster)}",
         f"node = {config.node}",
@@ -381,12 +487,17 @@ def render_config(config: NodeConfig) -> str:
         *(
             f'{setting.name} = "{getattr(config.listen, setting.name)}"'
             for setting in fields(ListenConfig)
-            if _is_heeded(setting.name, config.services) or getattr(config.listen, setting.name) != setting.default
+            if _is_listener_enabled(setting.name, config.services)
+            or getattr(config.listen, setting.name) != setting.default
         ),
     ]
-    for name in _NUMBER_SECTIONS:
+    for name in _SCALAR_SECTIONS:
         section = getattr(config, name)
-        changed = [s.name for s in fields(section) if getattr(section, s.name) != s.default]
+        changed = [
+            setting_field.name
+            for setting_field in fields(section)
+            if getattr(section, setting_field.name) != setting_field.default
+        ]
         if changed:
             lines += ["", f"[{name}]", *(f"{setting} = {toml_value(getattr(section, setting))}" for setting in changed)]
     lines += render_objects(config.objects)
@@ -395,7 +506,7 @@ def render_config(config: NodeConfig) -> str:
     return "\n".join(lines) + "\n"
 
 
-_NUMBER_SECTIONS = MappingProxyType(
+_SCALAR_SECTIONS = MappingProxyType(
     {
         "timing": TimingConfig,
         "limits": LimitsConfig,
@@ -405,46 +516,52 @@ _NUMBER_SECTIONS = MappingProxyType(
     }
 )
 _LISTENERS = tuple(setting.name for setting in fields(ListenConfig))
-_KNOWN = (
+_KNOWN_KEYS = (
     *("cluster", "node", "name", "data", "protocol", "services", "join", "secret_file", "insecure"),
     *("members", "listen", "tls", "admin", "audit", "log", "objects"),
     *(f"listen.{name}" for name in _LISTENERS),
-    *_NUMBER_SECTIONS,
-    *(f"{section}.{s.name}" for section, shape in _NUMBER_SECTIONS.items() for s in fields(shape)),
-    *(f"tls.{s.name}" for s in fields(TlsConfig)),
+    *_SCALAR_SECTIONS,
+    *(
+        f"{section}.{setting_field.name}"
+        for section, section_type in _SCALAR_SECTIONS.items()
+        for setting_field in fields(section_type)
+    ),
+    *(f"tls.{setting_field.name}" for setting_field in fields(TlsConfig)),
     *(f"tls.{listener}" for listener in LISTENERS),
-    *(f"tls.{listener}.{s.name}" for listener in LISTENERS for s in fields(TlsConfig)),
-    *(f"admin.{s.name}" for s in fields(AdminConfig)),
-    *(f"audit.{s.name}" for s in fields(AuditConfig)),
-    *(f"log.{s.name}" for s in fields(LogConfig)),
-    *(f"objects.{s.name}" for s in fields(ObjectsConfig)),
+    *(f"tls.{listener}.{setting_field.name}" for listener in LISTENERS for setting_field in fields(TlsConfig)),
+    *(f"admin.{setting_field.name}" for setting_field in fields(AdminConfig)),
+    *(f"audit.{setting_field.name}" for setting_field in fields(AuditConfig)),
+    *(f"log.{setting_field.name}" for setting_field in fields(LogConfig)),
+    *(f"objects.{setting_field.name}" for setting_field in fields(ObjectsConfig)),
 )
 
 _Section = TypeVar("_Section")
 
 
-class _Reader(SettingsReader):
-    """One pass over all settings."""
+class _NodeConfigReader(SettingsReader):
+    """Validates parsed TOML in one pass and builds a `NodeConfig`, collecting every problem."""
 
-    def config(self) -> NodeConfig | None:
-        self._refuse_unknown(self.tree)
-        cluster = self._cluster()
-        members = self._members()
-        node = self._node(members)
-        name = self._name()
-        data = self._data()
-        join = self._join()
-        services = self._services()
+    def read(self) -> NodeConfig | None:
+        self._check_unknown_keys(self.tree)
+        cluster = self._read_cluster()
+        members = self._read_members()
+        node = self._read_node(members)
+        name = self._read_name()
+        data = self._read_data_dir()
+        join = self._read_join()
+        services = self._read_services()
         objects = read_objects(self, "objects" in (services or ()))
-        protocol = self._protocol(services or tuple(SERVICE_GROUPS), 0 if join else len(members))
-        listen = self._listen(members.get(node) if node is not None else None, services or ())
-        timing = self._numbers("timing", TimingConfig)
-        limits = self._numbers("limits", LimitsConfig)
-        storage = self._numbers("storage", StorageConfig)
-        etcd = self._numbers("etcd", EtcdConfig)
-        zookeeper = self._numbers("zookeeper", ZooKeeperConfig)
-        tls, tls_of = read_tls(self)
-        secret_file = self.path("secret_file", self.tree["secret_file"], "file") if "secret_file" in self.tree else None
+        protocol = self._read_protocol(services or tuple(SERVICE_GROUPS), 0 if join else len(members))
+        listen = self._read_listen(members.get(node) if node is not None else None, services or ())
+        timing = self._read_section("timing", TimingConfig)
+        limits = self._read_section("limits", LimitsConfig)
+        storage = self._read_section("storage", StorageConfig)
+        etcd = self._read_section("etcd", EtcdConfig)
+        zookeeper = self._read_section("zookeeper", ZooKeeperConfig)
+        tls, tls_overrides = read_tls(self)
+        secret_file = (
+            self.read_path("secret_file", self.tree["secret_file"], "file") if "secret_file" in self.tree else None
+        )
         insecure, admin, audit, log = read_insecure(self), read_admin(self), read_audit(self), read_log(self)
         if timing is not None:
             self._check_timing(timing)
@@ -481,7 +598,7 @@ class _Reader(SettingsReader):
             services,
             etcd,
             tls,
-            tls_of,
+            tls_overrides,
             secret_file,
             insecure,
             admin,
@@ -492,58 +609,58 @@ class _Reader(SettingsReader):
             zookeeper,
         )
 
-    def _refuse_unknown(self, section: Mapping[str, Any], prefix: str = "") -> None:
+    def _check_unknown_keys(self, section: Mapping[str, Any], prefix: str = "") -> None:
         for name, value in section.items():
-            if f"{prefix}{name}" not in _KNOWN:
-                self._unknown(f"{prefix}{name}")
+            if f"{prefix}{name}" not in _KNOWN_KEYS:
+                self._report_unknown_key(f"{prefix}{name}")
             elif isinstance(value, dict) and name != "members":
-                self._refuse_unknown(value, f"{prefix}{name}.")
+                self._check_unknown_keys(value, f"{prefix}{name}.")
 
-    def _unknown(self, name: str) -> None:
+    def _report_unknown_key(self, name: str) -> None:
         if name in RENAMED_KEYS:
             self.problems.append(f"{name}: this setting was renamed to {RENAMED_KEYS[name]}")
             return
-        # A setting is often right and in the wrong section, so the bare names are compared too.
-        last = name.rpartition(".")[2]
-        by_last = {known.rpartition(".")[2]: known for known in _KNOWN}
-        close = difflib.get_close_matches(name, _KNOWN, 1, 0.8)
-        close = close or [by_last[found] for found in difflib.get_close_matches(last, by_last, 1, 0.75)]
-        section = name.rpartition(".")[0]
-        siblings = [known for known in _KNOWN if known.rpartition(".")[0] == section] or [
-            known for known in _KNOWN if "." not in known
+        # A valid key is often placed in the wrong section, so also compare the names without their sections.
+        bare_name = name.rpartition(".")[2]
+        by_bare_name = {key.rpartition(".")[2]: key for key in _KNOWN_KEYS}
+        suggestions = difflib.get_close_matches(name, _KNOWN_KEYS, 1, 0.8)
+        suggestions = suggestions or [
+            by_bare_name[match] for match in difflib.get_close_matches(bare_name, by_bare_name, 1, 0.75)
         ]
-        hint = f"did you mean {close[0]}?" if close else f"known are {', '.join(siblings)}"
+        section = name.rpartition(".")[0]
+        siblings = [key for key in _KNOWN_KEYS if key.rpartition(".")[0] == section] or [
+            key for key in _KNOWN_KEYS if "." not in key
+        ]
+        hint = f"did you mean {suggestions[0]}?" if suggestions else f"valid settings are {', '.join(siblings)}"
         self.problems.append(f"{name}: no such setting; {hint}")
 
-    def _cluster(self) -> str | None:
+    def _read_cluster(self) -> str | None:
         allowed = "1 to 64 letters, digits, '.', '_' or '-', the same on every node of the cluster"
         cluster = self.tree.get("cluster")
         if cluster is None:
-            self.missing("cluster", f"give the cluster a name of {allowed}")
+            self.report_missing("cluster", f"give the cluster a name of {allowed}")
         elif not isinstance(cluster, str) or re.fullmatch(r"[A-Za-z0-9._-]{1,64}", cluster) is None:
-            self.wrong("cluster", cluster, f"must be {allowed}")
+            self.report_invalid("cluster", cluster, f"must be {allowed}")
         else:
             return cluster
         return None
 
-    def _name(self) -> str:
+    def _read_name(self) -> str:
         name = self.tree.get("name", "")
         if isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9._-]{0,64}", name):
             return name
-        self.wrong("name", name, "must be 1 to 64 letters, digits, '.', '_' or '-'; without it the node is `node-N`")
+        self.report_invalid("name", name, "must be 1 to 64 letters, digits, '.', '_' or '-'; the default is `node-N`")
         return ""
 
-    def _join(self) -> bool | None:
+    def _read_join(self) -> bool | None:
         join = self.tree.get("join")
         if join is None or isinstance(join, bool):
             return join
-        self.wrong(
-            "join", join, "must be true (this node is added to a cluster that exists) or false (it forms a new one)"
-        )
+        self.report_invalid("join", join, "must be true (join an existing cluster) or false (bootstrap a new one)")
         return None
 
-    def _members(self) -> dict[int, Address]:
-        section = self.section("members")
+    def _read_members(self) -> dict[int, Address]:
+        section = self.read_section("members")
         if section is None:
             return {}
         if not 1 <= len(section) <= MAX_MEMBERS:
@@ -552,69 +669,73 @@ class _Reader(SettingsReader):
         members: dict[int, Address] = {}
         for key, value in section.items():
             if re.fullmatch(r"0|[1-9][0-9]{0,8}", key) is None:
-                self.wrong(f"members.{key}", value, "a node's id must be a whole number from 0 to 999999999")
+                self.report_invalid(f"members.{key}", value, "a node ID must be an integer from 0 to 999999999")
                 continue
-            address = self._address(f"members.{key}", value)
+            address = self._read_address(f"members.{key}", value)
             if address is None:
                 continue
-            if problem := why_unreachable(address):
-                self.wrong(f"members.{key}", value, problem)
-            for other, known in members.items():
-                if known == address:
-                    self.wrong(f"members.{key}", value, f"is the address of members.{other} already")
+            if problem := unreachable_reason(address):
+                self.report_invalid(f"members.{key}", value, problem)
+            for other, other_address in members.items():
+                if other_address == address:
+                    self.report_invalid(f"members.{key}", value, f"is already the address of members.{other}")
             members[int(key)] = address
         return members
 
-    def _node(self, members: Mapping[int, Address]) -> int | None:
+    def _read_node(self, members: Mapping[int, Address]) -> int | None:
         node = self.tree.get("node")
         ids = ", ".join(str(member) for member in sorted(members))
         if node is None:
-            self.missing("node", f"say which of the members this node is ({ids or 'none are listed'})")
+            self.report_missing("node", f"set it to this node's ID in [members] ({ids or 'none are listed'})")
         elif not isinstance(node, int) or isinstance(node, bool) or node < 0:
-            self.wrong("node", node, f"must be a whole number, one of the members ({ids or 'none are listed'})")
+            self.report_invalid(
+                "node", node, f"must be an integer, one of the IDs in [members] ({ids or 'none are listed'})"
+            )
         elif members and node not in members:
-            self.wrong("node", node, f"is not in [members], which lists {ids}")
+            self.report_invalid("node", node, f"is not in [members], which lists {ids}")
         else:
             return node
         return None
 
-    def _data(self) -> Path | None:
+    def _read_data_dir(self) -> Path | None:
         data = self.tree.get("data")
         if data is None:
-            self.missing("data", "name the folder for this node's log and snapshots")
+            self.report_missing("data", "specify the directory for this node's WAL and snapshots")
             return None
-        return self.path("data", data, "folder")
+        return self.read_path("data", data, "directory")
 
-    def _services(self) -> tuple[str, ...] | None:
+    def _read_services(self) -> tuple[str, ...] | None:
         value = self.tree.get("services", [*DEFAULT_SERVICES])
         if isinstance(value, str):
             value = value.split(",")
         try:
             return parse_services(value)
         except ValueError as error:
-            self.wrong("services", value, str(error))
+            self.report_invalid("services", value, str(error))
             return None
 
-    def _protocol(self, services: Collection[str], voters: int) -> str | None:
-        """`voters`: how many form the cluster; 0 where that is not known."""
+    def _read_protocol(self, services: Collection[str], voter_count: int) -> str | None:
+        """Read `protocol` in its canonical form. `voter_count` is the number of initial voters, or 0 if unknown."""
         value = self.tree.get("protocol")
         if value is None:
             return None
         if not isinstance(value, str):
-            self.wrong("protocol", value, f"must be one of {', '.join(PROTOCOL_NAMES)}, or a list as {EXAMPLE!r}")
+            self.report_invalid(
+                "protocol", value, f"must be one of {', '.join(PROTOCOL_NAMES)}, or a list such as {EXAMPLE_SPEC!r}"
+            )
             return None
         try:
-            protocols = protocols_of(value, services)
-            if voters:
-                check_quorums(protocols, voters)
-            return protocol_text(protocols)
+            protocols = parse_protocols(value, services)
+            if voter_count:
+                check_quorums(protocols, voter_count)
+            return format_protocols(protocols)
         except ValueError as error:
-            self.wrong("protocol", value, str(error))
+            self.report_invalid("protocol", value, str(error))
             return None
 
-    def _address(self, name: str, value: object) -> Address | None:
+    def _read_address(self, name: str, value: object) -> Address | None:
         if not isinstance(value, str):
-            self.wrong(name, value, 'must be "host:port"')
+            self.report_invalid(name, value, 'must be "host:port"')
             return None
         try:
             return parse_address(value)
@@ -622,75 +743,85 @@ class _Reader(SettingsReader):
             self.problems.append(f"{name} = {error}")
             return None
 
-    def _listen(self, own_member: Address | None, services: Collection[str]) -> ListenConfig | None:
-        section = self.section("listen")
+    def _read_listen(self, member_address: Address | None, services: Collection[str]) -> ListenConfig | None:
+        section = self.read_section("listen")
         if section is None:
             return None
-        # Without a valid [members] entry the peer address has no default; the problem is then
-        # reported there, and a stand-in lets the other listeners be checked.
-        addresses = {"peer": own_member or Address("127.0.0.1", 3181)}
-        addresses |= {s.name: s.default for s in fields(ListenConfig) if isinstance(s.default, Address)}
+        # Without a valid [members] entry, the peer address has no default. That problem is reported elsewhere, so use a
+        # placeholder and still check the other listeners.
+        addresses = {"peer": member_address or Address("127.0.0.1", 3181)}
+        addresses |= {
+            setting_field.name: setting_field.default
+            for setting_field in fields(ListenConfig)
+            if isinstance(setting_field.default, Address)
+        }
         for name in _LISTENERS:
             if name in section:
-                address = self._address(f"listen.{name}", section[name])
+                address = self._read_address(f"listen.{name}", section[name])
                 if address is None:
                     return None
                 addresses[name] = address
         if services and "objects" in section and "objects" not in services:
-            # Else a cluster would be formed for good that serves everything else.
-            advice = 'run `quorate serve FILE`, or write services = ["objects"]'
-            self.wrong("listen.objects", str(addresses["objects"]), f"is for objects, which are not served: {advice}")
-        taken: dict[str, Address] = {}
+            # Otherwise the cluster would be bootstrapped without objects, and its services cannot be changed later.
+            advice = 'run `quorate serve FILE`, or set services = ["objects"]'
+            self.report_invalid(
+                "listen.objects", str(addresses["objects"]), f"is set, but the objects service is not enabled: {advice}"
+            )
+        in_use: dict[str, Address] = {}
         for name, address in addresses.items():
-            if not _is_heeded(name, services):
+            if not _is_listener_enabled(name, services):
                 continue
-            for other, known in taken.items():
-                if _collide(address, known):
-                    self.wrong(f"listen.{name}", str(address), f"is taken by listen.{other} ({known})")
-            taken[name] = address
+            for other, other_address in in_use.items():
+                if _addresses_conflict(address, other_address):
+                    self.report_invalid(
+                        f"listen.{name}", str(address), f"conflicts with listen.{other} ({other_address})"
+                    )
+            in_use[name] = address
         return ListenConfig(**addresses)
 
-    def _numbers(self, name: str, shape: Callable[..., _Section]) -> _Section | None:
-        section = self.section(name)
+    def _read_section(self, name: str, section_type: Callable[..., _Section]) -> _Section | None:
+        section = self.read_section(name)
         if section is None:
             return None
         values: dict[str, SettingValue] = {}
-        sound = True
-        for setting in fields(shape):  # type: ignore[arg-type]
+        is_valid = True
+        for setting in fields(section_type):  # type: ignore[arg-type]
             value = section.get(setting.name, setting.default)
             if isinstance(setting.default, str):
                 if isinstance(value, str):
-                    values[setting.name] = self._with_absolute_keys(value)
+                    values[setting.name] = self._resolve_key_paths(value)
                 else:
-                    self.wrong(f"{name}.{setting.name}", value, "must be a text")
-                    sound = False
+                    self.report_invalid(f"{name}.{setting.name}", value, "must be a string")
+                    is_valid = False
                 continue
             low, high = setting.metadata["low"], setting.metadata["high"]
             if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
-                self.wrong(f"{name}.{setting.name}", value, f"must be a whole number from {low} to {high}")
-                sound = False
+                self.report_invalid(f"{name}.{setting.name}", value, f"must be an integer from {low} to {high}")
+                is_valid = False
             else:
                 values[setting.name] = value
-        return shape(**values) if sound else None
+        return section_type(**values) if is_valid else None
 
-    def _with_absolute_keys(self, token: str) -> str:
-        """Of `etcd.auth_token`: files of keys are relative to that of the settings, as all others."""
+    def _resolve_key_paths(self, token: str) -> str:
+        """Resolve the key file paths in `etcd.auth_token` against the configuration file's directory."""
         parts = [part.partition("=") for part in token.split(",")]
         return ",".join(
-            f"{name}={(self._folder / value).absolute()}" if name in ("priv-key", "pub-key") else name + equals + value
+            f"{name}={(self._directory / value).absolute()}"
+            if name in ("priv-key", "pub-key")
+            else name + equals + value
             for name, equals, value in parts
         )
 
     def _check_timing(self, timing: TimingConfig) -> None:
         if timing.heartbeat_interval_ms * 3 > timing.election_timeout_ms:
-            self.wrong(
+            self.report_invalid(
                 "timing.heartbeat_interval_ms",
                 timing.heartbeat_interval_ms,
-                f"must be at most a third of timing.election_timeout_ms ({timing.election_timeout_ms}), "
-                "so that two lost heartbeats do not unseat a leader",
+                f"must be at most a third of timing.election_timeout_ms ({timing.election_timeout_ms}), so that two "
+                "lost heartbeats do not cause an election",
             )
         if timing.longest_election_timeout_ms < timing.election_timeout_ms:
-            self.wrong(
+            self.report_invalid(
                 "timing.max_election_timeout_ms",
                 timing.max_election_timeout_ms,
                 f"must be at least timing.election_timeout_ms ({timing.election_timeout_ms}), or 0",
@@ -699,23 +830,22 @@ class _Reader(SettingsReader):
     def _check_limits(self, limits: LimitsConfig, etcd: EtcdConfig | None) -> None:
         for name in ("max_uncommitted_bytes", "max_output_buffer_bytes"):
             if getattr(limits, name) < limits.max_request_bytes:
-                self.wrong(
+                self.report_invalid(
                     f"limits.{name}",
                     getattr(limits, name),
-                    f"must be at least limits.max_request_bytes ({limits.max_request_bytes}), "
-                    "or the largest request could never pass",
+                    f"must be at least limits.max_request_bytes ({limits.max_request_bytes}), so that the largest "
+                    "request fits",
                 )
         if etcd is not None and limits.max_uncommitted_bytes < etcd.max_request_bytes:
-            self.wrong(
+            self.report_invalid(
                 "limits.max_uncommitted_bytes",
                 limits.max_uncommitted_bytes,
-                f"must be at least etcd.max_request_bytes ({etcd.max_request_bytes}), "
-                "or the largest request could never pass",
+                f"must be at least etcd.max_request_bytes ({etcd.max_request_bytes}), so that the largest request fits",
             )
 
     def _check_zookeeper(self, zookeeper: ZooKeeperConfig) -> None:
         if zookeeper.max_session_timeout_ms < zookeeper.min_session_timeout_ms:
-            self.wrong(
+            self.report_invalid(
                 "zookeeper.max_session_timeout_ms",
                 zookeeper.max_session_timeout_ms,
                 f"must be at least zookeeper.min_session_timeout_ms ({zookeeper.min_session_timeout_ms})",
@@ -723,7 +853,7 @@ class _Reader(SettingsReader):
 
     def _check_storage(self, storage: StorageConfig) -> None:
         if storage.snapshot_threshold_bytes < 2 * storage.segment_bytes:
-            self.wrong(
+            self.report_invalid(
                 "storage.snapshot_threshold_bytes",
                 storage.snapshot_threshold_bytes,
                 f"must be at least twice storage.segment_bytes ({storage.segment_bytes}), "
@@ -732,22 +862,22 @@ class _Reader(SettingsReader):
 
 
 def parse_services(names: object) -> tuple[str, ...]:
-    """The services of these names, in the order of `SERVICE_GROUPS`.  Raises ValueError that says what is allowed."""
-    known = ", ".join(SERVICE_GROUPS)
+    """Validate a list of service names and return them in the order of `SERVICE_GROUPS`. Raises ValueError."""
+    available = ", ".join(SERVICE_GROUPS)
     if not isinstance(names, list) or not names:
-        raise ValueError(f"must be a list of at least one of: {known}")
+        raise ValueError(f"must be a list of at least one of: {available}")
     for name in names:
         if not isinstance(name, str) or name not in SERVICE_GROUPS:
-            raise ValueError(f"{json.dumps(name, default=str)} is no service: there are {known}")
+            raise ValueError(f"unknown service {json.dumps(name, default=str)}: expected one of {available}")
     return tuple(name for name in SERVICE_GROUPS if name in names)
 
 
-def _is_heeded(listener: str, services: Collection[str]) -> bool:
-    """Where a service that is off would listen does not matter."""
+def _is_listener_enabled(listener: str, services: Collection[str]) -> bool:
+    """Return False for the listener of a service that is not enabled."""
     return listener not in SERVICE_GROUPS or listener in services
 
 
-def _collide(one: Address, other: Address) -> bool:
-    """Whether two listeners of one machine would fight for a port."""
-    same_host = one.host == other.host or one.host in WILDCARD_HOSTS or other.host in WILDCARD_HOSTS
-    return one.port == other.port and same_host
+def _addresses_conflict(first: Address, second: Address) -> bool:
+    """Return whether two listeners on one machine would bind the same port."""
+    same_host = first.host == second.host or first.host in WILDCARD_HOSTS or second.host in WILDCARD_HOSTS
+    return first.port == second.port and same_host

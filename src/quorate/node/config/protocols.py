@@ -1,14 +1,15 @@
-"""Which consensus protocol each group of a cluster runs on, and the one way to write that down.
+"""Parses and formats the `protocol` setting, which selects the consensus protocol of each group.
 
-    protocols_of(None, ["zookeeper"])                    {"cluster": "raft", "zookeeper": "zab"}
-    protocols_of("paxos", ["etcd"])                      {"cluster": "paxos", "etcd": "paxos"}
-    protocols_of("etcd=paxos", ["zookeeper", "etcd"])    {"cluster": "raft", "etcd": "paxos", "zookeeper": "zab"}
+    parse_protocols(None, ["zookeeper"])                   {"cluster": "raft", "zookeeper": "zab"}
+    parse_protocols("paxos", ["etcd"])                     {"cluster": "paxos", "etcd": "paxos"}
+    parse_protocols("etcd=paxos", ["zookeeper", "etcd"])   {"cluster": "raft", "etcd": "paxos", "zookeeper": "zab"}
 
-Paxos may be given sizes of quorums: `paxos:4+2` elects a leader with 4 nodes and decides with 2, which holds for the
-voters with which the cluster is formed.
+Paxos accepts explicit quorum sizes: `paxos:4+2` needs 4 nodes to elect a leader and 2 to commit. The sizes are valid
+only for the cluster's initial voters.
 
-A cluster is made with one choice and keeps it: logs, votes and messages of one protocol mean nothing to another.
-Settings, marks, handshakes and backups all hold the text of `protocol_text`, so that equal choices are equal texts.
+A cluster keeps the protocols that it was bootstrapped with, because one protocol cannot interpret the logs, votes and
+messages of another. The configuration, identity files, handshakes and backups all use the canonical form from
+`format_protocols`, so they can be compared as strings.
 """
 
 from __future__ import annotations
@@ -18,63 +19,63 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from quorate.consensus.api.quorums import AtLeast, Flexible, Majority, Quorum
+from quorate.consensus.api.quorums import FlexibleQuorum, Majority, Quorum, ThresholdQuorum
 
 PROTOCOL_NAMES: Final = ("raft", "paxos", "zab")
-_WITH_QUORUMS: Final = re.compile(r"paxos:([1-9])\+([1-9])")
-EXAMPLE: Final = "etcd=paxos,zookeeper=zab"
+_FLEXIBLE_PAXOS_PATTERN: Final = re.compile(r"paxos:([1-9])\+([1-9])")
+EXAMPLE_SPEC: Final = "etcd=paxos,zookeeper=zab"
 
 CLUSTER_GROUP: Final = 0
 """The id of the group that replicates the membership.  Peer messages that belong to no group also carry this id."""
 CLUSTER_SERVICE: Final = "cluster"
-"""The cluster's own group, which owns the members, goes by this name."""
+"""The service name of the cluster group, which replicates the membership."""
 
 DEFAULT_PROTOCOLS: Final[Mapping[str, str]] = MappingProxyType(
     {CLUSTER_SERVICE: "raft", "etcd": "raft", "zookeeper": "zab", "objects": "raft"}
 )
-"""What a service runs on where nothing else was said: as the system does whose clients it serves."""
+"""The default protocol of each service. etcd and ZooKeeper use the same protocol as the original system."""
 
 DEFAULT_PROTOCOL: Final = "raft"
-"""Of a service that is not among them."""
+"""The default for services that are not in `DEFAULT_PROTOCOLS`."""
 
 
-def protocols_of(text: str | None, services: Iterable[str]) -> dict[str, str]:
-    """Service -> protocol, in the order of the names, of these services and the cluster's own group.
+def parse_protocols(spec: str | None, services: Iterable[str]) -> dict[str, str]:
+    """Return the protocol of each service and of the cluster group, sorted by service name.
 
-    `text` is the name of one protocol for all of them, or a list as `etcd=paxos,zookeeper=zab`; a service that it
-    leaves out, as with None every one, gets its default.  Raises ValueError that says what is allowed.
+    `spec` is either one protocol for all groups or a list such as `etcd=paxos,zookeeper=zab`. Services that it omits
+    get their default, and None selects all defaults. Raises ValueError if `spec` is invalid.
     """
-    served = sorted({*services, CLUSTER_SERVICE})
-    if text is None:
-        return {service: DEFAULT_PROTOCOLS.get(service, DEFAULT_PROTOCOL) for service in served}
-    if "=" not in text:
-        return dict.fromkeys(served, _checked(text.strip()))
-    named: dict[str, str] = {}
-    for part in text.split(","):
-        service, equals, name = (piece.strip() for piece in part.partition("="))
+    groups = sorted({*services, CLUSTER_SERVICE})
+    if spec is None:
+        return {service: DEFAULT_PROTOCOLS.get(service, DEFAULT_PROTOCOL) for service in groups}
+    if "=" not in spec:
+        return dict.fromkeys(groups, _validate_name(spec.strip()))
+    explicit: dict[str, str] = {}
+    for part in spec.split(","):
+        service, equals, name = (word.strip() for word in part.partition("="))
         if not equals:
-            raise ValueError(f"{part.strip()!r} must be SERVICE=PROTOCOL, as in {EXAMPLE}")
-        if service not in served:
-            raise ValueError(f"{service!r} is none of this cluster's groups: there are {', '.join(served)}")
-        if service in named:
-            raise ValueError(f"{service} is named twice")
-        named[service] = _checked(name)
-    return {service: named.get(service) or DEFAULT_PROTOCOLS.get(service, DEFAULT_PROTOCOL) for service in served}
+            raise ValueError(f"{part.strip()!r} must be SERVICE=PROTOCOL, as in {EXAMPLE_SPEC}")
+        if service not in groups:
+            raise ValueError(f"{service!r} is not a group of this cluster: expected one of {', '.join(groups)}")
+        if service in explicit:
+            raise ValueError(f"{service} is listed twice")
+        explicit[service] = _validate_name(name)
+    return {service: explicit.get(service) or DEFAULT_PROTOCOLS.get(service, DEFAULT_PROTOCOL) for service in groups}
 
 
-def protocols_in(text: str, services: Iterable[str]) -> dict[str, str]:
-    """Service -> protocol, of those of these services that the text of a cluster that exists names.
+def parse_stored_protocols(spec: str, services: Iterable[str]) -> dict[str, str]:
+    """Return the protocols that an existing cluster's `spec` assigns to `services`, without applying defaults.
 
-    Raises ValueError.
+    Raises ValueError if a protocol is unknown.
     """
-    if "=" not in text:
-        return dict.fromkeys(services, _checked(text))
-    named = dict(part.split("=", 1) for part in text.split(",") if "=" in part)
-    return {service: _checked(named[service]) for service in services if service in named}
+    if "=" not in spec:
+        return dict.fromkeys(services, _validate_name(spec))
+    explicit = dict(part.split("=", 1) for part in spec.split(",") if "=" in part)
+    return {service: _validate_name(explicit[service]) for service in services if service in explicit}
 
 
-def protocol_text(protocols: Mapping[str, str]) -> str:
-    """The one text for a choice: a plain name where all groups run on the same protocol, else the whole list."""
+def format_protocols(protocols: Mapping[str, str]) -> str:
+    """Return the canonical spec: a single name if all groups use the same protocol, otherwise the full sorted list."""
     names = set(protocols.values())
     if len(names) == 1:
         return names.pop()
@@ -82,47 +83,54 @@ def protocol_text(protocols: Mapping[str, str]) -> str:
 
 
 def quorum_sizes(name: str) -> tuple[int, int] | None:
-    """Of phase 1 and phase 2, where the protocol was given sizes; None where majorities decide."""
-    match = _WITH_QUORUMS.fullmatch(name)
+    """Return the phase 1 and phase 2 quorum sizes in a protocol name, or None if the protocol uses majorities."""
+    match = _FLEXIBLE_PAXOS_PATTERN.fullmatch(name)
     return (int(match[1]), int(match[2])) if match is not None else None
 
 
-def check_quorums(protocols: Mapping[str, str], voters: int) -> None:
-    """Whether so many voters can decide by the sizes that were given.  Raises ValueError that says why not."""
+def check_quorums(protocols: Mapping[str, str], voter_count: int) -> None:
+    """Raise ValueError if explicit quorum sizes are not valid for this number of voters."""
     for name in protocols.values():
         if (sizes := quorum_sizes(name)) is not None:
-            Flexible(tuple(range(voters)), *sizes)
+            FlexibleQuorum(tuple(range(voter_count)), *sizes)
 
 
-def deciding_quorums(names: Iterable[str], voters: tuple[int, ...]) -> list[Quorum | AtLeast]:
-    """Of each protocol: which of these voters must take a write."""
+def commit_quorums(names: Iterable[str], voters: tuple[int, ...]) -> list[Quorum | ThresholdQuorum]:
+    """Return, for each protocol, the quorum of `voters` that must store a write to commit it."""
     if not voters:
         return []
     sizes = [quorum_sizes(name) for name in names]
-    return [Majority(voters) if of is None else Flexible(voters, *of).phase_2 for of in sizes]
+    return [
+        Majority(voters) if size_pair is None else FlexibleQuorum(voters, *size_pair).phase_2 for size_pair in sizes
+    ]
 
 
-def why_members_stay(text: str) -> str | None:
-    """Why the members of a cluster with this protocol can never be changed; None where they can be."""
-    for part in text.split(","):
+def fixed_membership_reason(spec: str) -> str | None:
+    """Return why a cluster with this protocol spec cannot change its membership, or None if it can."""
+    for part in spec.split(","):
         if (sizes := quorum_sizes(part.rpartition("=")[2])) is not None:
             return (
-                f"the quorums of this cluster are of fixed sizes ({sizes[0]} nodes elect, {sizes[1]} decide), which "
-                "are safe for the voters with which it was formed and no others: its members cannot be changed "
-                "(a backup can become another cluster: quorate snapshot restore)"
+                f"this cluster has fixed quorum sizes ({sizes[0]} nodes to elect, {sizes[1]} to commit), which are "
+                "safe only for its initial voters, so its membership cannot be changed (to create a different "
+                "cluster from a backup, use quorate snapshot restore)"
             )
     return None
 
 
-def without_sizes(text: str) -> str:
-    """The text (as `protocol_text` writes it) of the same protocol with majorities: for a cluster of other voters."""
-    text = _WITH_QUORUMS.sub("paxos", text)
-    # What were different sizes may be one name now, for which there is one text.
-    return protocol_text(dict(part.split("=", 1) for part in text.split(","))) if "=" in text else text
+def strip_quorum_sizes(spec: str) -> str:
+    """Return the canonical spec with majority quorums instead of explicit sizes, for a cluster with different
+    voters.
+    """
+    spec = _FLEXIBLE_PAXOS_PATTERN.sub("paxos", spec)
+    # Groups that differed only in their sizes may now share one protocol, so normalize the spec again.
+    return format_protocols(dict(part.split("=", 1) for part in spec.split(","))) if "=" in spec else spec
 
 
-def _checked(name: str) -> str:
+def _validate_name(name: str) -> str:
     if name not in PROTOCOL_NAMES and quorum_sizes(name) is None:
-        known = f"{', '.join(PROTOCOL_NAMES)}, and as paxos:4+2 where 4 nodes are to elect and 2 to decide"
-        raise ValueError(f"{name!r} is no protocol: there are {known}")
+        valid_names = (
+            f"{', '.join(PROTOCOL_NAMES)}, or paxos with quorum sizes, such as paxos:4+2 (4 nodes to elect, 2 to "
+            "commit)"
+        )
+        raise ValueError(f"unknown protocol {name!r}: expected {valid_names}")
     return name

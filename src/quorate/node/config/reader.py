@@ -1,4 +1,4 @@
-"""Reads settings and gathers what is wrong with them, instead of stopping at the first."""
+"""Helpers for reading TOML settings that collect all validation errors instead of stopping at the first."""
 
 from __future__ import annotations
 
@@ -30,38 +30,38 @@ RENAMED_KEYS: Mapping[str, str] = MappingProxyType(
 
 
 class SettingsReader:
-    """Of one file, or what is shaped like one."""
+    """Reads values from a parsed TOML file and collects validation errors in `problems`."""
 
-    def __init__(self, tree: Mapping[str, Any], folder: Path) -> None:
-        """Relative paths are relative to `folder`."""
+    def __init__(self, tree: Mapping[str, Any], directory: Path) -> None:
+        """Create a reader that resolves relative paths against `directory`."""
         self.tree = tree
         self.problems: list[str] = []
-        self._folder = folder
+        self._directory = directory
 
-    def wrong(self, name: str, value: object, allowed: str) -> None:
-        shown = json.dumps(value, default=str) if isinstance(value, str | int | float | bool | list) else str(value)
-        self.problems.append(f"{name} = {shown}: {allowed}")
+    def report_invalid(self, name: str, value: object, requirement: str) -> None:
+        formatted = json.dumps(value, default=str) if isinstance(value, str | int | float | bool | list) else str(value)
+        self.problems.append(f"{name} = {formatted}: {requirement}")
 
-    def missing(self, name: str, what: str) -> None:
-        self.problems.append(f"{name} is not set: {what}")
+    def report_missing(self, name: str, hint: str) -> None:
+        self.problems.append(f"{name} is not set: {hint}")
 
-    def section(self, name: str) -> dict[str, Any] | None:
-        """Empty where it is not there; None where it is no section."""
+    def read_section(self, name: str) -> dict[str, Any] | None:
+        """Return a section, which is empty if absent. Report a problem and return None if the key is not a table."""
         section = self.tree.get(name, {})
         if not isinstance(section, dict):
-            self.wrong(name, section, f"must be a section, [{name}]")
+            self.report_invalid(name, section, f"must be a section, [{name}]")
             return None
         return section
 
-    def path(self, name: str, value: object, kind: str) -> Path | None:
-        """Absolute."""
+    def read_path(self, name: str, value: object, description: str) -> Path | None:
+        """Return `value` as an absolute path. Report a problem and return None if it is not a valid path."""
         if not isinstance(value, str) or not value or "\0" in value:
-            self.wrong(name, value, f"must be the path of a {kind}")
+            self.report_invalid(name, value, f"must be the path of a {description}")
             return None
-        return (self._folder / value).absolute()
+        return (self._directory / value).absolute()
 
 
 def toml_value(value: int | str | Path | Collection[str]) -> str:
-    # TOML's basic strings are JSON's, but TOML has no surrogate pairs and wants DEL escaped.
-    plain = str(value) if isinstance(value, Path) else value
-    return json.dumps(plain, ensure_ascii=False).replace("\x7f", "\\u007f")
+    # TOML basic strings match JSON strings, except that TOML has no surrogate pairs and requires DEL to be escaped.
+    serializable = str(value) if isinstance(value, Path) else value
+    return json.dumps(serializable, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,14 +1,16 @@
-"""The settings that say who may come in: `[tls]`, `secret_file`, `insecure`, `[admin]` and `[audit]`.
+"""The security settings of a node: `[tls]`, `insecure`, `[admin]` and `[audit]`.
 
-insecure = ["zookeeper"]       # may be reached in the clear from other machines; true: all listeners may
+```toml
+insecure = ["zookeeper"]  # accepts plaintext from other machines; true means all listeners
 
-[tls]                          # for every listener
+[tls]                     # applies to every listener
 cert = "node-0.pem"
 key = "node-0.key"
 ca = "ca.pem"
 
-[tls.etcd]                     # what differs for one of them
+[tls.etcd]                # overrides for one listener
 client_ca = "clients.pem"
+```
 """
 
 from __future__ import annotations
@@ -23,33 +25,52 @@ from typing import Any, Final
 from quorate.node.config.reader import SettingsReader, toml_value
 
 LISTENERS: Final = ("peer", "admin", "zookeeper", "etcd", "objects")
-"""As in [listen]."""
-AUDITED: Final = ("reads", "writes")
+"""The listener names, which are the keys of `[listen]`."""
+AUDIT_REQUEST_TYPES: Final = ("reads", "writes")
 
 
 @dataclass(frozen=True, slots=True)
 class TlsConfig:
-    """TLS at one listener: PEM files, absolute."""
+    """A `[tls]` or `[tls.LISTENER]` section: the paths of a listener's PEM files.
+
+    The files are reloaded automatically when they change.
+    """
 
     cert: Path
-    """The node's certificate, and those between it and the root."""
+    """The path of the node's certificate, followed by any intermediate certificates. It must match the private key in
+    `key`, a file that must be unencrypted and not world-readable.
+    """
     key: Path
     client_ca: Path | None = None
-    """Clients of a service must show a certificate that one of these has signed; None: they need none."""
+    """The path of the CA certificates for service clients. If set, clients must present a certificate signed by one of
+    these CAs. If unset, clients need no certificate.
+    """
     ca: Path | None = None
-    """Who signs the certificates of nodes and operators.  Without it nodes do not speak TLS with one another."""
+    """The path of the CA certificates that sign the certificates of nodes, operators and observers. Connections between
+    nodes use TLS only if this is set.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class AdminConfig:
-    """Who may use the admin listener, beside those with a certificate from `tls.ca`."""
+    """The `[admin]` section: access to the admin API, in addition to certificates signed by `tls.ca`.
+
+    Without a token file and without `tls.ca`, every client that can connect is an operator.
+    """
 
     operator_token_file: Path | None = None
-    """File with a token in each line, of those who may change the cluster."""
+    """The path of a file of bearer tokens for operators, who may change the cluster and read all data. Each line has
+    `TOKEN` or `NAME TOKEN`, and a token needs at least 16 characters. Changes take effect within seconds.
+    """
     observer_token_file: Path | None = None
-    """The same of those who may only look."""
+    """The path of a file of bearer tokens for observers, who may read the status, metrics and key names, but no values.
+    It has the same format as `operator_token_file`.
+    """
     allowed_hosts: tuple[str, ...] = ()
-    """Further names under which people reach the listener."""
+    """Additional host names, without ports, by which the admin API is reached. To prevent DNS rebinding, operator and
+    console requests are rejected unless their `Host` header is an IP address, `localhost`, a host in the node's
+    configuration or certificate, or one of these names.
+    """
 
     @property
     def has_tokens(self) -> bool:
@@ -58,121 +79,128 @@ class AdminConfig:
 
 @dataclass(frozen=True, slots=True)
 class AuditConfig:
-    """The audit log.  Refused requests and administrative requests are always in it."""
+    """The `[audit]` section: where the audit log is written and which client requests it records.
+
+    Denied requests and administrative actions are always recorded.
+    """
 
     file: Path | None = None
-    """None: `audit.log` beside the node's data."""
+    """The path of the audit log. Defaults to `audit.log` in the data directory. The file is rotated at 16 MiB, and four
+    older files are kept.
+    """
     requests: tuple[str, ...] = ()
-    """What else is in it: "reads", "writes" of clients."""
+    """The client requests to record as well: `reads`, `writes` or both. Values are never recorded."""
 
 
 def read_tls(reader: SettingsReader) -> tuple[TlsConfig | None, Mapping[str, TlsConfig]]:
-    """(for every listener, for those that differ)"""
-    section = reader.section("tls")
+    """Return the TLS settings shared by all listeners, and the per-listener overrides."""
+    section = reader.read_section("tls")
     if not section:
         return None, MappingProxyType({})
     common = {name: value for name, value in section.items() if name not in LISTENERS}
-    own = {listener: section[listener] for listener in LISTENERS if listener in section}
-    differing: dict[str, TlsConfig] = {}
-    for listener, settings in own.items():
+    listener_settings = {listener: section[listener] for listener in LISTENERS if listener in section}
+    overrides: dict[str, TlsConfig] = {}
+    for listener, settings in listener_settings.items():
         if not isinstance(settings, dict):
-            reader.wrong(f"tls.{listener}", settings, f"must be a section, [tls.{listener}]")
-        elif (tls := _one_tls(reader, {**common, **settings}, f"tls.{listener}")) is not None:
-            differing[listener] = tls
-    return _one_tls(reader, common, "tls") if common else None, MappingProxyType(differing)
+            reader.report_invalid(f"tls.{listener}", settings, f"must be a section, [tls.{listener}]")
+        elif (tls := _read_tls_section(reader, {**common, **settings}, f"tls.{listener}")) is not None:
+            overrides[listener] = tls
+    return _read_tls_section(reader, common, "tls") if common else None, MappingProxyType(overrides)
 
 
-def _one_tls(reader: SettingsReader, settings: Mapping[str, Any], section: str) -> TlsConfig | None:
+def _read_tls_section(reader: SettingsReader, settings: Mapping[str, Any], section: str) -> TlsConfig | None:
     names = [setting.name for setting in fields(TlsConfig)]
-    paths = {name: reader.path(f"{section}.{name}", settings[name], "PEM file") for name in names if name in settings}
-    for name, what in (("cert", "its certificate"), ("key", "its private key")):
+    paths = {
+        name: reader.read_path(f"{section}.{name}", settings[name], "PEM file") for name in names if name in settings
+    }
+    for name, description in (("cert", "the node's certificate"), ("key", "the node's private key")):
         if name not in settings:
-            reader.missing(f"{section}.{name}", f"a node that speaks TLS needs {what}, a PEM file")
+            reader.report_missing(f"{section}.{name}", f"TLS requires {description} as a PEM file")
     cert, key = paths.get("cert"), paths.get("key")
     return None if cert is None or key is None else TlsConfig(cert, key, paths.get("client_ca"), paths.get("ca"))
 
 
 def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
-    """The listeners that may be reached in the clear from other machines."""
+    """Return the listeners that may accept plaintext connections from other machines."""
     value = reader.tree.get("insecure", False)
     if isinstance(value, str):
         value = value.split(",")
     if isinstance(value, bool):
         return LISTENERS if value else ()
     if not isinstance(value, list) or any(name not in LISTENERS for name in value):
-        reader.wrong("insecure", value, f"must be true, false, or a list of {', '.join(LISTENERS)}")
+        reader.report_invalid("insecure", value, f"must be true, false, or a list of {', '.join(LISTENERS)}")
         return ()
     return tuple(name for name in LISTENERS if name in value)
 
 
 def read_admin(reader: SettingsReader) -> AdminConfig:
-    section = reader.section("admin") or {}
+    section = reader.read_section("admin") or {}
     files = {
-        name: reader.path(f"admin.{name}", section[name], "file with a token in each line")
+        name: reader.read_path(f"admin.{name}", section[name], "file with one token per line")
         for name in ("operator_token_file", "observer_token_file")
         if name in section
     }
     hosts = section.get("allowed_hosts", [])
     if not isinstance(hosts, list) or not all(isinstance(host, str) for host in hosts):
-        reader.wrong("admin.allowed_hosts", hosts, "must be a list of names, without ports")
+        reader.report_invalid("admin.allowed_hosts", hosts, "must be a list of host names, without ports")
         hosts = []
     return AdminConfig(files.get("operator_token_file"), files.get("observer_token_file"), tuple(hosts))
 
 
 def read_audit(reader: SettingsReader) -> AuditConfig:
-    section = reader.section("audit") or {}
-    file = reader.path("audit.file", section["file"], "file") if "file" in section else None
+    section = reader.read_section("audit") or {}
+    file = reader.read_path("audit.file", section["file"], "file") if "file" in section else None
     requests = section.get("requests", [])
-    if not isinstance(requests, list) or any(name not in AUDITED for name in requests):
-        reader.wrong("audit.requests", requests, f"must be a list of {', '.join(AUDITED)}")
+    if not isinstance(requests, list) or any(name not in AUDIT_REQUEST_TYPES for name in requests):
+        reader.report_invalid("audit.requests", requests, f"must be a list of {', '.join(AUDIT_REQUEST_TYPES)}")
         requests = []
-    return AuditConfig(file, tuple(name for name in AUDITED if name in requests))
+    return AuditConfig(file, tuple(name for name in AUDIT_REQUEST_TYPES if name in requests))
 
 
 def is_loopback(host: str) -> bool:
-    """Only this machine's programs can connect to it."""
+    """Return whether `host` is reachable only from this machine."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
 
 
-def exposure(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | None:
-    """Why a listener that other machines can reach is too open; None where it is not."""
+def exposure_problem(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | None:
+    """Return why it is unsafe to expose this listener to other machines, or None if it is protected."""
     if tls is None:
-        needs = "tls.cert, tls.key and tls.ca" if listener == "peer" else "tls.cert and tls.key"
+        required_keys = "tls.cert, tls.key and tls.ca" if listener == "peer" else "tls.cert and tls.key"
         return (
-            f"other machines can connect, and what is said there is in the clear. Set {needs} (`quorate certs` "
-            f'makes the files), or insecure = ["{listener}"] if you trust every machine that can connect'
+            f"other machines can connect, and the traffic is not encrypted. Set {required_keys} (`quorate certs` "
+            f'creates the files), or insecure = ["{listener}"] if you trust every machine that can connect'
         )
     if listener == "admin" and tls.ca is None and not admin.has_tokens:
         return (
-            "whoever connects could change the cluster. Set tls.ca, which signs operators' certificates, or "
-            'admin.operator_token_file, a file of tokens; or insecure = ["admin"]'
+            "any client that connects could change the cluster. Set tls.ca to require operator certificates, "
+            'admin.operator_token_file to require tokens, or insecure = ["admin"]'
         )
     return None
 
 
-def render(
+def render_security(
     tls: TlsConfig | None,
-    differing: Mapping[str, TlsConfig],
+    overrides: Mapping[str, TlsConfig],
     admin: AdminConfig,
     audit: AuditConfig,
 ) -> Iterator[str]:
-    """The sections' lines, as they are read back."""
+    """Yield the TOML lines of the `[tls]`, `[admin]` and `[audit]` sections."""
     yield from _render_section("tls", tls, None)
-    for listener, own in differing.items():
-        yield from _render_section(f"tls.{listener}", own, tls)
+    for listener, listener_settings in overrides.items():
+        yield from _render_section(f"tls.{listener}", listener_settings, tls)
     yield from _render_section("admin", admin, AdminConfig())
     yield from _render_section("audit", audit, AuditConfig())
 
 
-def _render_section(name: str, section: Any, known: Any) -> Iterator[str]:
-    """What is `known` already is left out."""
-    if section is None or section == known:
+def _render_section(name: str, section: Any, defaults: Any) -> Iterator[str]:
+    """Yield the TOML lines of one section, omitting the values that equal those in `defaults`."""
+    if section is None or section == defaults:
         return
     yield from ("", f"[{name}]")
     for setting in fields(section):
         value = getattr(section, setting.name)
-        if value is not None and value != getattr(known, setting.name, None):
+        if value is not None and value != getattr(defaults, setting.name, None):
             yield f"{setting.name} = {toml_value(value)}"

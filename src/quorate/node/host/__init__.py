@@ -1,1 +1,5 @@
-"""The node's interface to its machine and its Python process."""
+"""The node's interface to its machine and its Python process.
+
+Start with `environment`, which the simulator replaces. The other modules check ports, raise the open file limit and
+tune the garbage collector.
+"""

@@ -1,6 +1,6 @@
-"""Everything that a node takes from the machine it runs on, beside the event loop itself.
+"""Bundles the disk, clocks and randomness that a node depends on.
 
-Handing it in is what lets the same node run in production and in simulation.
+Injecting them lets the same node code run in production and in the simulator.
 """
 
 from __future__ import annotations
@@ -13,30 +13,36 @@ from quorate.storage.disk.api import Disk
 
 
 @dataclass(frozen=True, slots=True)
-class ApplyPace:
-    """How an entry is applied."""
+class ApplyLimits:
+    """Limits how much of a log entry is applied to a store before yielding to the event loop."""
 
-    commands: int = 64
-    """A store is given so many at a time: the same number on every node, so that all stores see the same calls."""
-    entry_s: float = 0.01
-    """An entry that takes longer goes on in the loop's next turn: heartbeats and other groups come between."""
+    batch_size: int = 64
+    """The number of commands passed to a store per call. It must be the same on every node, so that all stores see the
+    same calls.
+    """
+    time_budget_s: float = 0.01
+    """After this many seconds, the rest of the entry is applied in the next event loop iteration, so that heartbeats
+    and other groups can run.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The disk, the wall clock and the source of randomness."""
+    """The disk, clocks and random generator that a node uses, either real or simulated."""
 
     disk: Disk
     wall_ms: Callable[[], int]
     """Unix time in milliseconds."""
     clock: Callable[[], float]
-    """Seconds that also pass within a turn of the loop, to measure durations with.  Time itself is the loop's."""
+    """A monotonic clock in seconds for measuring durations. Unlike the event loop's clock, which drives all timers, it
+    also advances within a loop iteration.
+    """
     random: Random
-    """In production one that cannot be predicted: session passwords are drawn from it."""
+    """Must be cryptographically secure in production, because it generates session passwords."""
     process_id: int = 0
-    """For status only."""
-    watch_loop: bool = True
-    """Measure how long the loop stands still.  A simulated one does so only where it is told to."""
-    pace: ApplyPace = ApplyPace()
+    """Reported in the status. It is 0 for a simulated node, which has no process metrics."""
+    monitor_loop_lag: bool = True
+    """Whether to measure event loop lag. A simulated loop stalls only when a stall is injected."""
+    apply_limits: ApplyLimits = ApplyLimits()
     owns_loop: bool = False
     """The event loop runs nothing but this node, so the node installs its own exception handler."""

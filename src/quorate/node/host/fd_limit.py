@@ -1,7 +1,7 @@
-"""Open files: how many this process may have, and how many clients fit among them.
+"""Raises the process's open file limit and caps client connections so that they fit within it.
 
-Every connection is an open file, and so is every file of the log.  A node that lets in more
-clients than there are descriptors cannot begin the next segment of its log.
+Connections and WAL segments both need file descriptors. A node that used them all for clients could not open its next
+WAL segment.
 """
 
 from __future__ import annotations
@@ -10,48 +10,53 @@ import dataclasses
 import logging
 import resource
 
-from quorate.net.tls.server import MAX_ARRIVING
+from quorate.net.tls.server import MAX_PENDING_HANDSHAKES
 from quorate.node.config.config import NodeConfig
 
 _log = logging.getLogger(__name__)
 
-RESERVED = 384
-"""For all that is no client: files of the log and snapshots, peers and who wants to be one (`listener.MAX_STRANGERS`),
-admin requests, connections yet to be refused."""
-WANTED_LIMIT = 65_536
-"""As far as the limit is raised where fewer would do, so that a crowd at the other doors finds room, too."""
+RESERVED_FDS = 384
+"""File descriptors reserved for everything but clients: WAL and snapshot files, peers, unauthenticated peer connections
+(`MAX_PENDING_HANDSHAKES`), admin requests, and connections that are about to be rejected.
+"""
+PREFERRED_FD_LIMIT = 65_536
+"""The limit is raised to this value even if less is needed, to leave headroom for connection bursts on other
+listeners.
+"""
 
 
-def fit_connections(config: NodeConfig) -> NodeConfig:
-    """Raise this process's limit on open files, and lower `limits.max_connections` to what fits, with a warning."""
-    wanted, doors = config.limits.max_connections, len(config.services)
-    speak_tls = sum(config.tls_at(listener) is not None for listener in ("peer", "admin", *config.services))
-    reserved = RESERVED + speak_tls * MAX_ARRIVING
-    limit = _raise_limit(doors * wanted + reserved)
-    fitting = max(1, connections_within(limit, reserved) // doors)
-    if limit == resource.RLIM_INFINITY or wanted <= fitting:
+def fit_connections_to_fd_limit(config: NodeConfig) -> NodeConfig:
+    """Raise the open file limit. If `limits.max_connections` still does not fit, warn and return a config that lowers
+    it.
+    """
+    requested, frontend_count = config.limits.max_connections, len(config.services)
+    tls_listener_count = sum(config.tls_for(listener) is not None for listener in ("peer", "admin", *config.services))
+    reserved = RESERVED_FDS + tls_listener_count * MAX_PENDING_HANDSHAKES
+    limit = _raise_fd_limit(frontend_count * requested + reserved)
+    allowed = max(1, max_connections_for(limit, reserved) // frontend_count)
+    if limit == resource.RLIM_INFINITY or requested <= allowed:
         return config
     _log.warning(
-        "limits.max_connections = %d does not fit: this process may have only %d files open, so at most %d clients of "
-        "each service are served at a time; allow it %d (ulimit -n, or LimitNOFILE= in its systemd unit)",
-        wanted,
+        "limits.max_connections = %d is too high: this process may open only %d files, so each service accepts at "
+        "most %d clients; raise the limit to %d (ulimit -n, or LimitNOFILE= in the systemd unit)",
+        requested,
         limit,
-        fitting,
-        doors * wanted + reserved,
+        allowed,
+        frontend_count * requested + reserved,
     )
-    limits = dataclasses.replace(config.limits, max_connections=fitting)
+    limits = dataclasses.replace(config.limits, max_connections=allowed)
     return dataclasses.replace(config, limits=limits, requested_limits=config.limits)
 
 
-def connections_within(limit: int, reserved: int = RESERVED) -> int:
-    """Client connections that leave enough of `limit` open files for everything else; half of a very small limit."""
+def max_connections_for(limit: int, reserved: int = RESERVED_FDS) -> int:
+    """Return how many client connections fit within `limit` open files. At most half of the limit is reserved."""
     return max(1, limit - min(reserved, limit // 2))
 
 
-def _raise_limit(needed: int) -> int:
-    """Raise the soft limit towards the hard one, never lower it; returns what holds then."""
+def _raise_fd_limit(needed: int) -> int:
+    """Raise the soft limit toward the hard limit, and return the resulting soft limit. It is never lowered."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = max(needed, WANTED_LIMIT)
+    target = max(needed, PREFERRED_FD_LIMIT)
     if hard != resource.RLIM_INFINITY:
         target = min(target, hard)
     while soft != resource.RLIM_INFINITY and target > soft:
@@ -59,7 +64,7 @@ def _raise_limit(needed: int) -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
             return target
         except (OSError, ValueError) as error:
-            # macOS starts programs with 256, and has a limit of its own below an unlimited hard one.
-            _log.info("the limit of open files cannot be raised to %d: %s", target, error)
+            # macOS starts processes with 256, and enforces its own maximum even if the hard limit is unlimited.
+            _log.info("cannot raise the open file limit to %d: %s", target, error)
             target //= 2
     return soft

@@ -22,11 +22,11 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-YOUNG_OBJECTS: Final = 25_000
-YOUNG_COLLECTIONS: Final = 2
-"""After so many, the middle generation is collected too."""
-NEVER: Final = 1 << 30
-LOOK_S: Final = 0.25
+GEN0_THRESHOLD: Final = 25_000
+GEN1_THRESHOLD: Final = 2
+"""The middle generation is collected after this many collections of the youngest."""
+GEN2_THRESHOLD_NEVER: Final = 1 << 30
+CHECK_INTERVAL_S: Final = 0.25
 OLD_INTERVAL_S: Final = 2.0
 FREEZE_AFTER_S: Final = 0.01
 SHORT_PAUSE_S: Final = 0.03
@@ -36,12 +36,12 @@ MAX_FULL_INTERVAL_S: Final = 3_600.0
 
 
 def tune_collector() -> None:
-    """Turn off automatic collection of the old generation for the whole process.  `Collector` schedules it instead."""
-    gc.set_threshold(YOUNG_OBJECTS, YOUNG_COLLECTIONS, NEVER)
+    """Turn off automatic collection of the old generation for the whole process. `GcScheduler` schedules it instead."""
+    gc.set_threshold(GEN0_THRESHOLD, GEN1_THRESHOLD, GEN2_THRESHOLD_NEVER)
 
 
-class Collector:
-    """Runs the collections that the interpreter does not start by itself."""
+class GcScheduler:
+    """Schedules the garbage collections of the old generation and of frozen objects, to keep pauses short."""
 
     def __init__(
         self, before_pause: Callable[[float], Awaitable[None]], cpu_clock: Callable[[], float] = time.thread_time
@@ -64,7 +64,7 @@ class Collector:
         loop = asyncio.get_running_loop()
         last_old_s = last_full_s = loop.time()
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             has_promoted = gc.get_count()[2] > 0
             if loop.time() - last_full_s >= self._full_interval_s():
                 await self._before_pause(self._full_pause_s)
@@ -74,7 +74,7 @@ class Collector:
                 self.collect_unfrozen()
                 last_old_s = loop.time()
             else:
-                collect_if_crowded()
+                collect_young_if_large()
 
     def collect_unfrozen(self) -> None:
         """Free the cycles that are not frozen, and freeze the survivors if they make this slow."""
@@ -100,11 +100,11 @@ class Collector:
         return min(MIN_FULL_INTERVAL_S * factor, MAX_FULL_INTERVAL_S) * self._jitter
 
 
-def collect_if_crowded() -> None:
-    """Collect the young generations if they have grown without the interpreter noticing.
+def collect_young_if_large() -> None:
+    """Collect the young generations if they have grown without triggering an automatic collection.
 
-    The interpreter counts new objects minus freed ones.  While thousands of connections come and as many go, that count
-    stands still, and the youngest generation grows all the same.
+    The interpreter counts allocations minus deallocations. While thousands of connections open and as many close, that
+    count stays flat even though the youngest generation keeps growing.
     """
-    if len(gc.get_objects(0)) > YOUNG_OBJECTS:
-        gc.collect(1 if gc.get_count()[1] >= YOUNG_COLLECTIONS else 0)
+    if len(gc.get_objects(0)) > GEN0_THRESHOLD:
+        gc.collect(1 if gc.get_count()[1] >= GEN1_THRESHOLD else 0)

@@ -1,19 +1,18 @@
-"""Who belongs to the cluster, as this node knows it: whom it lets in, and where the others are.
+"""Decides which peers this node admits, tracks their addresses, and bootstraps or joins a cluster.
 
-A node is *forming* until it has met every first member of a new cluster, *joining* until a
-member of an existing one lets it in, and a *member* from then on (docs/membership.md).
+A node is *forming* until it has met every founding member of a new cluster, or *joining* until a member of an existing
+cluster admits it. After that it is a *member* (see docs/membership.md).
 
-A member lets in members, each with the folder that it is known by, and those that are being
-added.  A node that slept may know none of today's members, and the leader who could tell it
-may be one of the unknown.  So there is one exception: while this node has no leader in the
-cluster's own group, it lets in whoever speaks for the same cluster id, unless its folder was
-removed.  As soon as it has one, the newest members are known here within a moment, and whoever
-is none of them is sent away.
+A member admits nodes that are being added, and other members whose data directory has the recorded incarnation.
+However, a node that has been down for long may know none of the current members, including the leader that could update
+it. There is therefore one exception: while this node has no leader in the cluster group, it admits any peer with the
+same cluster ID, unless that peer's data directory was removed. Once it has a leader, it quickly learns the current
+membership and disconnects non-members.
 
-To be let in by the exception decides nothing: what counts in a group is counted under the
-incarnations that the group's own configuration names (`replica.Message.vouches`).  Nor may such
-a node write (`ReplicatedGroup.receive`), use up the generations (`BaseReplica._leaps`), or fill
-the disk with a snapshot (`TransferReceiver`).
+A peer admitted under this exception cannot influence decisions, because each group counts only the incarnations in its
+own configuration (`replica.Message.is_acknowledgement`). Such a peer also cannot write (`ReplicatedGroup.receive`),
+exhaust the term numbers (`BaseReplica._is_implausible_term`), or fill the disk with a snapshot
+(`SnapshotTransferHandler`).
 """
 
 from __future__ import annotations
@@ -27,49 +26,57 @@ from typing import Any, Final
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.handshake import LocalIdentity, PeerIdentity
-from quorate.net.peer.handshake_messages import HandshakeRefused, RefusalCode
+from quorate.net.peer.handshake_messages import HandshakeError, RejectionCode
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.protocols import why_members_stay
+from quorate.node.config.protocols import fixed_membership_reason
 from quorate.runtime import format_version
-from quorate.services.membership.addresses import normalise
+from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.store import ClusterStore
-from quorate.storage.datadir.metadata import Identity, cluster_id_of
+from quorate.storage.datadir.metadata import Identity, compute_cluster_id
 
 _log = logging.getLogger(__name__)
 
 
-ALONE_MS: Final = 1_500
-"""Longer than peers wait between two attempts to reach a node."""
-TRY_ANOTHER_MS: Final = 3_000
-"""How long a node that cannot be reached is looked for at one address, before another one is tried."""
+SINGLE_NODE_WAIT_MS: Final = 1_500
+"""How long a sole founding member waits before it forms a cluster. This is longer than the peers' reconnect
+interval.
+"""
+ADDRESS_ROTATION_MS: Final = 3_000
+"""How long to try one address of an unreachable node before switching to its other address."""
 
 
-class Standing(enum.Enum):
+class JoinState(enum.Enum):
+    """Whether a node is forming a new cluster, joining an existing one, or already a member."""
+
     FORMING = "forming"
     JOINING = "joining"
     MEMBER = "member"
 
 
-class RemovedFromCluster(Exception):
-    """This node was removed from its cluster for ever: it ends, and starting it again will not help."""
+class RemovedFromClusterError(Exception):
+    """This node was permanently removed from its cluster. It exits, and restarting it will not help."""
 
 
 @dataclass(frozen=True, slots=True)
-class Knock:
-    """A node with another folder than the one that is known under its id, or whose folder is not known yet."""
+class JoinRequest:
+    """A connection attempt by a member whose data directory is new, or differs from the one recorded for its ID."""
 
     node: NodeId
     incarnation: str
-    known: str
-    """The incarnation that was known then; empty for a learner that never came."""
+    previous_incarnation: str
+    """The incarnation that was recorded at the time. It is empty for a learner that has never joined."""
     address: str
     admin: str
-    at_ms: int
+    received_ms: int
 
 
-class Roster:
-    """The node's `net.handshake.Gate`."""
+class PeerAdmission:
+    """Decides during the handshake which peers to admit, and tracks this node's progress in forming or joining a
+    cluster.
+
+    It implements the admission interface of `quorate.net.peer.handshake`.
+    """
 
     def __init__(
         self,
@@ -81,137 +88,159 @@ class Roster:
         joining: bool,
         now_ms: Callable[[], int],
         on_member: Callable[[], None],
-        on_removed: Callable[[RemovedFromCluster], None],
-        led_by: Callable[[], NodeId | None],
+        on_removed: Callable[[RemovedFromClusterError], None],
+        cluster_leader: Callable[[], NodeId | None],
     ) -> None:
-        """`led_by`: who leads the cluster's own group, as this node sees it now."""
+        """`cluster_leader` returns this node's current view of the cluster group's leader."""
         self._config = config
         self._identity = identity
         self._store = store
         self._services = tuple(services)
         self._release = release
         self._now_ms = now_ms
-        self._began_ms = now_ms()
+        self._started_ms = now_ms()
         self._on_member = on_member
         self._on_removed = on_removed
-        self._led_by = led_by
-        self._admins: dict[NodeId, str] = {}
-        """Admin addresses that peers came with."""
-        self.strangers: dict[NodeId, str] = {}
-        """Peers known by what they said of themselves alone, and where they are."""
-        self.knocks: dict[NodeId, Knock] = {}
-        """Nodes that were refused for their folder, newest attempt each."""
+        self._cluster_leader = cluster_leader
+        self._admin_addresses: dict[NodeId, str] = {}
+        """The admin addresses that peers sent in their handshakes."""
+        self.unknown_peers: dict[NodeId, str] = {}
+        """The addresses of peers that are known only from their own handshakes."""
+        self.join_requests: dict[NodeId, JoinRequest] = {}
+        """The latest attempt of each node that was rejected because of its data directory."""
         self._met_by: dict[NodeId, Mapping[NodeId, str]] = {}
-        """While forming: whom each first member says that it has met."""
+        """While forming, the peers that each founding member reports to have met."""
         self._newest_formats: dict[NodeId, int] = {}
-        """While forming: the newest format that each founding member reads."""
-        self._said_at: dict[NodeId, str] = {}
-        """Where peers that were let in said they are."""
-        self._refusals: dict[NodeId, str] = {}
-        """Why peers refuse this node, for people."""
+        """While forming, the newest format that each founding member can read."""
+        self._advertised_addresses: dict[NodeId, str] = {}
+        """The peer addresses that admitted peers sent in their handshakes."""
+        self._rejections: dict[NodeId, str] = {}
+        """Human-readable reasons why peers rejected this node."""
         if identity.cluster_id:
-            self.standing = Standing.MEMBER
+            self.state = JoinState.MEMBER
         elif joining or config.join:
-            self.standing = Standing.JOINING
+            self.state = JoinState.JOINING
         else:
-            self.standing = Standing.FORMING
+            self.state = JoinState.FORMING
 
     def tick(self, now_ms: int) -> None:
-        """The only first member has nobody to wait for.
+        """Form the cluster if this node is its only founding member.
 
-        But for a moment: where its cluster has grown since, and its folder was lost, the
-        others still know where it is, and tell it by their hellos.
+        The node may wait briefly first. If its cluster has since grown and its data directory was lost, the other
+        members still know its address, and their handshakes reveal that the cluster exists.
         """
-        if self.standing is Standing.FORMING and (self._is_new() or now_ms >= self._began_ms + ALONE_MS):
+        if self.state is JoinState.FORMING and (
+            self._is_certainly_new() or now_ms >= self._started_ms + SINGLE_NODE_WAIT_MS
+        ):
             self._form_if_all_met()
 
-    def _is_new(self) -> bool:
-        """No cluster that has grown can know this node: the settings say so, or nobody could ask it to add others."""
+    def _is_certainly_new(self) -> bool:
+        """Return whether this node cannot be part of a larger cluster: the configuration says so, or it has no admin
+        listener for adding members.
+        """
         return self._config.join is False or self._config.listen.admin == NO_ADDRESS
 
-    # --- what it knows -----------------------------------------------------------------------
+    # --- membership queries ------------------------------------------------------------------
 
     @property
     def node(self) -> NodeId:
         return self._config.node
 
-    def initial(self) -> Configuration:
-        """The first configuration of every group, where this node was there when the cluster formed."""
-        formation = self._identity.formation
+    def initial_configuration(self) -> Configuration:
+        """Return the initial configuration of every group, or `NO_CONFIGURATION` if this node is not a founding
+        member.
+        """
+        formation = self._identity.founders
         return Configuration.make(1, formation) if formation else NO_CONFIGURATION
 
     @property
-    def members_version(self) -> int:
-        """Of the list of members, as far as this node has it."""
+    def membership_version(self) -> int:
+        """The version of the membership that this node has applied."""
         return self._store.version
 
     def addresses(self) -> dict[NodeId, str]:
-        """Where the other nodes' peer listeners are, as far as this node knows."""
+        """Return the best known peer address of every other node."""
         store = self._store
-        by_settings = {node: str(address) for node, address in self._config.members.items()}
+        configured = {node: str(address) for node, address in self._config.members.items()}
         if store.version:
-            known = {node: member.address for node, member in {**store.leaving, **store.members}.items()}
+            addresses = {node: member.address for node, member in {**store.leaving, **store.members}.items()}
         else:
-            known = {**by_settings, **self._identity.addresses}
-        if self._now_ms() // TRY_ANOTHER_MS % 2:
-            # Nodes may have moved while this one was down: what was decided and what the settings say take turns.
-            known.update({node: by_settings[node] for node in known if node in by_settings})
-        known.update({node: address for node, address in self._said_at.items() if node in known})
-        strangers = {node: address for node, address in self.strangers.items() if self._may_bring_news(node)}
-        known = {**strangers, **known}
-        known.pop(self.node, None)
-        return dict(sorted(known.items()))
+            addresses = {**configured, **self._identity.addresses}
+        if self._now_ms() // ADDRESS_ROTATION_MS % 2:
+            # Nodes may have moved while this one was down, so alternate between the recorded and the configured
+            # addresses.
+            addresses.update({node: configured[node] for node in addresses if node in configured})
+        addresses.update({node: address for node, address in self._advertised_addresses.items() if node in addresses})
+        unknown_addresses = {
+            node: address for node, address in self.unknown_peers.items() if self._may_have_newer_membership(node)
+        }
+        addresses = {**unknown_addresses, **addresses}
+        addresses.pop(self.node, None)
+        return dict(sorted(addresses.items()))
 
-    def others(self) -> list[NodeId] | None:
-        """Who else belongs to the cluster and has come with a folder; None while the members are not known here."""
+    def other_members(self) -> list[NodeId] | None:
+        """Return the other members that have joined at least once, or None if this node does not have the membership
+        yet.
+        """
         store = self._store
         if not store.version:
             return None
         members = {**store.leaving, **store.members}
         return [node for node, member in members.items() if member.incarnation and node != self.node]
 
-    def knows(self, node: NodeId) -> bool:
-        """Whether it is a member.  True of everybody while this node has no list of them."""
+    def is_member(self, node: NodeId) -> bool:
+        """Return whether `node` is a current or leaving member. This is true for all nodes until the membership is
+        known.
+        """
         store = self._store
         return not store.version or node in store.members or node in store.leaving
 
-    def _may_bring_news(self, node: NodeId) -> bool:
-        """It may know members that this node does not: nobody leads the cluster's own group, or this very stranger."""
-        leader = self._led_by()
-        return not self._store.version or leader is None or (leader == node and not self.knows(node))
+    def _may_have_newer_membership(self, node: NodeId) -> bool:
+        """Return whether `node` may know of members that this node does not.
 
-    def admin(self, node: NodeId) -> str:
-        """Empty where it is not known."""
+        This is the case if this node has no membership yet, if the cluster group has no leader, or if `node` is its
+        leader but not a known member.
+        """
+        leader = self._cluster_leader()
+        return not self._store.version or leader is None or (leader == node and not self.is_member(node))
+
+    def admin_address(self, node: NodeId) -> str:
+        """Return the address of a node's admin listener, or an empty string if it is unknown."""
         if node == self.node:
             return str(self._config.listen.admin)
         member = self._store.members.get(node)
-        return self._admins.get(node) or (member.admin if member is not None else "")
+        return self._admin_addresses.get(node) or (member.admin if member is not None else "")
 
     def waiting_for(self) -> str | None:
-        """What keeps this node from serving, for people; None for a member."""
-        if self.standing is Standing.FORMING:
+        """Return a human-readable reason why this node is not serving yet, or None if it is a member."""
+        if self.state is JoinState.FORMING:
             if len(self._config.members) == 1:
-                return "a new cluster of one node is formed unless others say that it exists"
+                return (
+                    "a new single-node cluster will be formed unless another node reports that the cluster already "
+                    "exists"
+                )
             missing = [
                 f"node {node} ({address})"
                 for node, address in sorted(self._config.members.items())
-                if node != self.node and node not in self._identity.met
+                if node != self.node and node not in self._identity.discovered_founders
             ]
-            what = f"{', '.join(missing)} missing" if missing else "some of the others have not met each other yet"
-            refusals = "".join(f"; {refusal}" for refusal in sorted(set(self._refusals.values())))
-            return f"a new cluster is formed once all its first members have met: {what}{refusals}"
-        if self.standing is Standing.JOINING:
-            return "; ".join(sorted(set(self._refusals.values()))) or "no member has been reached yet"
+            detail = (
+                f"{', '.join(missing)} missing" if missing else "some of the other nodes have not met each other yet"
+            )
+            rejections = "".join(f"; {rejection}" for rejection in sorted(set(self._rejections.values())))
+            return f"a new cluster will be formed once all its founding members have met: {detail}{rejections}"
+        if self.state is JoinState.JOINING:
+            return "; ".join(sorted(set(self._rejections.values()))) or "no member has been reached yet"
         return None
 
     def describe(self) -> dict[str, Any]:
-        """Which node this is, and where it belongs: its part of the node's status."""
+        """Return the identity and membership fields of the node status."""
         store, identity = self._store, self._identity
         return {
             "version": self._release,
             "cluster": self._config.cluster,
             "cluster_id": identity.cluster_id,
-            "state": self.standing.value,
+            "state": self.state.value,
             "waiting_for": self.waiting_for(),
             "node": self.node,
             "incarnation": identity.incarnation,
@@ -220,45 +249,46 @@ class Roster:
             "readable_formats": [format_version.OLDEST, format_version.NEWEST],
             "membership": {
                 "version": store.version,
-                "pending_groups": {str(group): version for group, version in store.under_way().items()},
+                "pending_groups": {str(group): version for group, version in store.pending_groups().items()},
                 "cluster_id": store.cluster_id,
             },
         }
 
     def describe_members(self, connected: Collection[NodeId]) -> list[dict[str, Any]]:
-        """`connected` are those that this node hears, itself included."""
+        """Return the status of every known node. `connected` lists the nodes that are reachable, including this one."""
         config, store = self._config, self._store
-        known = {**store.leaving, **store.members}
+        members = {**store.leaving, **store.members}
         addresses = {**self.addresses(), self.node: str(config.members[self.node])}
-        described = []
+        descriptions = []
         for node, address in sorted(addresses.items()):
-            member = known.get(node)
-            described.append(
+            member = members.get(node)
+            descriptions.append(
                 {
                     "node": node,
                     "peer": address,
-                    "admin": self.admin(node),
+                    "admin": self.admin_address(node),
                     "connected": node in connected,
                     "voter": member.voter if member is not None else node in config.members and not config.join,
-                    "resyncing": member is not None and member.refilling,
+                    "resyncing": member is not None and member.auto_promote,
                     "leaving": node in store.leaving,
                     "incarnation": member.incarnation if member is not None else "",
-                    "replaces": member.replaces if member is not None and member.replaces in known else None,
+                    "replaces": member.replaces if member is not None and member.replaces in members else None,
                 }
             )
-        return described
+        return descriptions
 
-    def store_changed(self) -> None:
-        """Forget connection attempts that the new membership has made obsolete."""
+    def on_membership_change(self) -> None:
+        """Discard the unknown peers and join requests that the new membership has made obsolete."""
         store = self._store
-        for node in [*self.strangers]:
+        for node in [*self.unknown_peers]:
             if node in store.members or node in store.leaving:
-                del self.strangers[node]
-        for node, knock in [*self.knocks.items()]:
+                del self.unknown_peers[node]
+        for node, request in [*self.join_requests.items()]:
             member = store.member(node)
-            if member is None or member.incarnation != knock.known:
-                # Let in, or another folder was meanwhile: then this one may be gone.  Whoever is there knocks again.
-                del self.knocks[node]
+            if member is None or member.incarnation != request.previous_incarnation:
+                # The member was removed, or this directory or another one was admitted, so the request may be stale. A
+                # node that is still running will retry.
+                del self.join_requests[node]
 
     async def save_members(self) -> None:
         """Save the members' addresses in the identity file, for the next start. Run one call at a time.
@@ -267,19 +297,19 @@ class Roster:
         the leader would lose its quorum at every step of the change.
         """
         store, saved = self._store, None
-        while self.standing is Standing.MEMBER and self.node in store.members:
+        while self.state is JoinState.MEMBER and self.node in store.members:
             members = {node: member.address for node, member in store.members.items()}, tuple(store.voters)
             if members == saved:
                 return
             try:
-                await self._identity.remember_members_aside(*members)
+                await self._identity.save_members_async(*members)
             except OSError as error:
                 _log.warning("cannot save the members' addresses for the next start: %s", error)
             saved = members
 
-    # --- Gate --------------------------------------------------------------------------------
+    # --- handshake callbacks -----------------------------------------------------------------
 
-    def local(self) -> LocalIdentity:
+    def local_identity(self) -> LocalIdentity:
         config, identity = self._config, self._identity
         return LocalIdentity(
             cluster=config.cluster,
@@ -292,194 +322,207 @@ class Roster:
             address=str(config.members[config.node]),
             services=self._services,
             release=self._release,
-            formation=identity.formation,
-            joining=self.standing is Standing.JOINING,
-            first_members=sorted(config.members) if self.standing is Standing.FORMING else (),
+            formation=identity.founders,
+            joining=self.state is JoinState.JOINING,
+            first_members=sorted(config.members) if self.state is JoinState.FORMING else (),
         )
 
     def admit(self, peer: PeerIdentity) -> None:
-        """Raises HandshakeRefused, and OSError where what must be remembered cannot be written."""
-        if self.standing is Standing.FORMING:
+        """Admit a peer that has identified itself in a handshake, or reject it.
+
+        Raises:
+            HandshakeRefused: The peer is not admitted.
+            OSError: State that must be persisted first cannot be written.
+        """
+        if self.state is JoinState.FORMING:
             self._admit_while_forming(peer)
-        elif self.standing is Standing.JOINING:
+        elif self.state is JoinState.JOINING:
             self._admit_while_joining(peer)
         elif peer.cluster_id:
             self._admit_member(peer)
         else:
-            self._admit_newcomer(peer)
-        self._admins[peer.node] = peer.admin
-        self._said_at[peer.node] = peer.address
-        self._refusals.pop(peer.node, None)
+            self._admit_joining_peer(peer)
+        self._admin_addresses[peer.node] = peer.admin
+        self._advertised_addresses[peer.node] = peer.address
+        self._rejections.pop(peer.node, None)
 
-    def refused_by(self, peer: NodeId, code: RefusalCode, cluster_id: str, reason: str) -> None:
-        self._refusals[peer] = f"node {peer}: {reason}"
-        not_known = code in (RefusalCode.OTHER_FOLDER, RefusalCode.UNKNOWN)
-        if self.standing is Standing.FORMING and cluster_id and not_known:
-            # The first members have all met already, and this folder was not among theirs.
+    def on_rejected_by(self, peer: NodeId, code: RejectionCode, cluster_id: str, reason: str) -> None:
+        """Record a peer's rejection of this node, and start joining or shut down if the rejection requires it."""
+        self._rejections[peer] = f"node {peer}: {reason}"
+        is_unrecognized = code in (RejectionCode.OTHER_INCARNATION, RejectionCode.UNKNOWN)
+        if self.state is JoinState.FORMING and cluster_id and is_unrecognized:
+            # The founding members have already met, and this data directory was not one of theirs.
             _log.warning(
-                "node %d belongs to a cluster that exists and does not know this data folder: waiting to be let in",
+                "node %d belongs to an existing cluster that does not know this data directory: waiting to be admitted",
                 peer,
             )
-            self.standing = Standing.JOINING
-        elif code is RefusalCode.REMOVED:
-            self._on_removed(RemovedFromCluster(reason))
+            self.state = JoinState.JOINING
+        elif code is RejectionCode.REMOVED:
+            self._on_removed(RemovedFromClusterError(reason))
 
     # --- forming -----------------------------------------------------------------------------
 
     def _admit_while_forming(self, peer: PeerIdentity) -> None:
         if peer.cluster_id:
-            self._adopt(peer)
+            self._adopt_formed_cluster(peer)
             return
         members = self._config.members
         if peer.node not in members:
-            raise HandshakeRefused(
-                f"node {peer.node} is not one of the first members {sorted(members)}", RefusalCode.UNKNOWN
+            raise HandshakeError(
+                f"node {peer.node} is not one of the founding members {sorted(members)}", RejectionCode.UNKNOWN
             )
         if sorted(peer.first_members) != sorted(members) and not peer.joining:
-            raise HandshakeRefused(
-                f"the settings of node {peer.node} name the first members {sorted(peer.first_members)}, those of node "
-                f"{self.node} {sorted(members)}: give all of them the same [members]",
-                RefusalCode.INCOMPATIBLE,
+            raise HandshakeError(
+                f"node {peer.node} is configured with the founding members {sorted(peer.first_members)}, but node "
+                f"{self.node} with {sorted(members)}: give all nodes the same [members]",
+                RejectionCode.INCOMPATIBLE,
             )
         if peer.joining:
-            raise HandshakeRefused("this cluster has not been formed yet: there is nothing to join", RefusalCode.OTHER)
-        met = self._identity.met.get(peer.node)
-        if met is None:
-            self._identity.meet(peer.node, peer.incarnation)
-        elif met != peer.incarnation:
-            raise HandshakeRefused(
-                f"node {peer.node} came with another data folder than before, while the cluster was forming: "
-                "give it the first one back, or begin anew with all folders empty",
-                RefusalCode.OTHER_FOLDER,
+            raise HandshakeError("this cluster has not been formed yet: there is nothing to join", RejectionCode.OTHER)
+        first_incarnation = self._identity.discovered_founders.get(peer.node)
+        if first_incarnation is None:
+            self._identity.record_founder(peer.node, peer.incarnation)
+        elif first_incarnation != peer.incarnation:
+            raise HandshakeError(
+                f"node {peer.node} changed its data directory while the cluster was forming: restore its original "
+                "directory, or start again with empty directories on all nodes",
+                RejectionCode.OTHER_INCARNATION,
             )
         self._newest_formats[peer.node] = peer.formats[1]
         self._form_if_all_met()
 
-    def hear_met(self, peer: NodeId, incarnation: str | None, met: Mapping[NodeId, str]) -> None:
-        """A first member, connected under this incarnation, says whom it has met and written down."""
-        if self.standing is Standing.FORMING and self._identity.met.get(peer) == incarnation:
+    def on_bootstrap_peers(self, peer: NodeId, incarnation: str | None, met: Mapping[NodeId, str]) -> None:
+        """Record which nodes a founding member has met and persisted. `incarnation` is that of its connection."""
+        if self.state is JoinState.FORMING and self._identity.discovered_founders.get(peer) == incarnation:
             self._met_by[peer] = met
             self._form_if_all_met()
 
-    def met(self) -> dict[NodeId, str] | None:
-        """What to tell the other first members; None where there is no cluster to be formed."""
-        return dict(self._identity.met) if self.standing is Standing.FORMING else None
+    def bootstrap_peers(self) -> dict[NodeId, str] | None:
+        """Return the incarnations to report to the other founding members, or None if no cluster is being formed."""
+        return dict(self._identity.discovered_founders) if self.state is JoinState.FORMING else None
 
     def _form_if_all_met(self) -> None:
-        """Where all have met all, and have written it down, nobody can ever help to form another cluster."""
+        """Form the cluster once every founding member has met all the others and persisted that fact.
+
+        From then on, none of them can take part in forming a different cluster.
+        """
         config, identity = self._config, self._identity
-        formation = {**identity.met, config.node: identity.incarnation}
+        formation = {**identity.discovered_founders, config.node: identity.incarnation}
         if formation.keys() != config.members.keys():
             return
-        for node, incarnation in identity.met.items():
+        for node, incarnation in identity.discovered_founders.items():
             if {**self._met_by.get(node, {}), node: incarnation} != formation:
                 return
-        readable = [self._newest_formats.get(node, format_version.OLDEST) for node in identity.met]
-        common_format = min([self.local().formats[1], *readable])
-        self._become_member(cluster_id_of(config.cluster, formation), formation, common_format)
+        readable = [self._newest_formats.get(node, format_version.OLDEST) for node in identity.discovered_founders]
+        common_format = min([self.local_identity().formats[1], *readable])
+        self._become_member(compute_cluster_id(config.cluster, formation), formation, common_format)
 
-    def _adopt(self, peer: PeerIdentity) -> None:
-        """A peer is a member already.  Where the cluster was formed with this very folder, so is this node."""
+    def _adopt_formed_cluster(self, peer: PeerIdentity) -> None:
+        """Handle a peer that is already a member. This node becomes one too if the cluster was formed with its data
+        directory.
+        """
         if peer.formation.get(self.node) == self._identity.incarnation:
             self._become_member(peer.cluster_id, peer.formation, peer.format)
             return
-        self.standing = Standing.JOINING
-        _log.warning("cluster %s was formed without this data folder: waiting to be let in", peer.cluster_id[:8])
+        self.state = JoinState.JOINING
+        _log.warning("cluster %s was formed without this data directory: waiting to be admitted", peer.cluster_id[:8])
         self._admit_while_joining(peer)
 
     def _become_member(self, cluster_id: str, formation: Mapping[NodeId, str], format: int) -> None:
-        self._identity.form(cluster_id, formation, format)
-        self.standing = Standing.MEMBER
-        _log.info("the cluster is formed by nodes %s; its id is %s", sorted(formation), cluster_id)
+        self._identity.record_bootstrap(cluster_id, formation, format)
+        self.state = JoinState.MEMBER
+        _log.info("the cluster was formed by nodes %s with id %s", sorted(formation), cluster_id)
         self._on_member()
 
     # --- joining -----------------------------------------------------------------------------
 
     def _admit_while_joining(self, peer: PeerIdentity) -> None:
         if not peer.cluster_id:
-            raise HandshakeRefused("neither of us belongs to a cluster yet", RefusalCode.OTHER)
-        if not peer.dialled:
-            # Only an answer to our own hello says that the members know this very folder.  Settings and folder may
-            # know none of the members of today, but these know where this node is.
-            self.strangers[peer.node] = peer.address
-            raise HandshakeRefused("this node waits for an answer to its own hello", RefusalCode.OTHER)
-        self._identity.join(peer.cluster_id, peer.format)
-        self.standing = Standing.MEMBER
-        _log.info("let into cluster %s by node %d", peer.cluster_id, peer.node)
+            raise HandshakeError("neither node belongs to a cluster yet", RejectionCode.OTHER)
+        if not peer.is_outgoing:
+            # Only a response to this node's own handshake proves that the members know this data directory. Remember
+            # the peer's address, because the configuration and the data directory may list none of the current members.
+            self.unknown_peers[peer.node] = peer.address
+            raise HandshakeError("this node is waiting for a response to its own handshake", RejectionCode.OTHER)
+        self._identity.record_join(peer.cluster_id, peer.format)
+        self.state = JoinState.MEMBER
+        _log.info("admitted to cluster %s by node %d", peer.cluster_id, peer.node)
         self._on_member()
 
     # --- as a member -------------------------------------------------------------------------
 
     def _admit_member(self, peer: PeerIdentity) -> None:
-        self._refuse_removed(peer)
+        self._reject_if_removed(peer)
         store = self._store
-        known = [members[peer.node] for members in (store.members, store.leaving) if peer.node in members]
-        if any(member.incarnation == peer.incarnation for member in known):
+        records = [members[peer.node] for members in (store.members, store.leaving) if peer.node in members]
+        if any(member.incarnation == peer.incarnation for member in records):
             return
-        if not self._may_bring_news(peer.node):
-            raise HandshakeRefused(
-                f"node {peer.node} is no member of cluster {self._config.cluster} with the data folder that it has "
+        if not self._may_have_newer_membership(peer.node):
+            raise HandshakeError(
+                f"node {peer.node} is not a member of cluster {self._config.cluster} with its current data directory "
                 f"(incarnation {peer.incarnation[:8]})",
-                RefusalCode.UNKNOWN,
+                RejectionCode.UNKNOWN,
             )
-        if not known:
-            self.strangers[peer.node] = peer.address
+        if not records:
+            self.unknown_peers[peer.node] = peer.address
 
-    def _admit_newcomer(self, peer: PeerIdentity) -> None:
-        """A node that belongs to no cluster yet, or has forgotten that it does."""
-        self._refuse_removed(peer)
-        formed_with = self._identity.formation.get(peer.node)
+    def _admit_joining_peer(self, peer: PeerIdentity) -> None:
+        """Admit or reject a peer that has no cluster ID, because it is new or has lost its data."""
+        self._reject_if_removed(peer)
+        founding_incarnation = self._identity.founders.get(peer.node)
         member = self._store.members.get(peer.node)
-        if not self._store.version and formed_with == peer.incarnation and not peer.joining:
+        if not self._store.version and founding_incarnation == peer.incarnation and not peer.joining:
             return
         if member is not None and member.incarnation == peer.incarnation:
             return
-        if not self._store.version and formed_with is None:
-            raise HandshakeRefused("this node does not know the members yet: another one has to say", RefusalCode.OTHER)
+        if not self._store.version and founding_incarnation is None:
+            raise HandshakeError(
+                "this node does not know the membership yet: another member must admit the node", RejectionCode.OTHER
+            )
         if member is None and self._store.version:
-            raise HandshakeRefused(
+            raise HandshakeError(
                 f"node {peer.node} is not a member of cluster {self._config.cluster}: "
                 f"add it with `quorate member add {peer.node} {peer.address}`",
-                RefusalCode.UNKNOWN,
+                RejectionCode.UNKNOWN,
             )
-        if member is not None and not _is_same(member.address, peer.address):
-            # Who only claims the id must not take the place of a member that is down for a while.
-            raise HandshakeRefused(
-                f"node {peer.node} is known at {member.address}, and this one without its data says it is at "
-                f"{peer.address}: if it has moved and lost its folder, use `quorate member replace`",
-                RefusalCode.OTHER_FOLDER,
+        if member is not None and not _is_same_address(member.address, peer.address):
+            # A node that merely claims the ID must not replace a member that is temporarily down.
+            raise HandshakeError(
+                f"node {peer.node} is registered at {member.address}, but a node with that id and no data is at "
+                f"{peer.address}: if it has moved and lost its data directory, use `quorate member replace`",
+                RejectionCode.OTHER_INCARNATION,
             )
-        if (fixed := why_members_stay(self._identity.protocol)) is not None:
-            raise HandshakeRefused(f"node {peer.node} came with another data folder: {fixed}", RefusalCode.OTHER_FOLDER)
-        known = member.incarnation if member is not None else formed_with or ""
-        self.knocks[peer.node] = Knock(
-            peer.node, peer.incarnation, known, peer.address, peer.admin, at_ms=self._now_ms()
+        if (static_reason := fixed_membership_reason(self._identity.protocol)) is not None:
+            raise HandshakeError(
+                f"node {peer.node} has a different data directory: {static_reason}", RejectionCode.OTHER_INCARNATION
+            )
+        previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
+        self.join_requests[peer.node] = JoinRequest(
+            peer.node, peer.incarnation, previous_incarnation, peer.address, peer.admin, received_ms=self._now_ms()
         )
-        if member is not None and not known:
-            raise HandshakeRefused(
-                f"node {peer.node} is being let in; it has to try again in a moment", RefusalCode.UNKNOWN
-            )
-        raise HandshakeRefused(
-            f"node {peer.node} came with another data folder (incarnation {peer.incarnation[:8]}, "
-            f"known is {known[:8]}): what it had voted is forgotten, so it must be let in and refilled before it "
-            "votes again",
-            RefusalCode.OTHER_FOLDER,
+        if member is not None and not previous_incarnation:
+            raise HandshakeError(f"node {peer.node} is being admitted and should retry shortly", RejectionCode.UNKNOWN)
+        raise HandshakeError(
+            f"node {peer.node} has a different data directory (incarnation {peer.incarnation[:8]}, expected "
+            f"{previous_incarnation[:8]}): it has lost its votes, so it must be admitted and resynced before it votes "
+            "again",
+            RejectionCode.OTHER_INCARNATION,
         )
 
-    def _refuse_removed(self, peer: PeerIdentity) -> None:
-        why = self._store.why_removed(peer.incarnation)
-        if why is not None:
-            raise HandshakeRefused(why, RefusalCode.REMOVED)
+    def _reject_if_removed(self, peer: PeerIdentity) -> None:
+        reason = self._store.removal_reason(peer.incarnation)
+        if reason is not None:
+            raise HandshakeError(reason, RejectionCode.REMOVED)
 
 
-def _is_same(known: str, said: str) -> bool:
+def _is_same_address(recorded: str, advertised: str) -> bool:
     try:
-        return normalise(known) == normalise(said)
+        return normalize_address(recorded) == normalize_address(advertised)
     except ValueError:
         return False
 
 
-def as_endpoint(address: str) -> tuple[str, int]:
-    """(host, port).  Raises ValueError."""
+def parse_endpoint(address: str) -> tuple[str, int]:
+    """Parse an address into `(host, port)`. Raises `ValueError` if it is malformed."""
     parsed: Address = parse_address(address)
     return parsed.host, parsed.port

@@ -1,4 +1,4 @@
-"""The other nodes as this one sees them now: who is linked, and how far they are."""
+"""Maintains the links to the other nodes, and tracks which of them are connected and how far they have applied."""
 
 from __future__ import annotations
 
@@ -6,142 +6,152 @@ from collections.abc import Callable, Collection, Mapping
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.listener import PeerListener
-from quorate.net.peer.transport import Links
+from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.membership.peer_admission import Roster, as_endpoint
+from quorate.node.membership.peer_admission import PeerAdmission, parse_endpoint
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import Met, Positions, Question
+from quorate.node.replication.messages import AppliedIndexes, BootstrapPeers, ChecksumRequest
 from quorate.runtime.format_version import OLDEST
 
-POSITIONS_INTERVAL_MS = 500
+REPORT_INTERVAL_MS = 500
 
 
-class Neighbours:
-    """Keeps links as the roster wants them."""
+class PeerStatus:
+    """Maintains a link to each known peer, and exchanges applied indexes and checksums with the peers."""
 
     def __init__(
         self,
-        roster: Roster,
-        links: Links,
+        admission: PeerAdmission,
+        links: PeerTransport,
         listener: PeerListener,
         groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
-        stops: Callable[[NodeId], None],
+        on_stopping: Callable[[NodeId], None],
     ) -> None:
-        """`stops` is called with each peer that says so."""
-        self._stops = stops
-        self._roster = roster
+        """`on_stopping` is called with the ID of each peer that announces its shutdown."""
+        self._on_stopping = on_stopping
+        self._admission = admission
         self._links = links
         self._listener = listener
         self._groups = groups
         self._host = host
-        self._positions: dict[NodeId, dict[int, int]] = {}
-        """How far each connected peer has applied each group, as it said last."""
-        self.newest_members = 0
-        """The newest version of the list of members that a peer was ever heard to have."""
-        self._tell_ms = 0
+        self._applied_indexes: dict[NodeId, dict[int, int]] = {}
+        """The last reported applied index of each connected peer, by group ID."""
+        self.newest_membership_version = 0
+        """The newest membership version that any peer has reported."""
+        self._next_report_ms = 0
 
-    # --- who is linked -----------------------------------------------------------------------
+    # --- links -------------------------------------------------------------------------------
 
-    def link(self) -> None:
-        """Link to whom the roster knows, and to nobody else."""
-        addresses = self._roster.addresses()
+    def update_links(self) -> None:
+        """Open a link to every known peer, and close the links to all other nodes."""
+        addresses = self._admission.addresses()
         for peer, address in addresses.items():
-            self._links.ensure(peer, as_endpoint(address))
-        for peer in [*self._links.by_peer]:
+            self._links.set_peer(peer, parse_endpoint(address))
+        for peer in [*self._links.links]:
             if peer not in addresses:
                 self._links.remove(peer)
                 self._listener.disconnect(peer)
 
-    def have_dial_again(self) -> None:
-        """Whoever is connected learns at its next hello what this node has become."""
-        for peer in self._roster.addresses():
+    def force_reconnect(self) -> None:
+        """Close the incoming connections, so that peers learn this node's new state from their next handshake."""
+        for peer in self._admission.addresses():
             self._listener.disconnect(peer)
 
-    def tell_met(self) -> None:
-        """While a cluster forms, the first members tell each other whom they have met."""
-        met = self._roster.met()
-        if met is not None:
-            for link in self._links.by_peer.values():
-                link.queue((CLUSTER_GROUP, Met(met)))
+    def send_bootstrap_peers(self) -> None:
+        """While a cluster is forming, tell the other founding members which nodes this one has met."""
+        incarnations = self._admission.bootstrap_peers()
+        if incarnations is not None:
+            for link in self._links.links.values():
+                link.enqueue((CLUSTER_GROUP, BootstrapPeers(incarnations)))
             self._host.schedule()
 
-    # --- how far they are --------------------------------------------------------------------
+    # --- peer progress -----------------------------------------------------------------------
 
-    def alive(self) -> list[NodeId]:
-        """This node and those that it is connected with."""
-        return [self._roster.node, *(peer for peer, link in self._links.by_peer.items() if link.connected)]
+    def connected_nodes(self) -> list[NodeId]:
+        """Return this node and the peers that it is connected to."""
+        return [self._admission.node, *(peer for peer, link in self._links.links.items() if link.is_connected)]
 
     def lags(self) -> dict[NodeId, int]:
-        """Entries that each connected node is behind in the group where it is furthest behind; itself included."""
-        known = {**self._positions, self._roster.node: self._own_positions()}
-        furthest = {group: max(applied.get(group, 0) for applied in known.values()) for group in self._groups}
+        """Return the lag in entries of this node and each connected peer, in the group where that node is furthest
+        behind.
+        """
+        applied_by_node = {**self._applied_indexes, self._admission.node: self._local_indexes()}
+        highest = {group: max(applied.get(group, 0) for applied in applied_by_node.values()) for group in self._groups}
         return {
-            node: max((furthest[group] - applied.get(group, 0) for group in self._groups), default=0)
-            for node, applied in known.items()
+            node: max((highest[group] - applied.get(group, 0) for group in self._groups), default=0)
+            for node, applied in applied_by_node.items()
         }
 
     def best_successor(self, group: ReplicatedGroup) -> NodeId | None:
-        """The voter that is least behind; None where there is no other that is connected."""
+        """Return the other voter with the least lag, or None if no other voter is connected."""
         lags, voters = self.lags(), group.replica.configuration().voters
-        others = [(lags[node], node) for node in voters if node in lags and node != self._roster.node]
-        return min(others)[1] if others else None
+        candidates = [(lags[node], node) for node in voters if node in lags and node != self._admission.node]
+        return min(candidates)[1] if candidates else None
 
-    def hear_stopping(self, peer: NodeId) -> None:
-        if (link := self._links.by_peer.get(peer)) is not None:
-            link.leaving = True
-            self._stops(peer)
+    def on_peer_stopping(self, peer: NodeId) -> None:
+        if (link := self._links.links.get(peer)) is not None:
+            link.is_stopping = True
+            self._on_stopping(peer)
 
-    def hear_positions(self, peer: NodeId, incarnation: str, positions: Positions) -> None:
-        self._positions[peer] = positions.applied
-        self.newest_members = max(self.newest_members, positions.members)
-        if positions.format > self._host.format() and peer in (self._roster.others() or ()):
-            self._host.request_format(min(positions.format, self._roster.local().formats[1]))
+    def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
+        self._applied_indexes[peer] = report.applied
+        self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
+        if report.format > self._host.format() and peer in (self._admission.other_members() or ()):
+            self._host.request_format(min(report.format, self._admission.local_identity().formats[1]))
         for group_id, group in self._groups.items():
-            if group_id in positions.questions:
-                group.compare(positions.questions[group_id])
-            if group_id in positions.checksums:
-                group.comparison.hear(peer, incarnation, positions.checksums[group_id])
-            group.followed()
+            if group_id in report.checksum_requests:
+                group.on_checksum_request(report.checksum_requests[group_id])
+            if group_id in report.checksums:
+                group.corruption_checker.on_checksum(peer, incarnation, report.checksums[group_id])
+            group.check_apply_lag()
 
-    def have_applied(self, group_id: int, position: int, nodes: Collection[NodeId]) -> bool:
-        """`GroupHost`'s."""
-        known = self._positions
-        return all(known[node].get(group_id, 0) >= position for node in nodes if node in known)
+    def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:
+        """See `GroupHost.have_applied`."""
+        applied_by_node = self._applied_indexes
+        return all(applied_by_node[node].get(group_id, 0) >= index for node in nodes if node in applied_by_node)
 
-    def tell_applied(self, to: NodeId) -> None:
-        """`GroupHost`'s."""
-        self._host.send(CLUSTER_GROUP, to, Positions(self._own_positions(), members=self._roster.members_version))
+    def send_applied_indexes(self, to: NodeId) -> None:
+        """See `GroupHost.send_applied_indexes`."""
+        self._host.send(
+            CLUSTER_GROUP,
+            to,
+            AppliedIndexes(self._local_indexes(), membership_version=self._admission.membership_version),
+        )
 
-    def lost(self, peer: NodeId) -> None:
-        self._positions.pop(peer, None)
+    def on_peer_lost(self, peer: NodeId) -> None:
+        self._applied_indexes.pop(peer, None)
         for group in self._groups.values():
-            group.comparison.forget(peer)
+            group.corruption_checker.on_peer_lost(peer)
 
     def tick(self, now_ms: int) -> None:
-        """Tell the others how far this node is, and what its stores come to."""
-        if now_ms >= self._tell_ms:
-            self._tell_ms = now_ms + POSITIONS_INTERVAL_MS
+        """Periodically send this node's applied indexes and checksums to all peers."""
+        if now_ms >= self._next_report_ms:
+            self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._host.request_format(self._find_common_format())
-            questions = self._ask(now_ms)
-            found = {group_id: group.comparison.checksum() for group_id, group in self._groups.items()}
-            checksums = {group_id: checksum for group_id, checksum in found.items() if checksum is not None}
-            members = self._roster.members_version
-            message = Positions(self._own_positions(), questions, checksums, members, self._host.format())
-            for link in self._links.by_peer.values():
-                link.queue((CLUSTER_GROUP, message))
+            requests = self._start_corruption_checks(now_ms)
+            latest_checksums = {
+                group_id: group.corruption_checker.local_checksum() for group_id, group in self._groups.items()
+            }
+            checksums = {group_id: checksum for group_id, checksum in latest_checksums.items() if checksum is not None}
+            membership_version = self._admission.membership_version
+            message = AppliedIndexes(
+                self._local_indexes(), requests, checksums, membership_version, self._host.format()
+            )
+            for link in self._links.links.values():
+                link.enqueue((CLUSTER_GROUP, message))
             self._host.schedule()
 
-    def _ask(self, now_ms: int) -> dict[int, Question]:
-        """Questions to all, this node included."""
-        connected, questions = self.alive(), {}
+    def _start_corruption_checks(self, now_ms: int) -> dict[int, ChecksumRequest]:
+        """Start the corruption checks that are due on this node, and return the requests to send to the peers."""
+        connected, requests = self.connected_nodes(), {}
         for group_id, group in self._groups.items():
-            question = group.comparison.tick(now_ms, connected, group.leads())
-            if question is not None:
-                questions[group_id] = question
-                group.compare(question)
-        return questions
+            request = group.corruption_checker.tick(now_ms, connected, group.is_ready_leader())
+            if request is not None:
+                requests[group_id] = request
+                group.on_checksum_request(request)
+        return requests
 
     def _find_common_format(self) -> int:
         """Return the newest format that every member is known to read.
@@ -149,12 +159,12 @@ class Neighbours:
         Only the leader of the cluster group decides, once it has applied its whole log. Another node may have an
         outdated list of members, and overlook one that runs an older release.
         """
-        others, group = self._roster.others(), self._groups[CLUSTER_GROUP]
-        if others is None or not group.leads() or group.applied_position < group.replica.status().last_position:
+        others, group = self._admission.other_members(), self._groups[CLUSTER_GROUP]
+        if others is None or not group.is_ready_leader() or group.applied_index < group.replica.status().last_index:
             return OLDEST
-        links = [self._links.by_peer.get(node) for node in others]
-        newest = [link.peer_formats[1] if link is not None and link.connected else OLDEST for link in links]
-        return min([self._roster.local().formats[1], *newest])
+        links = [self._links.links.get(node) for node in others]
+        newest_formats = [link.peer_formats[1] if link is not None and link.is_connected else OLDEST for link in links]
+        return min([self._admission.local_identity().formats[1], *newest_formats])
 
-    def _own_positions(self) -> dict[int, int]:
-        return {group_id: group.applied_position for group_id, group in self._groups.items()}
+    def _local_indexes(self) -> dict[int, int]:
+        return {group_id: group.applied_index for group_id, group in self._groups.items()}

@@ -1,10 +1,11 @@
-"""Leads groups to where the cluster group wants them, and lets in who may come.
+"""Reconciles each group's configuration with the membership in the cluster group, and admits joining nodes.
 
-Every node runs this.  The leader of a group steps it towards the goal and reports it
-settled; the leader of the cluster group forms the list of members, and takes the steps that
-follow from one another.  Whoever is knocked at asks the cluster group to let the node in: a
-node that lost its data may know no other member.  All of it is repeated until it is so,
-hence may be lost or done twice.
+Every node runs a reconciler. The leader of each group moves that group toward the target configuration and reports when
+it is committed. The leader of the cluster group creates the initial membership and submits automatic follow-up steps,
+such as promotions. Any node that receives a join request submits it to the cluster group, because a node that has lost
+its data may know no other member.
+
+Every step is repeated until it has taken effect, so each one must tolerate being lost or duplicated.
 """
 
 from __future__ import annotations
@@ -13,223 +14,252 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from quorate.consensus.api.replica import ChangeMembers, NodeId, Refusal, Role
+from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
-from quorate.node.membership.peer_admission import Knock, Roster
+from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
 from quorate.node.monitoring.metrics import Metrics
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.services.membership.commands import (
     AnyCommand,
-    Bind,
-    Form,
+    BindIncarnation,
+    FormCluster,
     Member,
-    Moved,
     Promote,
-    Reached,
-    Refill,
+    Resync,
     Swap,
+    UpdateAddresses,
+    VersionReached,
     encode,
 )
-from quorate.services.membership.frontend import ClusterDoor
-from quorate.services.membership.store import ClusterStore, Outcome
+from quorate.services.membership.frontend import ClusterFrontend
+from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.storage.datadir.metadata import Identity
 
 _log = logging.getLogger(__name__)
 
 STEP_INTERVAL_MS = 100
-"""How often a group is stepped towards its goal."""
+"""The interval between reconciliation steps."""
 SUBMIT_INTERVAL_MS = 500
-"""How often the same command is submitted while nothing comes of it."""
-GONE_MS = 1_000
-"""A folder takes the place of another only if that has not been heard from for this long."""
-UNTOLD_MS = 5_000
-"""After so long without a leader in the cluster group, while others know newer members, a node leads no group."""
-KNOCK_FRESH_MS = 5_000
-"""Who has not tried to come in for this long has given up."""
+"""The interval at which a command that has had no effect is resubmitted."""
+INCARNATION_TIMEOUT_MS = 1_000
+"""A member's new data directory is accepted only after the old one has been disconnected for this long."""
+STALE_MEMBERSHIP_TIMEOUT_MS = 5_000
+"""A node gives up all its leaderships after this long without a cluster group leader, if peers report a newer
+membership.
+"""
+JOIN_REQUEST_TTL_MS = 5_000
+"""A join request expires if the node has not repeated it for this long."""
 
 
-class Steering:
-    """One node's part in every change of the members."""
+class MembershipReconciler:
+    """Carries out this node's part of membership changes: reconfigures the groups it leads and admits joining nodes."""
 
     def __init__(
         self,
         config: NodeConfig,
         identity: Identity,
-        roster: Roster,
+        admission: PeerAdmission,
         store: ClusterStore,
-        door: ClusterDoor,
+        frontend: ClusterFrontend,
         groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
-        incoming: Callable[[NodeId], str | None],
-        newest_members: Callable[[], int],
+        connected_incarnation: Callable[[NodeId], str | None],
+        newest_membership_version: Callable[[], int],
         metrics: Metrics,
     ) -> None:
         self._config = config
         self._identity = identity
-        self._roster = roster
+        self._admission = admission
         self._store = store
-        self._door = door
+        self._frontend = frontend
         self._groups = groups
         self._host = host
-        self._incoming = incoming
-        """The incarnation under which a peer is connected, if it is."""
-        self._newest_members = newest_members
-        """The version of the list of members that some peer has."""
+        self._connected_incarnation = connected_incarnation
+        """Returns the incarnation with which a peer is connected, or None if it is not connected."""
+        self._newest_membership_version = newest_membership_version
+        """Returns the newest membership version that any peer has reported."""
         self._metrics = metrics
-        self._step_ms = 0
-        self._submitted: dict[bytes, int] = {}
-        """When each command that still matters, encoded, was submitted last."""
-        self._heard: dict[NodeId, tuple[str, int]] = {}
-        """The incarnation of each member that counts, and when it was last connected, or began to count."""
-        self._refusal: str | None = None
-        """The last one of the cluster group's: the same again is no news."""
-        self._told: dict[int, tuple[int, str]] = {}
-        self._told_ms = host.now_ms()
-        """Until then this node was told of the newest members, or could expect to be."""
+        self._next_step_ms = 0
+        self._submitted_at_ms: dict[bytes, int] = {}
+        """The time at which each recent command was last submitted, keyed by its encoding."""
+        self._last_seen: dict[NodeId, tuple[str, int]] = {}
+        """Each member's recorded incarnation, and the time at which it was last connected or first recorded."""
+        self._last_rejection: str | None = None
+        """The cluster group's last rejection, which is kept to avoid logging it repeatedly."""
+        self._logged_rejections: dict[int, tuple[int, str]] = {}
+        self._up_to_date_ms = host.now_ms()
+        """The last time at which this node had the newest membership, or had a leader to receive it from."""
 
     def tick(self, now_ms: int) -> None:
-        if now_ms < self._step_ms:
+        if now_ms < self._next_step_ms:
             return
-        self._step_ms = now_ms + STEP_INTERVAL_MS
+        self._next_step_ms = now_ms + STEP_INTERVAL_MS
         for group in self._groups.values():
-            if group.leads():
-                self._lead(group, now_ms)
-        leadership = self._door.leadership
-        if leadership.leader is not None or self._newest_members() <= self._store.version:
-            self._told_ms = now_ms
-        elif now_ms - self._told_ms > UNTOLD_MS:
-            self._told_ms = now_ms
-            self._give_up_leading()
+            if group.is_ready_leader():
+                self._reconcile_group(group, now_ms)
+        leadership = self._frontend.leadership
+        if leadership.leader is not None or self._newest_membership_version() <= self._store.version:
+            self._up_to_date_ms = now_ms
+        elif now_ms - self._up_to_date_ms > STALE_MEMBERSHIP_TIMEOUT_MS:
+            self._up_to_date_ms = now_ms
+            self._transfer_all_leaderships()
         if leadership.role is Role.LEADER and leadership.ready:
-            self._decide(now_ms)
-        self._watch_members(now_ms)
-        self._answer_knocks(now_ms)
-        self._say_where_we_are(now_ms)
+            self._advance_membership(now_ms)
+        self._update_last_seen(now_ms)
+        self._process_join_requests(now_ms)
+        self._publish_addresses(now_ms)
 
     # --- as leader of a group ----------------------------------------------------------------
 
-    def _lead(self, group: ReplicatedGroup, now_ms: int) -> None:
+    def _reconcile_group(self, group: ReplicatedGroup, now_ms: int) -> None:
         store, replica = self._store, group.replica
         if not store.version:
             return
-        settled = replica.settled_version()
-        if settled == store.version:
-            if store.reached.get(group.group_id, settled) < settled:
-                self._submit(Reached(group.group_id, settled), now_ms)
+        committed_version = replica.committed_config_version()
+        if committed_version == store.version:
+            if store.group_versions.get(group.group_id, committed_version) < committed_version:
+                self._submit(VersionReached(group.group_id, committed_version), now_ms)
         elif replica.configuration().version <= store.version:
-            effects = self._host.step(group.group_id, ChangeMembers(store.goal()))
-            self._tell(group, store.version, effects.refused)
+            effects = self._host.step(group.group_id, ChangeMembers(store.target_configuration()))
+            self._log_rejection(group, store.version, effects.rejected)
 
-    def _tell(self, group: ReplicatedGroup, version: int, refused: Refusal | None) -> None:
-        """Once for every new reason that keeps a group from its goal."""
-        why = "" if refused is None or refused is Refusal.CHANGE_UNDER_WAY else refused.value
-        if why and self._told.get(group.group_id) != (version, why):
-            self._told[group.group_id] = (version, why)
+    def _log_rejection(self, group: ReplicatedGroup, version: int, rejection: Rejection | None) -> None:
+        """Log why a group cannot move to the target configuration, once for each version and reason."""
+        reason = "" if rejection is None or rejection is Rejection.CHANGE_IN_PROGRESS else rejection.value
+        if reason and self._logged_rejections.get(group.group_id) != (version, reason):
+            self._logged_rejections[group.group_id] = (version, reason)
             _log.info(
-                "group %d (%s): waits on its way to version %d of the members: %s",
+                "group %d (%s): waiting to move to membership version %d: %s",
                 group.group_id,
                 group.service_name,
                 version,
-                why,
+                reason,
             )
 
-    def _give_up_leading(self) -> None:
-        """Who was removed while it was down is told nothing any more, and would lead a group to old goals for ever."""
+    def _transfer_all_leaderships(self) -> None:
+        """Transfer the leadership of every group that this node leads.
+
+        A node that was removed while it was down receives no more membership updates, and would steer its groups toward
+        an outdated configuration forever.
+        """
         for group in self._groups.values():
-            if group.leads():
-                group.hand_over("this node does not hear who the members are")
+            if group.is_ready_leader():
+                group.transfer_leadership("this node is not receiving membership updates")
 
     # --- as leader of the cluster group ------------------------------------------------------
 
-    def _decide(self, now_ms: int) -> None:
+    def _advance_membership(self, now_ms: int) -> None:
         if not self._store.version:
-            if self._identity.formation:
-                self._submit(self._form(), now_ms)
+            if self._identity.founders:
+                self._submit(self._build_form_command(), now_ms)
             return
-        step = self._store.next_step()
-        if step is not None:
-            self._submit(step, now_ms)
+        command = self._store.next_automatic_command()
+        if command is not None:
+            self._submit(command, now_ms)
 
-    def _form(self) -> Form:
-        addresses = {**self._roster.addresses(), self._config.node: str(self._config.members[self._config.node])}
+    def _build_form_command(self) -> FormCluster:
+        addresses = {**self._admission.addresses(), self._config.node: str(self._config.members[self._config.node])}
         members = [
-            Member(node, addresses.get(node, ""), self._roster.admin(node), incarnation, voter=True)
-            for node, incarnation in self._identity.formation.items()
+            Member(node, addresses.get(node, ""), self._admission.admin_address(node), incarnation, voter=True)
+            for node, incarnation in self._identity.founders.items()
         ]
-        return Form(self._identity.cluster_id, members, sorted(self._groups))
+        return FormCluster(self._identity.cluster_id, members, sorted(self._groups))
 
-    # --- as the one who is knocked at --------------------------------------------------------
+    # --- join requests -----------------------------------------------------------------------
 
-    def _answer_knocks(self, now_ms: int) -> None:
-        for knock in [*self._roster.knocks.values()]:
-            if now_ms - knock.at_ms > KNOCK_FRESH_MS:
-                del self._roster.knocks[knock.node]
+    def _process_join_requests(self, now_ms: int) -> None:
+        for request in [*self._admission.join_requests.values()]:
+            if now_ms - request.received_ms > JOIN_REQUEST_TTL_MS:
+                del self._admission.join_requests[request.node]
             else:
-                self._answer(knock, now_ms)
+                self._process_join_request(request, now_ms)
 
-    def _watch_members(self, now_ms: int) -> None:
+    def _update_last_seen(self, now_ms: int) -> None:
         for node, member in self._store.members.items():
-            incarnation, _ = self._heard.get(node, (None, 0))
-            if incarnation != member.incarnation or self._incoming(node) == incarnation:
-                self._heard[node] = member.incarnation, now_ms
+            incarnation, _ = self._last_seen.get(node, (None, 0))
+            if incarnation != member.incarnation or self._connected_incarnation(node) == incarnation:
+                self._last_seen[node] = member.incarnation, now_ms
 
-    def _may_live(self, member: Member, now_ms: int) -> bool:
-        """The folder that a member came with last: once it is given up, there is no way back."""
-        incarnation, heard_ms = self._heard.get(member.node, ("", now_ms))
-        return bool(member.incarnation) and (incarnation != member.incarnation or now_ms - heard_ms <= GONE_MS)
+    def _may_be_alive(self, member: Member, now_ms: int) -> bool:
+        """Return whether the member's recorded data directory may still be in use. Replacing it is irreversible."""
+        incarnation, last_seen_ms = self._last_seen.get(member.node, ("", now_ms))
+        return bool(member.incarnation) and (
+            incarnation != member.incarnation or now_ms - last_seen_ms <= INCARNATION_TIMEOUT_MS
+        )
 
-    def _answer(self, knock: Knock, now_ms: int) -> None:
-        member = self._store.member(knock.node)
-        if member is None or member.incarnation == knock.incarnation or self._may_live(member, now_ms):
+    def _process_join_request(self, request: JoinRequest, now_ms: int) -> None:
+        member = self._store.member(request.node)
+        if member is None or member.incarnation == request.incarnation or self._may_be_alive(member, now_ms):
             return
         if not member.voter:
-            self._submit(Bind(knock.node, knock.incarnation, knock.address, knock.admin, knock.known), now_ms)
-        elif not self._store.under_way() or self._store.promotion_is_under_way(knock.node):
-            # Else it will knock again: one change at a time.
-            self._submit(Refill(knock.node, knock.incarnation, knock.address, knock.admin, knock.known), now_ms)
+            self._submit(
+                BindIncarnation(
+                    request.node, request.incarnation, request.address, request.admin, request.previous_incarnation
+                ),
+                now_ms,
+            )
+        elif not self._store.pending_groups() or self._store.is_promotion_pending(request.node):
+            # Only one change may be in progress. Otherwise the request waits, and the node will retry.
+            self._submit(
+                Resync(request.node, request.incarnation, request.address, request.admin, request.previous_incarnation),
+                now_ms,
+            )
 
-    # --- for itself --------------------------------------------------------------------------
+    # --- this node's own record --------------------------------------------------------------
 
-    def _say_where_we_are(self, now_ms: int) -> None:
-        """The members must know this node's addresses of today, also when it is down."""
+    def _publish_addresses(self, now_ms: int) -> None:
+        """Update this node's addresses and name in the membership, so that the members know them even while it is
+        down.
+        """
         member = self._store.member(self._config.node)
         if member is None or member.incarnation != self._identity.incarnation:
             return
         config = self._config
-        today = (str(config.members[config.node]), str(config.listen.admin), config.called(), config.reachable())
-        if (member.address, member.admin, member.name, member.clients) != today:
-            self._submit(Moved(config.node, self._identity.incarnation, *today), now_ms)
+        current = (
+            str(config.members[config.node]),
+            str(config.listen.admin),
+            config.display_name(),
+            config.advertised_addresses(),
+        )
+        if (member.address, member.admin, member.name, member.client_addresses) != current:
+            self._submit(UpdateAddresses(config.node, self._identity.incarnation, *current), now_ms)
 
     def _submit(self, command: AnyCommand, now_ms: int) -> None:
-        """Submit it, unless that was done a moment ago."""
-        self._submitted = {
-            known: at_ms for known, at_ms in self._submitted.items() if now_ms - at_ms < SUBMIT_INTERVAL_MS
+        """Submit a command to the cluster group, unless it was submitted recently or there is no leader."""
+        self._submitted_at_ms = {
+            encoded: at_ms for encoded, at_ms in self._submitted_at_ms.items() if now_ms - at_ms < SUBMIT_INTERVAL_MS
         }
         key = encode(command)
-        if key in self._submitted or self._door.leadership.leader is None:
+        if key in self._submitted_at_ms or self._frontend.leadership.leader is None:
             return
-        self._submitted[key] = now_ms
-        self._door.submit(command).add_done_callback(lambda done: self._answered(command, done))
+        self._submitted_at_ms[key] = now_ms
+        self._frontend.submit(command).add_done_callback(lambda future: self._on_result(command, future))
 
-    def _answered(self, command: AnyCommand, done: asyncio.Future[Outcome]) -> None:
-        if done.cancelled() or done.exception() is not None:
+    def _on_result(self, command: AnyCommand, future: asyncio.Future[MembershipResult]) -> None:
+        if future.cancelled() or future.exception() is not None:
             return
-        outcome = done.result()
-        if outcome.problem is not None:
-            if outcome.problem != self._refusal:
-                self._refusal = outcome.problem
-                _log.warning("the cluster group refuses %s: %s", type(command).__name__, outcome.problem)
-        elif outcome.changed and not isinstance(command, Reached | Moved):
-            self._metrics.refills += isinstance(command, Refill)
-            _log.info("members, version %d: %s", outcome.version, _described(command))
+        result = future.result()
+        if result.problem is not None:
+            if result.problem != self._last_rejection:
+                self._last_rejection = result.problem
+                _log.warning("the cluster group rejected %s: %s", type(command).__name__, result.problem)
+        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses):
+            self._metrics.member_resyncs += isinstance(command, Resync)
+            _log.info("membership version %d: %s", result.version, _describe_command(command))
 
 
-def _described(command: AnyCommand) -> str:
-    """In a few words, for the log."""
-    if isinstance(command, Form):
+def _describe_command(command: AnyCommand) -> str:
+    """Return a short description of a command for the log."""
+    if isinstance(command, FormCluster):
         return f"formed by nodes {[member.node for member in command.members]}"
-    words = {Bind: "came with its folder", Refill: "lost its folder and is refilled", Promote: "is to vote"}
-    if isinstance(command, Bind | Refill | Promote | Swap):
-        return f"node {command.node} {words.get(type(command), 'takes the place of the one that it replaces')}"
+    descriptions = {
+        BindIncarnation: "joined with its data directory",
+        Resync: "lost its data directory and is being resynced",
+        Promote: "is being promoted to voter",
+    }
+    if isinstance(command, BindIncarnation | Resync | Promote | Swap):
+        return (
+            f"node {command.node} {descriptions.get(type(command), 'is taking over from the member that it replaces')}"
+        )
     return type(command).__name__

@@ -1,7 +1,8 @@
-"""What happened to the cluster lately, as this node saw it: for the console's time line.
+"""Keeps the recent cluster events and load samples that this node observed, for the console's timeline.
 
-Why another node leads is told from what was seen just before: its predecessor said that it stops, the connection to it
-was lost, or it was not heard for too long.  A leader that hands over knows its reason better, and says it behind that.
+The reason for a leader change is inferred from earlier events: the previous leader announced its shutdown, its
+connection was lost, or it was silent for too long. A leader that transfers leadership knows the exact reason, and
+records it in a separate event afterwards.
 """
 
 from __future__ import annotations
@@ -14,129 +15,138 @@ import msgspec
 
 from quorate.consensus.api.replica import Leadership, NodeId
 
-MAX_HAPPENINGS: Final = 200
+MAX_EVENTS: Final = 200
 MAX_SAMPLES: Final = 120
 SAMPLE_INTERVAL_MS: Final = 5_000
-"""Ten minutes are kept."""
-NOBODY: Final = -1
+"""With `MAX_SAMPLES`, this covers ten minutes."""
+NO_NODE: Final = -1
 
 
-class Happening(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """`what` it was:
+class ClusterEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """An event on the console's timeline, such as a leader change, a lost peer or a stall.
 
-    started, found, lost, stops    a node: this one; a peer was connected, was lost, said that it stops
-    led, handed                    `node` leads `service`; the former leader knows why
-    added, promoted, removed       a member
-    slow                           `why`: disk or loop; so slow that others may soon take this node for gone
+    `kind` is one of:
+
+        started                    this node started
+        found, lost, stops         a peer connected, disconnected or announced its shutdown
+        led                        `node` became the leader of `service`
+        handed                     this node transferred the leadership of `service` to `node`
+        added, promoted, removed   the membership changed
+        slow                       this node stalled long enough to risk an election
     """
 
     at_ms: int
-    """Unix time by this node's clock.  No two of one node have the same."""
-    what: str = msgspec.field(name="what")
+    """Unix time in milliseconds on this node's clock. It is unique among the node's events."""
+    kind: str = msgspec.field(name="what")
     service: str = ""
-    node: NodeId = NOBODY
+    node: NodeId = NO_NODE
     generation: int = 0
-    former: NodeId = msgspec.field(default=NOBODY, name="former")
-    """Who led before."""
-    why: str = msgspec.field(default="", name="why")
-    """Of `led`: first, stops, lost, silent, yields, again.  Of `handed`: one of `metrics.HANDOVER_REASONS`."""
+    previous_leader: NodeId = msgspec.field(default=NO_NODE, name="former")
+    """The previous leader, for a `on_leadership_changed` event."""
+    reason: str = msgspec.field(default="", name="why")
+    """For `on_leadership_changed`: first, stops, lost, silent, yields or again. For `handed`: one of
+    `TRANSFER_REASONS`. For `slow`: disk or loop.
+    """
     took_ms: int = 0
-    """So long nobody led, or something stood still."""
+    """How long the group had no leader, or how long the stall lasted."""
 
 
-class Sample(msgspec.Struct, frozen=True, gc=False):
-    """Counts since the node started, so that a page that is opened has a past to draw."""
+class LoadSample(msgspec.Struct, frozen=True, gc=False):
+    """A periodic sample of a node's cumulative request and fsync counters, for the history in the console's charts."""
 
     at_ms: int
     requests: dict[str, int]
-    """By service."""
+    """The number of requests, by service."""
     syncs: int
     sync_s: float
 
 
-class Chronicle:
-    """Keeps the last of both."""
+class EventLog:
+    """A bounded in-memory history of cluster events and load samples."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
-        self.happenings: deque[Happening] = deque(maxlen=MAX_HAPPENINGS)
-        self.samples: deque[Sample] = deque(maxlen=MAX_SAMPLES)
-        self.heard: Callable[[], None] = lambda: None
-        """Called after each that is noted."""
+        self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
+        self.samples: deque[LoadSample] = deque(maxlen=MAX_SAMPLES)
+        self.on_event: Callable[[], None] = lambda: None
+        """Called after each event is recorded."""
         self._leaders: dict[str, tuple[NodeId, int]] = {}
-        """Service -> the last leader, and its generation."""
-        self._leaderless_ms: dict[str, int] = {}
-        self._gone: dict[NodeId, str] = {}
-        """Peers that are not there -> why."""
+        """The last known leader and its term, by service."""
+        self._leaderless_since_ms: dict[str, int] = {}
+        self._absent_peers: dict[NodeId, str] = {}
+        """The reason why each absent peer is gone: "lost" or "stops"."""
         self._members: dict[NodeId, bool] = {}
-        """-> whether it votes."""
+        """Maps each member to whether it is a voter."""
 
-    def note(
+    def record(
         self,
-        what: str,
+        kind: str,
         service: str = "",
-        node: NodeId = NOBODY,
-        generation: int = 0,
-        former: NodeId = NOBODY,
-        why: str = "",
-        took_ms: int = 0,
+        node: NodeId = NO_NODE,
+        term: int = 0,
+        previous_leader: NodeId = NO_NODE,
+        reason: str = "",
+        duration_ms: int = 0,
     ) -> None:
-        last_ms = self.happenings[-1].at_ms if self.happenings else 0
+        last_ms = self.events[-1].at_ms if self.events else 0
         at_ms = max(self._wall_ms(), last_ms + 1)
-        self.happenings.append(Happening(at_ms, what, service, node, generation, former, why, took_ms))
-        self.heard()
+        self.events.append(ClusterEvent(at_ms, kind, service, node, term, previous_leader, reason, duration_ms))
+        self.on_event()
 
-    def since(self, at_ms: int) -> list[Happening]:
-        return [happening for happening in self.happenings if happening.at_ms > at_ms]
+    def events_since(self, at_ms: int) -> list[ClusterEvent]:
+        return [event for event in self.events if event.at_ms > at_ms]
 
-    # --- nodes -------------------------------------------------------------------------------
+    # --- peers and membership ----------------------------------------------------------------
 
-    def found(self, peer: NodeId) -> None:
-        self._gone.pop(peer, None)
-        self.note("found", node=peer)
+    def on_peer_connected(self, peer: NodeId) -> None:
+        self._absent_peers.pop(peer, None)
+        self.record("found", node=peer)
 
-    def lost(self, peer: NodeId) -> None:
-        if peer not in self._gone:
-            self._gone[peer] = "lost"
-            self.note("lost", node=peer)
+    def on_peer_lost(self, peer: NodeId) -> None:
+        if peer not in self._absent_peers:
+            self._absent_peers[peer] = "lost"
+            self.record("lost", node=peer)
 
-    def stops(self, peer: NodeId) -> None:
-        self._gone[peer] = "stops"
-        self.note("stops", node=peer)
+    def on_peer_stopping(self, peer: NodeId) -> None:
+        self._absent_peers[peer] = "stops"
+        self.record("stops", node=peer)
 
-    def members_changed(self, now: Mapping[NodeId, bool]) -> None:
-        """-> whether it votes.  Those with which a cluster is formed are no news."""
-        before, self._members = self._members, {**now}
+    def on_members_changed(self, members: Mapping[NodeId, bool]) -> None:
+        """Record the differences from the previous membership. The initial membership produces no events.
+
+        `members` maps each member to whether it is a voter.
+        """
+        before, self._members = self._members, {**members}
         if not before:
             return
-        for node in now.keys() - before.keys():
-            self.note("added", node=node)
-        for node in before.keys() - now.keys():
-            self.note("removed", node=node)
-        for node, votes in now.items():
-            if votes and before.get(node) is False:
-                self.note("promoted", node=node)
+        for node in members.keys() - before.keys():
+            self.record("added", node=node)
+        for node in before.keys() - members.keys():
+            self.record("removed", node=node)
+        for node, is_voter in members.items():
+            if is_voter and before.get(node) is False:
+                self.record("promoted", node=node)
 
-    # --- leaders -----------------------------------------------------------------------------
+    # --- leadership --------------------------------------------------------------------------
 
-    def led(self, service: str, this_node: NodeId, after: Leadership) -> None:
-        """The leadership of a group, as this node sees it, has become another."""
-        former = self._leaders.get(service)
+    def on_leadership_changed(self, service: str, this_node: NodeId, after: Leadership) -> None:
+        """Record an event if the group has a new leader or term, including how long it had no leader."""
+        previous = self._leaders.get(service)
         if after.leader is None:
-            self._leaderless_ms.setdefault(service, self._wall_ms())
-        elif former != (after.leader, after.generation):
-            self._leaders[service] = after.leader, after.generation
-            since_ms = self._leaderless_ms.pop(service, None)
-            took_ms = 0 if since_ms is None or former is None else self._wall_ms() - since_ms
-            leader = NOBODY if former is None else former[0]
-            why = self._why(leader, after.leader, this_node)
-            self.note("led", service, after.leader, after.generation, leader, why, took_ms)
+            self._leaderless_since_ms.setdefault(service, self._wall_ms())
+        elif previous != (after.leader, after.term):
+            self._leaders[service] = after.leader, after.term
+            since_ms = self._leaderless_since_ms.pop(service, None)
+            leaderless_ms = 0 if since_ms is None or previous is None else self._wall_ms() - since_ms
+            previous_leader = NO_NODE if previous is None else previous[0]
+            reason = self._leader_change_reason(previous_leader, after.leader, this_node)
+            self.record("led", service, after.leader, after.term, previous_leader, reason, leaderless_ms)
         else:
-            self._leaderless_ms.pop(service, None)
+            self._leaderless_since_ms.pop(service, None)
 
-    def _why(self, former: NodeId, leader: NodeId, this_node: NodeId) -> str:
-        if former == NOBODY:
+    def _leader_change_reason(self, previous_leader: NodeId, leader: NodeId, this_node: NodeId) -> str:
+        if previous_leader == NO_NODE:
             return "first"
-        if former == leader:
+        if previous_leader == leader:
             return "again"
-        return "yields" if former == this_node else self._gone.get(former, "silent")
+        return "yields" if previous_leader == this_node else self._absent_peers.get(previous_leader, "silent")

@@ -1,4 +1,4 @@
-"""How long the event loop stands still: nothing else says as plainly that a node cannot keep its promises."""
+"""Measures event loop lag, the most direct sign that a node cannot meet its timing guarantees."""
 
 from __future__ import annotations
 
@@ -9,47 +9,51 @@ from typing import Final
 
 INTERVAL_S: Final = 0.005
 IDLE_INTERVAL_S: Final = 0.025
-"""While the process has little to do.  To wake 200 times a second would take a third of an idle node's time."""
-IDLE_SHARE: Final = 0.1
-"""Of one processor."""
-STALL_MS: Final = 50.0
-"""A stop from here on is told: what is shorter a busy node has all the time, and nobody notices."""
+"""The timer interval while the process is idle. Waking 200 times a second would account for a third of an idle node's
+CPU time.
+"""
+IDLE_CPU_FRACTION: Final = 0.1
+"""The process counts as idle while the loop's thread uses less than this fraction of one CPU."""
+STALL_THRESHOLD_MS: Final = 50.0
+"""Lag of at least this length is reported as a stall. Shorter delays are normal on a busy node and harmless."""
 
 
-class LoopWatch:
-    """Measures how much later than asked a short timer comes."""
+class LoopLagMonitor:
+    """Detects event loop stalls by measuring how late a short periodic timer fires."""
 
     def __init__(self, on_stall: Callable[[float], None]) -> None:
-        """`on_stall(stop_ms)` is called, on the loop, after each stop of at least STALL_MS."""
-        self.longest_stop_ms = 0.0
+        """Create a monitor that calls `on_stall(lag_ms)` on the loop after each stall of at least
+        `STALL_THRESHOLD_MS`.
+        """
+        self.max_stall_ms = 0.0
         self._on_stall = on_stall
-        self._spent_s = 0.0
-        """Processor time of this thread, when the timer came last."""
+        self._cpu_time_s = 0.0
+        """This thread's CPU time when the timer was last scheduled."""
         self._interval_s = INTERVAL_S
-        self._handle: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        self._arm()
+        self._schedule_timer()
 
     def stop(self) -> None:
-        if self._handle is not None:
-            self._handle.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def reset(self) -> None:
-        self.longest_stop_ms = 0.0
+        self.max_stall_ms = 0.0
 
-    def _arm(self) -> None:
+    def _schedule_timer(self) -> None:
         loop = asyncio.get_running_loop()
-        spent_s = time.thread_time()
-        is_idle = spent_s - self._spent_s < IDLE_SHARE * self._interval_s
-        self._spent_s = spent_s
+        cpu_time_s = time.thread_time()
+        is_idle = cpu_time_s - self._cpu_time_s < IDLE_CPU_FRACTION * self._interval_s
+        self._cpu_time_s = cpu_time_s
         self._interval_s = IDLE_INTERVAL_S if is_idle else INTERVAL_S
         due_s = loop.time() + self._interval_s
-        self._handle = loop.call_at(due_s, self._rang, due_s)
+        self._timer = loop.call_at(due_s, self._on_timer, due_s)
 
-    def _rang(self, due_s: float) -> None:
-        stop_ms = (asyncio.get_running_loop().time() - due_s) * 1000
-        self.longest_stop_ms = max(self.longest_stop_ms, stop_ms)
-        self._arm()
-        if stop_ms >= STALL_MS:
-            self._on_stall(stop_ms)
+    def _on_timer(self, due_s: float) -> None:
+        lag_ms = (asyncio.get_running_loop().time() - due_s) * 1000
+        self.max_stall_ms = max(self.max_stall_ms, lag_ms)
+        self._schedule_timer()
+        if lag_ms >= STALL_THRESHOLD_MS:
+            self._on_stall(lag_ms)

@@ -1,12 +1,11 @@
-"""What a node counts, and its page for Prometheus (`GET /metrics`).
+"""Collects a node's metrics and exports them in the Prometheus format (`GET /metrics`).
 
-`Metrics` holds the counts that the status does not tell, and costs next to nothing where it
-is fed.  `MetricsPage` makes metric families of them and of the status at each scrape, in a
-registry of its own.  Only the page needs prometheus-client, which takes as long to import
-as all that `quorate status` does; so it is imported when a page is made.
+`Metrics` holds the counters that are not part of the status document, and is cheap to update. On each scrape,
+`PrometheusExporter` converts these counters and the status into metric families in a private registry.
+prometheus-client is imported only when an exporter is created, because the import takes as long as an entire
+`quorate status` command.
 
-Names and units follow Prometheus' conventions.  Every metric is explained in
-docs/operations.md; a test compares the two.
+Names and units follow the Prometheus conventions. A test checks that every metric is documented in docs/operations.md.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ SYNC_BOUNDS_S: Final = (
     10.0,
 )
 STALL_BOUNDS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4)
-HANDOVER_REASONS: Final = ("disk", "loop", "code", "gc", "removal", "request", "stop")
-"""The first two are the values of `stalls.Stall`; "code": a service could not do what its leader must."""
-PEER_TROUBLES: Final = ("link", "snapshot")
+TRANSFER_REASONS: Final = ("disk", "loop", "code", "gc", "removal", "request", "stop")
+"""The first two are the values of `StallCause`. "code" means that a service could not perform its duties as leader."""
+PEER_FAILURE_KINDS: Final = ("link", "snapshot")
 
 
 class Histogram:
-    """Counts of observations, in seconds, by upper bounds."""
+    """A histogram of durations in seconds, with fixed upper bounds for its buckets."""
 
     __slots__ = ("_bounds_s", "_counts", "_sum_s")
 
@@ -70,7 +69,7 @@ class Histogram:
         return self._sum_s
 
     def buckets(self) -> list[tuple[str, float]]:
-        """(upper bound as text, how many are at most that), as Prometheus wants them."""
+        """Return each upper bound, as a string, with its cumulative count, as Prometheus expects."""
         total = 0
         buckets: list[tuple[str, float]] = []
         for bound, count in zip([*map(str, self._bounds_s), "+Inf"], self._counts, strict=True):
@@ -80,146 +79,152 @@ class Histogram:
 
 
 class Metrics:
-    """Counts since the node started.  Its owners feed it; nothing here does I/O."""
+    """In-memory counters and histograms since the node started, which the node's components update."""
 
     def __init__(self, services: Sequence[str]) -> None:
-        """`services` are the names of all groups, the cluster's own too: what never happened counts 0."""
-        self.log_sync = Histogram(SYNC_BOUNDS_S)
-        """Every sync of the log."""
+        """Initialize all counters to 0. `services` names every group, including the cluster group."""
+        self.wal_fsync = Histogram(SYNC_BOUNDS_S)
+        """The duration of every WAL fsync."""
         self.loop_stall = Histogram(STALL_BOUNDS_S)
-        """Every stop of the loop of at least `loop_watch.STALL_MS`."""
+        """The duration of every event loop stall of at least `STALL_THRESHOLD_MS`."""
         self.slow_syncs = 0
         self.snapshots_sent = 0
-        self.refills = 0
-        """How often this node decided, as leader of the cluster group, to refill a member."""
+        self.member_resyncs = 0
+        """How often this node, as leader of the cluster group, started to resync a member."""
         self.elections = {(service, outcome): 0 for service in services for outcome in ("won", "lost")}
         self.leader_changes = dict.fromkeys(services, 0)
-        self.handovers = dict.fromkeys(HANDOVER_REASONS, 0)
-        self.peer_troubles = dict.fromkeys(PEER_TROUBLES, 0)
-        """Links that failed or could not be made, and snapshots that did not reach their peer."""
+        self.leader_transfers = dict.fromkeys(TRANSFER_REASONS, 0)
+        self.peer_failures = dict.fromkeys(PEER_FAILURE_KINDS, 0)
+        """Counts failed peer connections and failed snapshot transfers."""
         self._last_leader: dict[str, NodeId] = {}
-        self._standing: dict[str, int] = {}
-        """In which generation this node stands.  Who only asks whether it could win (pre-vote) enters none."""
+        self._candidate_terms: dict[str, int] = {}
+        """The term in which this node is campaigning, by service. A pre-vote starts no term and does not count."""
 
-    def leadership_changed(self, service: str, before: Leadership, after: Leadership) -> None:
-        """The leadership of a group, as this node sees it, went from one to the other."""
+    def on_leadership_changed(self, service: str, before: Leadership, after: Leadership) -> None:
+        """Update the election and leader change counters after a group's leadership has changed."""
         if after.leader is not None and after.leader != self._last_leader.get(service):
             self._last_leader[service] = after.leader
             self.leader_changes[service] += 1
-        stood = self._standing.pop(service, None)
+        candidate_term = self._candidate_terms.pop(service, None)
         if after.role is Role.LEADER:
-            if before.role is not Role.LEADER or before.generation != after.generation:
+            if before.role is not Role.LEADER or before.term != after.term:
                 self.elections[service, "won"] += 1
             return
-        if stood is not None and (after.role is not Role.CANDIDATE or after.generation != stood):
+        if candidate_term is not None and (after.role is not Role.CANDIDATE or after.term != candidate_term):
             self.elections[service, "lost"] += 1
-            stood = None
-        if after.role is Role.CANDIDATE and after.generation > before.generation:
-            stood = after.generation
-        if stood is not None:
-            self._standing[service] = stood
+            candidate_term = None
+        if after.role is Role.CANDIDATE and after.term > before.term:
+            candidate_term = after.term
+        if candidate_term is not None:
+            self._candidate_terms[service] = candidate_term
 
-    def handed_over(self, reason: str) -> None:
-        """One group's leadership went to another node, for one of HANDOVER_REASONS."""
-        self.handovers[reason] += 1
+    def record_transfer(self, reason: str) -> None:
+        """Count a completed leadership transfer. `reason` is one of `TRANSFER_REASONS`."""
+        self.leader_transfers[reason] += 1
 
 
-# Key of the status -> (name, help) of a gauge.  Booleans are 0 and 1.
+# Maps a status key to the name and help text of its gauge. Booleans become 0 or 1.
 _NODE_GAUGES: Final = MappingProxyType(
     {
         "uptime_s": ("uptime_seconds", "Time since the node started."),
-        "wal_bytes": ("wal_size_bytes", "Size of the log's files."),
-        "wal_segments": ("wal_segments", "Files of the log."),
-        "disk_full": ("disk_full", "1 while the disk has no room for the log, so that writes are refused."),
+        "wal_bytes": ("wal_size_bytes", "Total size of the WAL segment files."),
+        "wal_segments": ("wal_segments", "Number of WAL segment files."),
+        "disk_full": ("disk_full", "1 while the disk has no space for the WAL and writes are rejected."),
         "wal_fsync_in_thread": (
             "wal_fsync_in_thread",
-            "1 while the log is synced in a thread because the disk is slow.",
+            "1 while WAL fsyncs run in a thread because the disk is slow.",
         ),
     }
 )
 _GROUP_GAUGES: Final = MappingProxyType(
     {
-        "term": ("term", "Raft's term, ZAB's epoch, Paxos' ballot (round * 1000000000 + node)."),
-        "ready": ("leader_ready", "1 on a leader that takes writes."),
-        "last_index": ("last_index", "Position of the last entry in this node's log, committed or not."),
-        "commit_index": ("commit_index", "Position up to which the node knows the log to be committed."),
-        "applied_index": ("applied_index", "Position up to which the node's own data is."),
-        "snapshot_index": ("snapshot_index", "Position of the node's newest snapshot."),
-        "snapshot_bytes": ("snapshot_size_bytes", "Size of the node's newest snapshot."),
+        "term": ("term", "Current Raft term, ZAB epoch or Paxos ballot (round * 1000000000 + node)."),
+        "ready": ("leader_ready", "1 if this node is the leader and accepts writes."),
+        "last_index": ("last_index", "Index of the last entry in this node's log, committed or not."),
+        "commit_index": ("commit_index", "Highest log index that this node knows to be committed."),
+        "applied_index": ("applied_index", "Highest log index that this node has applied."),
+        "snapshot_index": ("snapshot_index", "Log index of this node's latest snapshot."),
+        "snapshot_bytes": ("snapshot_size_bytes", "Size of this node's latest snapshot."),
         "membership_version": (
             "group_membership_version",
-            "Version of the members that the group has settled at, -1 while it changes.",
+            "Membership version that the group has adopted, or -1 during a reconfiguration.",
         ),
     }
 )
-# What the summaries of stores and doors have in common; the rest of them is `service_value`.
+# Statistics that all stores and frontends share. The others are exported as `quorate_service_value`.
 _SUMMARY_GAUGES: Final = MappingProxyType(
     {
-        "connections": ("connections", "Clients that are connected to this node."),
-        "in_flight": ("requests_in_flight", "Requests of this node's clients that are not answered yet."),
-        "sessions": ("sessions", "Sessions in the replicated data, those of other nodes' clients too."),
-        "watches": ("watches", "Watches that this node's clients have set."),
+        "connections": ("connections", "Client connections to this node."),
+        "in_flight": ("requests_in_flight", "Client requests on this node that are waiting for a response."),
+        "sessions": ("sessions", "Client sessions in the whole cluster."),
+        "watches": ("watches", "Watches registered by this node's clients."),
     }
 )
 _SUMMARY_COUNTERS: Final = MappingProxyType(
     {
-        "requests": ("requests", "Requests of clients that this node took."),
-        "events": ("watch_events", "Events that this node sent to its clients' watches."),
+        "requests": ("requests", "Client requests received by this node."),
+        "events": ("watch_events", "Watch events sent to this node's clients."),
     }
 )
 
 
-class MetricsPage:
-    """Renders a node's metrics.  `status` is the node's status document (`GET /status`)."""
+class PrometheusExporter:
+    """Renders a node's counters and status document in the Prometheus text format."""
 
-    def __init__(self, status: Callable[[], Mapping[str, Any]], metrics: Metrics, of_process: bool) -> None:
-        """`of_process`: with those of the process, read from /proc; a simulated node has none."""
+    def __init__(
+        self, status: Callable[[], Mapping[str, Any]], metrics: Metrics, include_process_metrics: bool
+    ) -> None:
+        """Create an exporter. `include_process_metrics` adds metrics from /proc, which a simulated node does not
+        have.
+        """
         from prometheus_client import CollectorRegistry, ProcessCollector
 
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(_collector(status, metrics))
-        if of_process:
+        self._registry.register(_create_collector(status, metrics))
+        if include_process_metrics:
             ProcessCollector(registry=self._registry)
 
     def render(self) -> bytes:
-        """The page, in Prometheus' text format (CONTENT_TYPE)."""
+        """Return the current metrics in the format given by `CONTENT_TYPE`."""
         from prometheus_client.exposition import generate_latest
 
         return generate_latest(self._registry)
 
 
-def _collector(status: Callable[[], Mapping[str, Any]], metrics: Metrics) -> Collector:
+def _create_collector(status: Callable[[], Mapping[str, Any]], metrics: Metrics) -> Collector:
     from prometheus_client.registry import Collector
 
     class NodeCollector(Collector):
+        """A Prometheus collector that builds all of the node's metric families on each scrape."""
+
         def collect(self) -> Iterator[Metric]:
-            now = status()
-            yield from _of_node(now)
-            yield from _of_groups(now["groups"])
-            yield from _of_summaries(now["groups"])
-            yield from _of_counts(metrics)
+            document = status()
+            yield from _node_metrics(document)
+            yield from _group_metrics(document["groups"])
+            yield from _service_metrics(document["groups"])
+            yield from _counter_metrics(metrics)
 
     return NodeCollector()
 
 
-def _of_node(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import GaugeMetricFamily, InfoMetricFamily
 
     info = {"version": status["version"], "protocol": status["protocol"]}
     yield InfoMetricFamily("quorate_build", "Version of Quorate, and the consensus protocols that it runs.", info)
-    for key, (name, text) in _NODE_GAUGES.items():
-        yield GaugeMetricFamily(f"quorate_{name}", text, float(status[key]))
+    for key, (name, help_text) in _NODE_GAUGES.items():
+        yield GaugeMetricFamily(f"quorate_{name}", help_text, float(status[key]))
     longest_s = status["event_loop_max_stall_ms"] / 1000
-    yield GaugeMetricFamily("quorate_event_loop_max_stall_seconds", "Longest stop of the event loop.", longest_s)
-    ends = GaugeMetricFamily(
+    yield GaugeMetricFamily("quorate_event_loop_max_stall_seconds", "Longest event loop stall.", longest_s)
+    expiry = GaugeMetricFamily(
         "quorate_certificate_expiry_timestamp_seconds",
-        "When the certificate of a listener ends, in Unix time.",
+        "Expiry of the listener's certificate, in Unix time.",
         None,
         ["listener"],
     )
-    for listener, end_s in status["certificate_expiry_s"].items():
-        ends.add_metric([listener], end_s)
-    yield ends
+    for listener, expiry_s in status["certificate_expiry_s"].items():
+        expiry.add_metric([listener], expiry_s)
+    yield expiry
     states = GaugeMetricFamily(
         "quorate_state", "1 for the state that the node is in, 0 for the others.", None, ["state"]
     )
@@ -229,78 +234,83 @@ def _of_node(status: Mapping[str, Any]) -> Iterator[Metric]:
 
     roles = dict.fromkeys(("voter", "learner", "resyncing", "leaving"), 0)
     for member in status["members"]:
-        roles[_role_of(member)] += 1
-    members = GaugeMetricFamily("quorate_members", "Members of the cluster, each in one role.", None, ["role"])
+        roles[_member_role(member)] += 1
+    members = GaugeMetricFamily("quorate_members", "Number of cluster members by role.", None, ["role"])
     for role, count in roles.items():
         members.add_metric([role], float(count))
     yield members
     connected = sum(member["connected"] for member in status["members"])
     yield GaugeMetricFamily("quorate_members_connected", "Members connected to this node, itself included.", connected)
     membership = status["membership"]
-    yield GaugeMetricFamily("quorate_membership_version", "Decisions about the members so far.", membership["version"])
+    yield GaugeMetricFamily(
+        "quorate_membership_version", "Number of committed membership changes.", membership["version"]
+    )
     yield GaugeMetricFamily(
         "quorate_membership_pending_groups",
-        "Groups that have not followed the last decision about the members yet.",
+        "Groups that have not adopted the latest membership change yet.",
         len(membership["pending_groups"]),
     )
 
 
-def _role_of(member: Mapping[str, Any]) -> str:
+def _member_role(member: Mapping[str, Any]) -> str:
     for role in ("leaving", "resyncing", "voter"):
         if member[role]:
             return role
     return "learner"
 
 
-def _of_groups(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
-    def family(name: str, text: str, *labels: str) -> GaugeMetricFamily:
-        return GaugeMetricFamily(f"quorate_{name}", text, labels=["service", *labels])
+    def family(name: str, help_text: str, *labels: str) -> GaugeMetricFamily:
+        return GaugeMetricFamily(f"quorate_{name}", help_text, labels=["service", *labels])
 
-    leader = family("has_leader", "1 where the node knows a leader of the group.")
-    leads = family("is_leader", "1 where the node itself leads the group.")
+    has_leader = family("has_leader", "1 if this node knows a leader of the group.")
+    is_leader = family("is_leader", "1 if this node is the leader of the group.")
     lag = family("apply_lag_entries", "Entries that the node knows to be committed and has not applied.")
     peer_lag = family(
-        "peer_lag_entries", "On a leader: entries of its log that the peer does not hold durably.", "peer"
+        "peer_lag_entries",
+        "Entries in the leader's log that the peer has not persisted. Reported only by the leader.",
+        "peer",
     )
-    deciding = family("group_members", "Members of the group by what they do in it.", "role")
-    differing = family("divergent_voters", "Voters that hold other data than most do; all of them in a tie.")
-    compared = CounterMetricFamily(
+    group_members = family("group_members", "Number of group members by role.", "role")
+    divergent = family("divergent_voters", "Voters whose data differs from the majority's. In a tie, all voters count.")
+    corruption_checks = CounterMetricFamily(
         "quorate_corruption_checks",
-        "Parts of the data that this node has compared with other voters.",
+        "Data ranges whose checksums this node has compared with other voters.",
         labels=["service"],
     )
-    plain = {key: family(name, text) for key, (name, text) in _GROUP_GAUGES.items()}
+    gauges = {key: family(name, help_text) for key, (name, help_text) in _GROUP_GAUGES.items()}
     for group in groups:
         service = group["service"]
-        leader.add_metric([service], float(group["leader"] is not None))
-        leads.add_metric([service], float(group["role"] == "leader"))
+        has_leader.add_metric([service], float(group["leader"] is not None))
+        is_leader.add_metric([service], float(group["role"] == "leader"))
         lag.add_metric([service], max(0, group["commit_index"] - group["applied_index"]))
         if group["role"] == "leader":
-            for peer, position in group["match_indexes"].items():
-                peer_lag.add_metric([service, str(peer)], max(0, group["last_index"] - position))
-        differing.add_metric([service], float(len(group["divergent_voters"])))
-        compared.add_metric([service], group["corruption_checks"])
+            for peer, index in group["match_indexes"].items():
+                peer_lag.add_metric([service, str(peer)], max(0, group["last_index"] - index))
+        divergent.add_metric([service], float(len(group["divergent_voters"])))
+        corruption_checks.add_metric([service], group["corruption_checks"])
         for role, key in (("voter", "voters"), ("learner", "learners"), ("old_voter", "old_voters")):
-            deciding.add_metric([service, role], len(group[key]))
-        for key, gauge in plain.items():
+            group_members.add_metric([service, role], len(group[key]))
+        for key, gauge in gauges.items():
             gauge.add_metric([service], float(group[key]))
-    yield from (leader, leads, lag, peer_lag, deciding, differing, compared, *plain.values())
+    yield from (has_leader, is_leader, lag, peer_lag, group_members, divergent, corruption_checks, *gauges.values())
 
 
-def _of_summaries(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
     labels = ["service"]
     families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {
-        key: GaugeMetricFamily(f"quorate_{name}", text, labels=labels) for key, (name, text) in _SUMMARY_GAUGES.items()
+        key: GaugeMetricFamily(f"quorate_{name}", help_text, labels=labels)
+        for key, (name, help_text) in _SUMMARY_GAUGES.items()
     }
-    for key, (name, text) in _SUMMARY_COUNTERS.items():
-        families[key] = CounterMetricFamily(f"quorate_{name}", text, labels=labels)
-    other = GaugeMetricFamily(
+    for key, (name, help_text) in _SUMMARY_COUNTERS.items():
+        families[key] = CounterMetricFamily(f"quorate_{name}", help_text, labels=labels)
+    service_values = GaugeMetricFamily(
         "quorate_service_value",
-        "What a service tells of its replicated data (store) and of its clients here (door).",
+        "Service-specific statistics about the replicated data (store) and this node's clients (frontend).",
         labels=["service", "part", "name"],
     )
     for group in groups:
@@ -309,61 +319,61 @@ def _of_summaries(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
                 if key in families:
                     families[key].add_metric([group["service"]], float(value))
                 else:
-                    other.add_metric([group["service"], part, key], float(value))
-    yield from (*families.values(), other)
+                    service_values.add_metric([group["service"], part, key], float(value))
+    yield from (*families.values(), service_values)
 
 
-def _of_counts(metrics: Metrics) -> Iterator[Metric]:
+def _counter_metrics(metrics: Metrics) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, HistogramMetricFamily
 
     elections = CounterMetricFamily(
         "quorate_elections",
-        "Elections in which this node stood, by outcome (won, lost).",
+        "Elections in which this node was a candidate, by outcome (won, lost).",
         labels=["service", "outcome"],
     )
     for (service, outcome), count in metrics.elections.items():
         elections.add_metric([service, outcome], count)
     yield elections
-    changes = CounterMetricFamily("quorate_leader_changes", "How often this node saw a new leader.", labels=["service"])
+    changes = CounterMetricFamily("quorate_leader_changes", "Leader changes seen by this node.", labels=["service"])
     for service, count in metrics.leader_changes.items():
         changes.add_metric([service], count)
     yield changes
-    handovers = CounterMetricFamily(
-        "quorate_leader_transfers", "Leaderships that this node handed over, by reason.", labels=["reason"]
+    transfers = CounterMetricFamily(
+        "quorate_leader_transfers", "Leadership transfers from this node, by reason.", labels=["reason"]
     )
-    for reason, count in metrics.handovers.items():
-        handovers.add_metric([reason], count)
-    yield handovers
-    troubles = CounterMetricFamily(
+    for reason, count in metrics.leader_transfers.items():
+        transfers.add_metric([reason], count)
+    yield transfers
+    failures = CounterMetricFamily(
         "quorate_peer_failures",
-        "Links to peers that failed or could not be made, and snapshots that did not reach their peer.",
+        "Failed peer connections and failed snapshot transfers, by kind.",
         labels=["kind"],
     )
-    for kind, count in metrics.peer_troubles.items():
-        troubles.add_metric([kind], count)
-    yield troubles
-    stall, sync = metrics.loop_stall, metrics.log_sync
-    for name, text, count in (
-        ("event_loop_stalls", "Stops of the event loop of at least 50 ms.", stall.count),
+    for kind, count in metrics.peer_failures.items():
+        failures.add_metric([kind], count)
+    yield failures
+    stall, sync = metrics.loop_stall, metrics.wal_fsync
+    for name, help_text, count in (
+        ("event_loop_stalls", "Event loop stalls of at least 50 ms.", stall.count),
         (
             "wal_slow_fsyncs",
-            "Syncs of the log that took at least a quarter of the election timeout.",
+            "WAL fsyncs that took at least a quarter of the election timeout.",
             metrics.slow_syncs,
         ),
-        ("snapshots_sent", "Snapshots that reached a peer which needed one.", metrics.snapshots_sent),
+        ("snapshots_sent", "Snapshots successfully sent to peers.", metrics.snapshots_sent),
         (
             "member_resyncs",
-            "Members that this node, leading the cluster, had refilled after they lost their data.",
-            metrics.refills,
+            "Resyncs of members that lost their data, started by this node as leader of the cluster group.",
+            metrics.member_resyncs,
         ),
     ):
-        yield CounterMetricFamily(f"quorate_{name}", text, count)
-    for name, text, histogram in (
+        yield CounterMetricFamily(f"quorate_{name}", help_text, count)
+    for name, help_text, histogram in (
         (
             "event_loop_stall_duration_seconds",
-            "How long the event loop stood still, where it was at least 50 ms.",
+            "Duration of event loop stalls of at least 50 ms.",
             stall,
         ),
-        ("wal_fsync_duration_seconds", "Duration of the syncs of the log.", sync),
+        ("wal_fsync_duration_seconds", "Duration of WAL fsyncs.", sync),
     ):
-        yield HistogramMetricFamily(f"quorate_{name}", text, histogram.buckets(), histogram.sum_s)
+        yield HistogramMetricFamily(f"quorate_{name}", help_text, histogram.buckets(), histogram.sum_s)

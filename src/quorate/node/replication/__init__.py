@@ -1,1 +1,5 @@
-"""Runs consensus groups: proposing, persisting, sending, applying and snapshotting."""
+"""Runs a node's consensus groups: proposes, persists, sends and applies entries, and takes snapshots.
+
+Read `driver` first, for the order in which these steps happen. Then read `group`, which connects a replica to a
+service, and `proposals`, which follows a command from submission to its result.
+"""

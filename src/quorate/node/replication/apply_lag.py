@@ -1,8 +1,8 @@
-"""Large commands: a node's next one waits until the other nodes have applied the last.
+"""Backpressure for large commands: a node's next one waits until the other nodes have applied the previous one.
 
-Whoever sent it is answered once his own node has applied it.  If he could send the next one then, slower nodes would
-have ever more of them to apply, and the writes of their clients would wait behind all.  So each node that has applied a
-large command tells the node that it came from.
+A client gets its response as soon as its own node has applied the command. If it could send the next large command
+immediately, slower nodes would build up a growing backlog, and the writes of their clients would queue behind all of
+it. Each node that applies a large command therefore notifies the node where the command originated.
 """
 
 from __future__ import annotations
@@ -15,44 +15,49 @@ from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import Batch
 from quorate.services.api import LARGE_COMMAND_BYTES
 
-MAX_FOLLOWING_MS: Final = 250
-"""Who needs longer is not waited for."""
+MAX_APPLY_WAIT_MS: Final = 250
+"""The maximum time to wait for slow nodes to apply a large command."""
 
 
-class Following:
-    """Of one group."""
+class ApplyLagGate:
+    """Tracks whether the other voters of a group have applied this node's most recent large command."""
 
     def __init__(self, group_id: int, node_id: NodeId, replica: Replica, host: GroupHost) -> None:
         self._group_id = group_id
         self._node_id = node_id
         self._replica = replica
         self._host = host
-        self._position = 0
-        """Of the last entry with a large command of this node; 0: all have applied it."""
-        self._until_ms = 0
+        self._awaited_index = 0
+        """The index of the last entry with a large command from this node, or 0 if there is nothing to wait for."""
+        self._deadline_ms = 0
 
-    def begin(self, position: int, batches: Sequence[Batch]) -> list[NodeId]:
-        """An entry is about to be applied.  Returns who else has sent large commands in it, for `tell`."""
-        senders = [batch.origin for batch in batches if max(map(len, batch.commands), default=0) >= LARGE_COMMAND_BYTES]
-        if self._node_id in senders:
-            self._position = position
-            self._until_ms = self._host.now_ms() + MAX_FOLLOWING_MS
-        return [sender for sender in senders if sender != self._node_id]
+    def before_apply(self, index: int, batches: Sequence[Batch]) -> list[NodeId]:
+        """Record an entry that is about to be applied, and return the other nodes that have large commands in it.
 
-    def tell(self, senders: Sequence[NodeId]) -> None:
-        """The entry is applied."""
-        for sender in senders:
-            self._host.tell_applied(sender)
+        Pass the result to `notify_applied` once the entry has been applied.
+        """
+        origins = [batch.origin for batch in batches if max(map(len, batch.commands), default=0) >= LARGE_COMMAND_BYTES]
+        if self._node_id in origins:
+            self._awaited_index = index
+            self._deadline_ms = self._host.now_ms() + MAX_APPLY_WAIT_MS
+        return [origin for origin in origins if origin != self._node_id]
 
-    def is_over(self) -> bool:
-        """All nodes have applied what this one's clients sent."""
-        if self._position:
+    def notify_applied(self, origins: Sequence[NodeId]) -> None:
+        """Notify the nodes that submitted large commands that their entry has been applied here."""
+        for origin in origins:
+            self._host.send_applied_indexes(origin)
+
+    def followers_caught_up(self) -> bool:
+        """Return whether all connected voters have applied this node's last large command, or the wait has timed
+        out.
+        """
+        if self._awaited_index:
             voters = self._replica.configuration().voters
-            is_late = self._host.now_ms() >= self._until_ms
-            if is_late or self._host.have_applied(self._group_id, self._position, voters):
-                self._position = 0
-        return not self._position
+            timed_out = self._host.now_ms() >= self._deadline_ms
+            if timed_out or self._host.have_applied(self._group_id, self._awaited_index, voters):
+                self._awaited_index = 0
+        return not self._awaited_index
 
-    def has_ended(self) -> bool:
-        """As `is_over`, where it was not when somebody last asked."""
-        return self._position > 0 and self.is_over()
+    def just_caught_up(self) -> bool:
+        """Return whether `followers_caught_up` has become true since it was last checked."""
+        return self._awaited_index > 0 and self.followers_caught_up()

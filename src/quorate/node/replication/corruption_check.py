@@ -1,12 +1,14 @@
-"""Voters compare what they hold: a difference would show nowhere else, each being sure of its own data.
+"""Detects diverged replicas by comparing checksums of the voters' stores.
 
-The leader of a group names a part of the store and a position, the last of its log.  Every voter sums that part when it
-has applied exactly this position, and tells all others, with what it tells them anyway (`wire.Positions`).  None can be
-further yet: what the leader adds to its log later, it also sends later, on the same connection.  So nothing is written
-for a comparison, and no command costs more for it.
+Nothing else would reveal a divergence, because each node trusts its own data.
 
-Each node judges for itself.  One that a quorum contradicts gives its data up and is refilled (`Node`).  Where no side
-is a quorum, nobody can tell who is right: there is only the alarm.
+The leader of a group picks one part of the store and the last index of its log. Every voter computes the checksum of
+that part when it has applied exactly that index, and sends it to all others with its periodic `AppliedIndexes` message.
+No voter can be past the index when the request arrives, because the leader sends later entries after the request, on
+the same connection. A check therefore writes nothing to the log and adds no cost to commands.
+
+Each node evaluates the checksums independently. A node that disagrees with a quorum discards its data and resyncs (see
+`Node`). If no quorum agrees on a value, the correct data cannot be determined, and the nodes only raise an alarm.
 """
 
 from __future__ import annotations
@@ -17,136 +19,152 @@ from itertools import chain
 from zlib import crc32
 
 from quorate.consensus.api.replica import NodeId, Replica
-from quorate.node.replication.messages import Checksum, Question
+from quorate.node.replication.messages import Checksum, ChecksumRequest
 from quorate.services.api import Store
 
 _log = logging.getLogger(__name__)
 
-ANSWER_LIMIT_MS = 10_000
-"""Who has not answered by then is left out this time: it is far behind, or a snapshot took it past the position."""
+RESPONSE_TIMEOUT_MS = 10_000
+"""A voter that has not responded within this time is left out of the check. It is far behind, or a snapshot took it
+past the index.
+"""
 
 
-class Comparison:
-    """One node's part in comparing the stores of one group."""
+class CorruptionChecker:
+    """Compares checksums of one group's store with those of the other voters, to detect corruption."""
 
     def __init__(
         self,
         node: NodeId,
         incarnation: str,
-        group: str,
+        group_name: str,
         replica: Replica,
         store: Store,
-        outvoted: Callable[[str], None],
+        on_diverged: Callable[[str], None],
     ) -> None:
-        """`group` is its name for people.  `outvoted` is told why, as often as a quorum is found to hold other data."""
-        self.compared = 0
-        """Parts that this node and others have summed."""
+        """Create the checker for one group.
+
+        Args:
+            group_name: Identifies the group in log messages.
+            on_diverged: Called with an explanation each time a quorum is found to hold different data than this node.
+        """
+        self.completed_checks = 0
+        """The number of checks in which this node compared its checksum with at least one other."""
         self._node = node
         self._incarnation = incarnation
-        self._group = group
+        self._group_name = group_name
         self._replica = replica
         self._store = store
-        self._outvoted = outvoted
-        self._question = Question(0, b"", store.format)
-        """The last one."""
-        self._asked_ms = 0
-        self._is_judged = True
-        self._heard: dict[NodeId, tuple[str, Checksum]] = {}
-        """The last answer of each node, this one included, and its incarnation."""
-        self._parts: Iterator[bytes] = iter(())
-        """On a leader: what is left of its pass over the store."""
-        self._pass_position = -1
-        """Where the log ended when that pass began."""
-        self._sides: list[Mapping[NodeId, str]] = []
-        """The voters that held the same when last there was a difference, with their incarnations; most come first."""
+        self._on_diverged = on_diverged
+        self._request = ChecksumRequest(0, b"", store.format)
+        """The most recent request."""
+        self._requested_at_ms = 0
+        self._is_evaluated = True
+        self._checksums: dict[NodeId, tuple[str, Checksum]] = {}
+        """The incarnation and the latest checksum of each node, including this one."""
+        self._remaining_parts: Iterator[bytes] = iter(())
+        """On the leader, the parts that the current pass over the store has not checked yet."""
+        self._pass_start_index = -1
+        """The last log index when the current pass began."""
+        self._partitions: list[Mapping[NodeId, str]] = []
+        """The voters and their incarnations, grouped by checksum, from the last check that found a mismatch. The
+        largest group is first.
+        """
 
-    # --- questions and answers ---------------------------------------------------------------
+    # --- requests and responses --------------------------------------------------------------
 
-    def tick(self, now_ms: int, connected: Collection[NodeId], leads: bool) -> Question | None:
-        """Judge the answers once they are there.  On the leader: what to ask next, if it is time."""
-        if self._is_judged:
-            return self._next_question() if leads else None
-        voters, answers = self._replica.configuration().voters, self._answers()
-        is_awaited = any(node in voters and node not in answers for node in connected)
-        if not is_awaited or now_ms - self._asked_ms >= ANSWER_LIMIT_MS:
-            self._judge()
-        # The next question, if any, follows with the next tick: by then the others have judged too.
+    def tick(self, now_ms: int, connected: Collection[NodeId], is_leader: bool) -> ChecksumRequest | None:
+        """Evaluate the current check once it is complete. On the leader, return the next request when one is due."""
+        if self._is_evaluated:
+            return self._next_request() if is_leader else None
+        voters, values = self._replica.configuration().voters, self._current_values()
+        is_incomplete = any(node in voters and node not in values for node in connected)
+        if not is_incomplete or now_ms - self._requested_at_ms >= RESPONSE_TIMEOUT_MS:
+            self._evaluate()
+        # The next request waits for the next tick, so that the other nodes have evaluated this check too.
         return None
 
-    def _next_question(self) -> Question | None:
+    def _next_request(self) -> ChecksumRequest | None:
         if len(self._replica.configuration().voters) < 2:
             return None
-        last_position = self._replica.status().last_position
-        part = next(self._parts, None)
-        if part is None and last_position != self._pass_position:
-            self._parts, self._pass_position = self._store.parts(), last_position
-            part = next(self._parts, None)
-        return None if part is None else Question(last_position, part, self._store.format)
+        last_index = self._replica.status().last_index
+        part = next(self._remaining_parts, None)
+        if part is None and last_index != self._pass_start_index:
+            self._remaining_parts, self._pass_start_index = self._store.checksum_parts(), last_index
+            part = next(self._remaining_parts, None)
+        return None if part is None else ChecksumRequest(last_index, part, self._store.format)
 
-    def ask(self, question: Question, now_ms: int) -> None:
-        """`answer` is to follow when exactly the question's position is applied."""
-        if not self._is_judged:
-            self._judge()
-        self._question, self._asked_ms, self._is_judged = question, now_ms, False
+    def start_check(self, request: ChecksumRequest, now_ms: int) -> None:
+        """Start a check. The caller must call `compute_checksum` when exactly the requested index has been applied."""
+        if not self._is_evaluated:
+            self._evaluate()
+        self._request, self._requested_at_ms, self._is_evaluated = request, now_ms, False
 
-    def answer(self) -> None:
-        question = self._question
-        if question.format == self._store.format:
-            checksum = Checksum(question.position, crc32(question.part), self._store.checksum(question.part))
-            self.hear(self._node, self._incarnation, checksum)
+    def compute_checksum(self) -> None:
+        request = self._request
+        if request.format == self._store.format:
+            checksum = Checksum(request.index, crc32(request.part), self._store.checksum(request.part))
+            self.on_checksum(self._node, self._incarnation, checksum)
 
-    def checksum(self) -> Checksum | None:
-        """This node's last answer."""
-        return self._heard[self._node][1] if self._node in self._heard else None
+    def local_checksum(self) -> Checksum | None:
+        """Return the latest checksum that this node computed, if any."""
+        return self._checksums[self._node][1] if self._node in self._checksums else None
 
-    def hear(self, node: NodeId, incarnation: str, checksum: Checksum) -> None:
-        self._heard[node] = incarnation, checksum
+    def on_checksum(self, node: NodeId, incarnation: str, checksum: Checksum) -> None:
+        self._checksums[node] = incarnation, checksum
 
-    def forget(self, node: NodeId) -> None:
-        """It is not connected any more: nobody should give data up on the word of a node that may be lost itself."""
-        self._heard.pop(node, None)
+    def on_peer_lost(self, node: NodeId) -> None:
+        """Discard a disconnected peer's checksum. A node must not give up its data because of a peer that may itself be
+        lost.
+        """
+        self._checksums.pop(node, None)
 
-    def _answers(self) -> dict[NodeId, int]:
-        """To the last question, of those who vote with the folder that they answered with."""
-        voters = self._replica.configuration().voters
-        asked = self._question.position, crc32(self._question.part)
-        return {
-            node: checksum.value
-            for node, (incarnation, checksum) in sorted(self._heard.items())
-            if (checksum.position, checksum.part) == asked and voters.get(node) == incarnation
-        }
-
-    # --- judgement ---------------------------------------------------------------------------
-
-    def _judge(self) -> None:
-        self._is_judged = True
-        answers = self._answers()
-        if self._node not in answers or len(answers) < 2:
-            return
-        self.compared += 1
-        by_value: dict[int, dict[NodeId, str]] = {}
-        for node, value in answers.items():
-            by_value.setdefault(value, {})[node] = self._heard[node][0]
-        if len(by_value) == 1:
-            return
-        sides = sorted(by_value.values(), key=len, reverse=True)
-        told = " against ".join(str([*side]) for side in sides)
-        text = f"{self._group}: at position {self._question.position} voters hold different data, {told}"
-        if sides != self._sides:
-            self._sides = [*sides]
-            _log.error("%s (docs/operations.md)", text)
-        if self._node not in sides[0] and self._replica.configuration().quorum().is_quorum(sides[0]):
-            self._outvoted(text)
-
-    def differing(self) -> list[NodeId]:
-        """Voters that hold other data than most do; all of them where there are not most on one side.
-
-        They are named until they have been refilled or removed.
+    def _current_values(self) -> dict[NodeId, int]:
+        """Return each voter's checksum for the current request, ignoring those from an incarnation that does not
+        vote.
         """
         voters = self._replica.configuration().voters
-        present = [[node for node in side if voters.get(node) == side[node]] for side in self._sides]
-        sides = sorted(filter(None, present), key=len, reverse=True)
-        if len(sides) < 2:
+        request_key = self._request.index, crc32(self._request.part)
+        return {
+            node: checksum.value
+            for node, (incarnation, checksum) in sorted(self._checksums.items())
+            if (checksum.index, checksum.part_crc) == request_key and voters.get(node) == incarnation
+        }
+
+    # --- evaluation --------------------------------------------------------------------------
+
+    def _evaluate(self) -> None:
+        self._is_evaluated = True
+        values = self._current_values()
+        if self._node not in values or len(values) < 2:
+            return
+        self.completed_checks += 1
+        voters_by_value: dict[int, dict[NodeId, str]] = {}
+        for node, value in values.items():
+            voters_by_value.setdefault(value, {})[node] = self._checksums[node][0]
+        if len(voters_by_value) == 1:
+            return
+        partitions = sorted(voters_by_value.values(), key=len, reverse=True)
+        summary = " versus ".join(str([*partition]) for partition in partitions)
+        message = f"{self._group_name}: voters hold different data at index {self._request.index}: {summary}"
+        if partitions != self._partitions:
+            self._partitions = [*partitions]
+            _log.error("%s (see docs/operations.md)", message)
+        if self._node not in partitions[0] and self._replica.configuration().quorum().is_quorum(partitions[0]):
+            self._on_diverged(message)
+
+    def divergent_voters(self) -> list[NodeId]:
+        """Return the voters whose data differs from that of the largest group, or all compared voters if there is a
+        tie.
+
+        A voter is reported until it has been resynced or removed.
+        """
+        voters = self._replica.configuration().voters
+        still_voting = [
+            [node for node in partition if voters.get(node) == partition[node]] for partition in self._partitions
+        ]
+        partitions = sorted(filter(None, still_voting), key=len, reverse=True)
+        if len(partitions) < 2:
             return []
-        is_tie = len(sides[0]) == len(sides[1])
-        return sorted(chain.from_iterable(sides if is_tie else sides[1:]))
+        is_tie = len(partitions[0]) == len(partitions[1])
+        return sorted(chain.from_iterable(partitions if is_tie else partitions[1:]))

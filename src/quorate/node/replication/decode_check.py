@@ -1,7 +1,7 @@
 """Checks that stored log entries and snapshots decode, before anything is written.
 
 This data has passed its checksums. If it does not decode, another release wrote it, so every failure here is an
-`UnknownFormat`. It must never be reported as corruption: all nodes would then quarantine the same healthy data.
+`UnknownFormatError`. It must never be reported as corruption: all nodes would then quarantine the same healthy data.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from contextlib import contextmanager
 import msgspec
 
 from quorate.consensus.api.membership import decode_configuration, is_configuration
-from quorate.consensus.api.records import Recovered
+from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.node.replication.messages import PayloadCodec
-from quorate.node.replication.snapshot_header import GroupSlice, decode_header
+from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.runtime import format_version
 from quorate.services.api import Store
 
@@ -24,22 +24,22 @@ _DECODE_ERRORS = (ValueError, LookupError, msgspec.DecodeError, struct.error)
 
 
 @contextmanager
-def decoding(what: str) -> Iterator[None]:
-    """Convert a decoding error in the block to an UnknownFormat that names `what`."""
+def decoding(description: str) -> Iterator[None]:
+    """Convert a decoding error in the block to an `UnknownFormatError` whose message includes `description`."""
     try:
         yield
     except _DECODE_ERRORS as error:
-        raise format_version.undecodable(what, error) from error
+        raise format_version.undecodable_error(description, error) from error
 
 
-def check_log(service: str, recovered: Recovered, protocol: ConsensusProtocol, store: Store) -> None:
+def check_log(service: str, recovered: RecoveredState, protocol: ConsensusProtocol, store: Store) -> None:
     """Check that a group's hard state, configurations and commands decode. The store is not changed.
 
     Raises:
         UnknownFormat: A record does not decode.
     """
     with decoding(f"the state of {service} in the log"):
-        protocol.generation_of(recovered.state)
+        protocol.term_of(recovered.state)
         if recovered.compacted.configuration:
             decode_configuration(recovered.compacted.configuration)
     codec = PayloadCodec()
@@ -51,21 +51,21 @@ def check_log(service: str, recovered: Recovered, protocol: ConsensusProtocol, s
                 for batch in codec.decode(entry.payload).batches:
                     store.check_commands(batch.commands)
         except _DECODE_ERRORS as error:
-            raise format_version.undecodable(f"entry {entry.position} in the log of {service}", error) from error
+            raise format_version.undecodable_error(f"entry {entry.index} in the log of {service}", error) from error
 
 
-def load_snapshot(what: str, slices: Iterable[bytes], store: Store) -> GroupSlice:
+def load_snapshot(description: str, chunks: Iterable[bytes], store: Store) -> SnapshotHeader:
     """Load a whole snapshot into a store without yielding to the event loop, and return its header.
 
     Raises:
-        UnknownFormat: The snapshot does not decode. The message names `what`.
+        UnknownFormat: The snapshot does not decode. The message includes `description`.
     """
-    remaining = iter(slices)
-    with decoding(what):
+    remaining = iter(chunks)
+    with decoding(description):
         header = decode_header(next(remaining, b""))
-        store.common_format = header.format
+        store.cluster_format = header.format
         loader = store.restore()
-        for slice_ in remaining:
-            loader.feed(slice_)
+        for chunk in remaining:
+            loader.feed(chunk)
         loader.finish()
     return header

@@ -1,7 +1,7 @@
-"""Room on the disks of a cluster: who has none, and whether writes can still be taken.
+"""Tracks which nodes have a full disk, and whether the cluster can still accept writes.
 
-A node whose disk is full says so to its peers, because a leader must not take a write that
-no quorum has room for: its client would wait for as long as the disks stay full.
+A node whose disk is full notifies its peers. A leader must not accept a write that no quorum can store, because the
+client would wait for as long as the disks stay full.
 """
 
 from __future__ import annotations
@@ -9,85 +9,89 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 
-from quorate.consensus.api.quorums import AtLeast, Quorum
+from quorate.consensus.api.quorums import Quorum, ThresholdQuorum
 from quorate.consensus.api.replica import NodeId
-from quorate.net.peer.transport import Links
+from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.replication.messages import Room
-from quorate.storage.wal.log import Log
+from quorate.node.replication.messages import DiskStatus
+from quorate.storage.wal.log import WriteAheadLog
 
 _log = logging.getLogger(__name__)
 
 ALLOCATE_INTERVAL_MS = 1000
 
 
-class DiskRoom:
-    """What this node knows of free space, its own and its peers'."""
+class DiskFullTracker:
+    """Tracks whether this node's disk or its peers' disks are full, and decides when to reject writes."""
 
-    def __init__(self, log: Log, links: Links, schedule: Callable[[], None]) -> None:
-        self._log = log
+    def __init__(self, wal: WriteAheadLog, links: PeerTransport, schedule: Callable[[], None]) -> None:
+        self._wal = wal
         self._links = links
         self._voters: tuple[NodeId, ...] = ()
-        self._deciding: tuple[Quorum | AtLeast, ...] = ()
+        self._quorums: tuple[Quorum | ThresholdQuorum, ...] = ()
         self._schedule = schedule
-        self._reported = False
+        self._reported_full = False
         self._full_peers: set[NodeId] = set()
         self._quorum_full = False
         self._next_allocate_ms = 0
 
-    def own_full(self) -> bool:
-        """This node's log has no room for entries."""
-        return self._log.full
+    def is_local_full(self) -> bool:
+        """Return whether this node's WAL has no space for more entries."""
+        return self._wal.is_full
 
-    def refuses_writes(self) -> bool:
-        """No write should be taken: there is no room here, or not on enough disks for a quorum."""
-        return self._log.full or self._quorum_full
+    def rejects_writes(self) -> bool:
+        """Return whether writes must be rejected, because the local disk is full or no quorum has free space."""
+        return self._wal.is_full or self._quorum_full
 
-    def takes(self, payload_bytes: int) -> bool:
-        """With a full log: whether entries of this size, from a leader, can still be made durable here.
+    def has_space_for(self, payload_bytes: int) -> bool:
+        """Return whether the WAL, although full, can still persist entries of this size from the leader.
 
-        Twice the payload is more than its records take.  What a leader had sent before it
-        could know is mostly still taken.
+        Twice the payload size is an upper bound on the size of the records. Most entries that the leader sent before it
+        learned of the full disk are therefore still accepted.
         """
-        return 2 * payload_bytes <= max(0, self._log.room_bytes())
+        return 2 * payload_bytes <= max(0, self._wal.available_bytes())
 
     def tick(self, now_ms: int) -> bool:
-        """Look for room where there is none; tell the peers.  True where the own disk has just become full."""
-        if self._log.full and now_ms >= self._next_allocate_ms:
+        """Retry allocation while the disk is full, and notify the peers. Return True if the disk has just become
+        full.
+        """
+        if self._wal.is_full and now_ms >= self._next_allocate_ms:
             self._next_allocate_ms = now_ms + ALLOCATE_INTERVAL_MS
-            self._log.try_allocate()
-            # Told again and again, because a peer forgets it with any connection that ends.
-            self._tell()
-        if self._log.full is self._reported:
+            self._wal.try_allocate()
+            # Repeat the status, because a peer discards it whenever a connection closes.
+            self._broadcast_status()
+        if self._wal.is_full is self._reported_full:
             return False
-        self._reported = self._log.full
-        self._tell()
-        if self._reported:
+        self._reported_full = self._wal.is_full
+        self._broadcast_status()
+        if self._reported_full:
             _log.error(
-                "the disk is full: no write is taken until there is room for another segment of the log (%s)",
-                self._log.why_full,
+                "the disk is full: writes are rejected until there is space for another WAL segment (%s)",
+                self._wal.allocation_error,
             )
         else:
-            _log.info("the disk has room again: writes go on")
-        return self._reported
+            _log.info("the disk has free space again: writes are accepted")
+        return self._reported_full
 
-    def hear(self, peer: NodeId, full: bool) -> None:
+    def on_disk_status(self, peer: NodeId, full: bool) -> None:
         if full:
             self._full_peers.add(peer)
         else:
             self._full_peers.discard(peer)
-        self._judge()
+        self._update_quorum_full()
 
-    def ask_voters(self, voters: Iterable[NodeId], deciding: Iterable[Quorum | AtLeast]) -> None:
-        """From now on these nodes' disks decide whether writes can be taken: those of quorums of every group."""
-        self._voters, self._deciding = tuple(voters), tuple(deciding)
-        self._judge()
+    def set_voters(self, voters: Iterable[NodeId], quorums: Iterable[Quorum | ThresholdQuorum]) -> None:
+        """Set the voters and the quorums of all groups. Writes are accepted only if the voters with free space form
+        each quorum.
+        """
+        self._voters, self._quorums = tuple(voters), tuple(quorums)
+        self._update_quorum_full()
 
-    def _judge(self) -> None:
-        roomy = [node for node in self._voters if node not in self._full_peers]
-        self._quorum_full = not all(quorum.is_quorum(roomy) for quorum in self._deciding)
+    def _update_quorum_full(self) -> None:
+        voters_with_space = [node for node in self._voters if node not in self._full_peers]
+        self._quorum_full = not all(quorum.is_quorum(voters_with_space) for quorum in self._quorums)
 
-    def _tell(self) -> None:
-        for link in self._links.by_peer.values():
-            link.queue((CLUSTER_GROUP, Room(self._log.full)))
+    def _broadcast_status(self) -> None:
+        for link in self._links.links.values():
+            link.enqueue((CLUSTER_GROUP, DiskStatus(self._wal.is_full)))
         self._schedule()

@@ -1,20 +1,20 @@
-"""The one place that persists, then sends, then applies, for all groups of a node.
+"""The node's main loop, which persists, then sends, then applies the effects of all consensus groups.
 
-What happens in one turn of the event loop becomes one *block*: the records of all groups go
-into the log in one write with one sync, and each peer gets one frame or two.  While a block is
-under way arriving commands gather for the next one: group commit falls out by itself.
+The effects of one event loop iteration form one *block*. The records of all groups go to the WAL with one write and one
+fsync, and each peer receives one or two frames. Commands that arrive while a block is being synced accumulate for the
+next block, which results in group commit without further effort.
 
-    step      replica.step(event)      effects are gathered, nothing leaves
-    flush     outbox.flush             what steps left for which a peer waits: answers, in the first place
-              group.flush              what the doors submitted is proposed
-              outbox.flush             messages that need not wait: the leader's peers write while it does
-              log.write                one block
-              log.sync                 inline on a fast disk, aside on a slow one (storage.sync_policy)
-              Persisted, outbox.flush  what waited for the disk leaves: acknowledgements and votes
-              group.apply              committed entries, results to the doors
-    later     outbox.flush             news of the commit, if they have not left with something else by then
+    step      replica.step(event)      collect the effects; send nothing yet
+    flush     outbox.flush             send the messages that peers are waiting for, mainly responses
+              group.flush              propose the commands that the frontends submitted
+              outbox.flush             send entries, so that followers write in parallel with the leader
+              wal.write                write one block
+              wal.sync                 inline on a fast disk, in a thread on a slow one (`SyncPolicy`)
+              Persisted, outbox.flush  send the messages that required durability: acknowledgements and votes
+              group.apply              apply committed entries and pass the results to the frontends
+    later     outbox.flush             send commit notifications that no other frame has carried yet
 
-A turn that brought no records applies first: replies do not wait for the next block's sync.
+An iteration that produced no records applies entries first, so that responses do not wait for the next block's fsync.
 """
 
 from __future__ import annotations
@@ -28,39 +28,44 @@ from typing import Any
 from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendSnapshot, Tick
 from quorate.node.monitoring.stall_detector import StallDetector
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.outbox import AT_ONCE, LATER, Outbox
-from quorate.storage.disk.api import DiskFull
-from quorate.storage.wal.log import Log
+from quorate.node.replication.outbox import IMMEDIATE, LATER, Outbox
+from quorate.storage.disk.api import DiskFullError
+from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.sync_policy import SyncPolicy
 
 _log = logging.getLogger(__name__)
 
-FULL_RETRY_S = 1.0
+DISK_FULL_RETRY_S = 1.0
 LATE_TICK_MS = 50
-"""A tick that comes this late lets the sockets speak first: the leader's messages may be in them."""
+"""A tick that is later than this is deferred until the sockets have been read, because they may hold messages from the
+leader.
+"""
 
 
 @dataclass(slots=True)
 class _Block:
-    """What becomes true together when one sync has returned."""
+    """The records that one WAL fsync makes durable, and the messages and callbacks that wait for it."""
 
     has_records: bool = False
-    """Without any, everything that the rest waits for is durable already."""
+    """If this is false, everything that the messages and callbacks wait for is already durable."""
     tickets: dict[int, int] = field(default_factory=dict)
-    """Per group, the newest ticket in the block."""
+    """The newest ticket in the block, by group ID."""
     messages: list[tuple[int, Send]] = field(default_factory=list)
-    """(group, message) that must not leave earlier."""
-    when_durable: list[Callable[[], None]] = field(default_factory=list)
+    """The messages, with their group IDs, that must not be sent before the block is durable."""
+    durable_callbacks: list[Callable[[], None]] = field(default_factory=list)
     sync_ms: int = 0
-    """How long the sync took."""
+    """The duration of the fsync."""
 
 
 class Driver:
-    """Carries out effects.  A failure of the disk, or a bug, ends the node through `on_failure`."""
+    """Executes the effects of all replicas on a node: writes the WAL, sends messages and applies committed entries.
+
+    A disk failure or a bug stops the node through `on_failure`.
+    """
 
     def __init__(
         self,
-        log: Log,
+        wal: WriteAheadLog,
         outbox: Outbox,
         stalls: StallDetector,
         clock: Callable[[], float],
@@ -68,67 +73,73 @@ class Driver:
         on_failure: Callable[[BaseException], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._log = log
+        self._wal = wal
         self._outbox = outbox
-        self._policy = SyncPolicy()
+        self._sync_policy = SyncPolicy()
         self._stalls = stalls
         self._clock = clock
-        """Seconds, for durations within a turn: a loop's own clock may stand still until the turn ends."""
+        """Returns seconds, for durations within one event loop iteration, during which the loop's own clock may not
+        advance.
+        """
         self._send_snapshot = send_snapshot
         self._on_failure = on_failure
         self._groups: Mapping[int, ReplicatedGroup] = {}
-        self._gathering = _Block()
-        """What steps have left since the last write of the log."""
-        self._scheduled = False
-        self._seen_to = False
-        """A flush is under way that sees to what steps leave: they do not schedule another."""
-        self._resting: set[int] = set()
-        """Groups that have applied some of a long entry in this turn of the loop."""
-        self._syncing: asyncio.Task[None] | None = None
-        """A sync that is made aside."""
-        self._allocating: asyncio.Task[None] | None = None
-        """The log's next segment is."""
-        self._failed = False
-        self._full_handle: asyncio.TimerHandle | None = None
-        self._later: asyncio.TimerHandle | None = None
-        """A flush for commands that gather, at ..."""
-        self._later_ms = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_ms = 0
+        self._next_block = _Block()
+        """The effects that have accumulated since the last WAL write."""
+        self._flush_scheduled = False
+        self._suppress_scheduling = False
+        """Set while the current flush will handle the effects of further steps, so that they do not schedule another
+        flush.
+        """
+        self._yielded_groups: set[int] = set()
+        """The groups that have applied part of a long entry in this event loop iteration and wait for the next
+        iteration.
+        """
+        self._sync_task: asyncio.Task[None] | None = None
+        """The fsync that is running in a thread, if any."""
+        self._allocate_task: asyncio.Task[None] | None = None
+        """The allocation of the next WAL segment that is running in a thread, if any."""
+        self._halted = False
+        self._write_retry_timer: asyncio.TimerHandle | None = None
+        self._flush_timer: asyncio.TimerHandle | None = None
+        """The timer for a delayed flush of accumulating commands. It expires at `_flush_timer_ms`."""
+        self._flush_timer_ms = 0
+        self._tick_timer: asyncio.TimerHandle | None = None
+        self._tick_timer_ms = 0
 
     def start(self, groups: Mapping[int, ReplicatedGroup]) -> None:
         self._groups = groups
         self.schedule()
 
     def halt(self) -> None:
-        """Carry nothing out any more."""
-        self._failed = True
+        """Stop executing effects immediately and permanently."""
+        self._halted = True
         self._outbox.close()
 
     async def stop(self) -> None:
-        """Halt, and wait for a sync that is under way."""
+        """Halt, cancel the timers, and wait for any fsync or segment allocation in progress."""
         self.halt()
-        for handle in (self._timer, self._later, self._full_handle):
+        for handle in (self._tick_timer, self._flush_timer, self._write_retry_timer):
             if handle is not None:
                 handle.cancel()
-        for task in (self._syncing, self._allocating):
+        for task in (self._sync_task, self._allocate_task):
             if task is not None:
                 await asyncio.wait([task])
 
-    def when_durable(self, done: Callable[[], None]) -> None:
-        """Call `done` once every record that was asked for before this call is durable."""
-        self._gathering.when_durable.append(done)
+    def when_durable(self, callback: Callable[[], None]) -> None:
+        """Invoke `callback` once all records that were appended before this call are durable."""
+        self._next_block.durable_callbacks.append(callback)
         self.schedule()
 
     def describe(self) -> dict[str, Any]:
-        """The log's part of the node's status."""
-        log, policy = self._log, self._policy
+        """Return the WAL's part of the node status."""
+        wal, policy = self._wal, self._sync_policy
         return {
-            "wal_bytes": log.size_bytes(),
-            "wal_segments": len(log.segments()),
-            "disk_full": log.full,
+            "wal_bytes": wal.size_bytes(),
+            "wal_segments": len(wal.segments()),
+            "disk_full": wal.is_full,
             "wal_fsync_ms": round(policy.estimate_ms, 3),
-            "wal_fsync_in_thread": policy.aside,
+            "wal_fsync_in_thread": policy.use_thread,
         }
 
     # --- GroupHost ---------------------------------------------------------------------------
@@ -137,11 +148,12 @@ class Driver:
         return int(self._loop.time() * 1000)
 
     def step(self, group_id: int, event: Event) -> Effects:
-        """Feed an event; gather what it wants.  Nothing leaves before the flush that this schedules.
+        """Pass an event to a replica and collect its effects. Nothing is sent until the flush that this schedules.
 
-        A bug ends the node here, whoever called: no later step may vouch for what this one left undone.
+        An exception stops the node here, regardless of the caller, because no later step may acknowledge work that this
+        step left incomplete.
         """
-        if self._failed:
+        if self._halted:
             return Effects()
         try:
             return self._step(group_id, event)
@@ -153,221 +165,230 @@ class Driver:
         group = self._groups[group_id]
         now_ms = self.now_ms()
         effects = group.replica.step(event, now_ms)
-        block, outbox = self._gathering, self._outbox
+        block, outbox = self._next_block, self._outbox
         if effects.records:
-            self._log.append(group_id, effects.records)
+            self._wal.append(group_id, effects.records)
             block.has_records = True
             block.tickets[group_id] = effects.ticket
         for send in effects.messages_after_persist:
             block.messages.append((group_id, send))
         for send in effects.messages:
             outbox.put(group_id, send, now_ms)
-        for wanted in effects.snapshots:
-            self._send_snapshot(group_id, wanted)
-        group.take(effects)
-        if not (self._scheduled or self._seen_to):
+        for request in effects.snapshots:
+            self._send_snapshot(group_id, request)
+        group.handle_effects(effects)
+        if not (self._flush_scheduled or self._suppress_scheduling):
             self.schedule()
         return effects
 
     def schedule(self) -> None:
-        if not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self._flush_if_due)
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._loop.call_soon(self._flush_if_scheduled)
 
     def schedule_in(self, delay_ms: int) -> None:
+        """Schedule a flush to run within `delay_ms`."""
         due_ms = self.now_ms() + delay_ms
-        if self._later is not None:
-            if self._later_ms <= due_ms:
+        if self._flush_timer is not None:
+            if self._flush_timer_ms <= due_ms:
                 return
-            self._later.cancel()
-        self._later_ms = due_ms
-        self._later = self._loop.call_later(delay_ms / 1000, self._later_came)
+            self._flush_timer.cancel()
+        self._flush_timer_ms = due_ms
+        self._flush_timer = self._loop.call_later(delay_ms / 1000, self._on_flush_timer)
 
-    def _later_came(self) -> None:
-        self._later = None
+    def _on_flush_timer(self) -> None:
+        self._flush_timer = None
         self.schedule()
 
     def flush_now(self) -> None:
-        """Flush in this very turn what is scheduled, where nothing more can be expected to join it."""
-        if self._scheduled:
+        """Run a scheduled flush immediately. Call this when no more work is expected to join it."""
+        if self._flush_scheduled:
             self._flush()
 
-    # --- the cycle ---------------------------------------------------------------------------
+    # --- flushing ----------------------------------------------------------------------------
 
-    def _flush_if_due(self) -> None:
-        if self._scheduled:
+    def _flush_if_scheduled(self) -> None:
+        if self._flush_scheduled:
             self._flush()
 
     def _flush(self) -> None:
-        self._scheduled = False
-        if self._failed:
+        self._flush_scheduled = False
+        if self._halted:
             return
         try:
-            if self._syncing is None:
-                self._make_block()
-            # While the disk is slow, what a quorum without this node has committed need not wait for it.
+            if self._sync_task is None:
+                self._write_block()
+            # Entries that a quorum has committed without this node need not wait for a slow local fsync.
             self._apply()
-            if self._outbox.due > LATER:
+            if self._outbox.urgency > LATER:
                 self._outbox.flush()
             else:
                 self._outbox.flush_later()
-            self._arm_timer()
+            self._arm_tick_timer()
         except Exception as error:
             self._fail(error)
 
-    def _make_block(self) -> None:
+    def _write_block(self) -> None:
+        """Propose the pending commands, then write and sync the accumulated records as one block."""
         outbox = self._outbox
-        if outbox.due == AT_ONCE:
+        if outbox.urgency == IMMEDIATE:
             outbox.flush()
-        if not self._gathering.has_records:
+        if not self._next_block.has_records:
             self._apply()
-        self._seen_to = True
+        self._suppress_scheduling = True
         for group in self._groups.values():
             group.flush()
-        self._seen_to = False
-        block = self._gathering
-        if block.has_records or outbox.due > LATER:
-            # Before our own write, so that the peers write while we do.  Nothing here vouches for it.
+        self._suppress_scheduling = False
+        block = self._next_block
+        if block.has_records or outbox.urgency > LATER:
+            # Send before the local write, so that the peers write in parallel. None of these messages acknowledges that
+            # write.
             outbox.flush()
-        if block.has_records and not self._write():
+        if block.has_records and not self._try_write():
             return
-        self._gathering = _Block()
+        self._next_block = _Block()
         if not block.has_records:
-            self._persisted(block)
+            self._on_block_durable(block)
             return
-        if self._policy.aside:
-            self._syncing = self._loop.create_task(self._sync_aside(block), name="log-sync")
-            self._syncing.add_done_callback(self._sync_ended)
+        if self._sync_policy.use_thread:
+            self._sync_task = self._loop.create_task(self._sync_in_thread(block), name="log-sync")
+            self._sync_task.add_done_callback(self._on_sync_done)
         else:
-            began_s = self._clock()
-            self._log.sync()
-            self._synced(block, (self._clock() - began_s) * 1000)
-            self._persisted(block)
-            self._allocate()
+            start_s = self._clock()
+            self._wal.sync()
+            self._record_sync_duration(block, (self._clock() - start_s) * 1000)
+            self._on_block_durable(block)
+            self._preallocate_segment()
 
-    async def _sync_aside(self, block: _Block) -> None:
-        began_s = self._clock()
-        self._stalls.sync_began(self.now_ms())
-        await self._log.sync_aside()
-        self._synced(block, (self._clock() - began_s) * 1000)
-        if not self._failed:
-            self._persisted(block)
-            self._allocate()
+    async def _sync_in_thread(self, block: _Block) -> None:
+        start_s = self._clock()
+        self._stalls.on_sync_started(self.now_ms())
+        await self._wal.sync_async()
+        self._record_sync_duration(block, (self._clock() - start_s) * 1000)
+        if not self._halted:
+            self._on_block_durable(block)
+            self._preallocate_segment()
 
-    def _synced(self, block: _Block, duration_ms: float) -> None:
+    def _record_sync_duration(self, block: _Block, duration_ms: float) -> None:
         block.sync_ms = int(duration_ms)
-        self._policy.observe(duration_ms)
-        self._stalls.sync_ended(self.now_ms(), duration_ms)
+        self._sync_policy.observe(duration_ms)
+        self._stalls.on_sync_finished(self.now_ms(), duration_ms)
 
-    def _sync_ended(self, task: asyncio.Task[None]) -> None:
-        self._syncing = None
+    def _on_sync_done(self, task: asyncio.Task[None]) -> None:
+        self._sync_task = None
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._fail(error)
         else:
             self.schedule()
 
-    def _allocate(self) -> None:
-        """The log's next segment, if there is none: it may take longer than many syncs, and nobody waits for it."""
-        if self._allocating is None and self._log.wants_spare():
-            self._allocating = self._loop.create_task(self._log.allocate_aside(), name="log-segment")
-            self._allocating.add_done_callback(self._allocated)
+    def _preallocate_segment(self) -> None:
+        """Allocate the next WAL segment in the background if needed, because that can take longer than many fsyncs."""
+        if self._allocate_task is None and self._wal.needs_spare():
+            self._allocate_task = self._loop.create_task(self._wal.allocate_async(), name="log-segment")
+            self._allocate_task.add_done_callback(self._on_preallocate_done)
 
-    def _allocated(self, task: asyncio.Task[None]) -> None:
-        self._allocating = None
+    def _on_preallocate_done(self, task: asyncio.Task[None]) -> None:
+        self._allocate_task = None
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._fail(error)
 
-    def _persisted(self, block: _Block) -> None:
-        """The block is durable: what waited for it may leave, and the replicas count it."""
+    def _on_block_durable(self, block: _Block) -> None:
+        """Send the messages that waited for the block to become durable, and notify the replicas."""
         if block.messages:
             now_ms = self.now_ms()
             for group_id, send in block.messages:
                 self._outbox.put(group_id, send, now_ms)
-            # At once: somebody waits for these, and for what comes below nobody does.
+            # Send these first, because peers are waiting for them, whereas the work below is not urgent.
             self._outbox.flush()
-        self._seen_to = True
-        has_moved = False
+        self._suppress_scheduling = True
+        made_progress = False
         for group_id, ticket in block.tickets.items():
             effects = self.step(group_id, Persisted(ticket, block.sync_ms))
-            has_moved |= effects.leadership is not None or bool(effects.committed)
-        self._seen_to = False
-        if has_moved or self._gathering.has_records or self._gathering.messages:
-            # What the groups held back may go on now.
+            made_progress |= effects.leadership is not None or bool(effects.committed)
+        self._suppress_scheduling = False
+        if made_progress or self._next_block.has_records or self._next_block.messages:
+            # The groups may now be able to propose commands that they held back.
             self.schedule()
-        for done in block.when_durable:
-            done()
+        for callback in block.durable_callbacks:
+            callback()
 
     def _apply(self) -> None:
-        """A group that is amid a long entry goes on with it once in a turn of the loop, and flushes are many."""
-        more = False
+        """Apply committed entries in all groups.
+
+        One event loop iteration can contain many flushes, so a group that is partway through a long entry continues it
+        only once per iteration.
+        """
+        any_has_more = False
         for group_id, group in self._groups.items():
-            if group_id in self._resting:
+            if group_id in self._yielded_groups:
                 continue
             has_more = group.apply()
-            more |= has_more
-            if has_more and group.is_amid_entry():
-                if not self._resting:
-                    self._loop.call_soon(self._rested)
-                self._resting.add(group_id)
-        if more and not self._resting:
+            any_has_more |= has_more
+            if has_more and group.is_mid_entry():
+                if not self._yielded_groups:
+                    self._loop.call_soon(self._resume_yielded_groups)
+                self._yielded_groups.add(group_id)
+        if any_has_more and not self._yielded_groups:
             self.schedule()
 
-    def _rested(self) -> None:
-        self._resting.clear()
+    def _resume_yielded_groups(self) -> None:
+        self._yielded_groups.clear()
         self._flush()
 
-    def _write(self) -> bool:
-        """Write the block.  False where the disk has no room even for it: what rests on it waits and is retried."""
+    def _try_write(self) -> bool:
+        """Write the block to the WAL. If the disk has no space even for that, schedule a retry and return False."""
         try:
-            self._log.write()
-        except DiskFull as error:
-            if self._full_handle is None:
-                _log.error("the disk is full, nothing can be made durable until there is room: %s", error)
-                self._full_handle = self._loop.call_later(FULL_RETRY_S, self._retry_write)
+            self._wal.write()
+        except DiskFullError as error:
+            if self._write_retry_timer is None:
+                _log.error("the disk is full: nothing can be persisted until space is freed: %s", error)
+                self._write_retry_timer = self._loop.call_later(DISK_FULL_RETRY_S, self._retry_write)
             return False
         return True
 
     def _retry_write(self) -> None:
-        self._full_handle = None
+        self._write_retry_timer = None
         self.schedule()
 
     def _fail(self, error: BaseException) -> None:
-        if not self._failed:
+        if not self._halted:
             self.halt()
             self._on_failure(error)
 
-    # --- time --------------------------------------------------------------------------------
+    # --- timers ------------------------------------------------------------------------------
 
-    def _arm_timer(self) -> None:
-        """Have a tick at the earliest deadline.  A deadline that moved away is found out when the old one comes."""
+    def _arm_tick_timer(self) -> None:
+        """Schedule a tick for the earliest replica deadline. A postponed deadline is noticed when the old timer
+        expires.
+        """
         if not self._groups:
             return
         deadline_ms = min(group.replica.deadline_ms() for group in self._groups.values())
-        if self._timer is not None:
-            if self._timer_ms <= deadline_ms:
+        if self._tick_timer is not None:
+            if self._tick_timer_ms <= deadline_ms:
                 return
-            self._timer.cancel()
-        self._timer_ms = deadline_ms
-        self._timer = self._loop.call_at(deadline_ms / 1000, self._timer_rang)
+            self._tick_timer.cancel()
+        self._tick_timer_ms = deadline_ms
+        self._tick_timer = self._loop.call_at(deadline_ms / 1000, self._on_tick_timer)
 
-    def _timer_rang(self) -> None:
-        self._timer = None
-        if self.now_ms() - self._timer_ms > LATE_TICK_MS:
-            # The loop stood still.  One more turn reads what came in meanwhile.
+    def _on_tick_timer(self) -> None:
+        self._tick_timer = None
+        if self.now_ms() - self._tick_timer_ms > LATE_TICK_MS:
+            # The event loop stalled. Run one more iteration first, to read the messages that arrived in the meantime.
             self._loop.call_soon(self._loop.call_soon, self._tick)
         else:
             self._tick()
 
     def _tick(self) -> None:
-        if self._failed:
+        if self._halted:
             return
         try:
             now_ms = self.now_ms()
             for group_id, group in self._groups.items():
                 if group.replica.deadline_ms() <= now_ms:
                     self.step(group_id, Tick())
-            self._arm_timer()
+            self._arm_tick_timer()
         except Exception as error:
             self._fail(error)

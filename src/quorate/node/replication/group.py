@@ -1,4 +1,9 @@
-"""A group on one node: a replica's committed entries meet a service's store and door."""
+"""One consensus group on one node, which connects a replica to a service's store and frontend.
+
+The driver steps the replica and passes the effects to the group. The group applies committed entries to the store
+within a time budget, reports the results to the frontend, and completes each linearizable read once its read index has
+been applied. In the other direction, it queues the frontend's commands and reads until the driver's next flush.
+"""
 
 from __future__ import annotations
 
@@ -8,34 +13,42 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from quorate.consensus.api.membership import PREFIX
-from quorate.consensus.api.records import Entry, Recovered
+from quorate.consensus.api.membership import CONFIG_PREFIX
+from quorate.consensus.api.records import Entry, RecoveredState
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Effects,
     Leadership,
     Message,
     NodeId,
-    ReadBarrier,
+    ReadIndex,
     ReplicaConfig,
     Role,
 )
 from quorate.net.peer.connection import Direction
 from quorate.node.host.environment import Environment
-from quorate.node.replication.apply_lag import Following
-from quorate.node.replication.corruption_check import Comparison
+from quorate.node.replication.apply_lag import ApplyLagGate
+from quorate.node.replication.corruption_check import CorruptionChecker
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import Forward, ForwardRefused, Held, Hold, HoldEnded, Note, Question
-from quorate.node.replication.proposals import Proposals, WaiterEvents
-from quorate.node.replication.read_consistency import FreshReads
-from quorate.node.replication.snapshot_header import GroupSlice
+from quorate.node.replication.messages import (
+    ChecksumRequest,
+    Forward,
+    ForwardingPaused,
+    ForwardRejected,
+    PauseForwarding,
+    ResumeForwarding,
+    ServiceMessage,
+)
+from quorate.node.replication.proposals import FrontendCallbacks, ProposalQueue
+from quorate.node.replication.read_consistency import ConsistentReads
+from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import (
     LARGE_COMMAND_BYTES,
-    Door,
-    Freshness,
-    Reading,
-    Refused,
+    Frontend,
+    ReadInfo,
+    ReadOptions,
+    RejectReason,
     Store,
     Waiter,
 )
@@ -43,13 +56,16 @@ from quorate.storage.snapshots import SnapshotInfo
 
 _log = logging.getLogger(__name__)
 
-ASK_AGAIN_S = 0.01
+READ_INDEX_RETRY_S = 0.01
 APPLY_BUDGET_S = 0.0005
-"""Entries are applied for this long, then the loop turns: replies leave, requests come in, peers are heard."""
+"""The time to spend applying entries before yielding to the event loop, so that it can serve clients and peers."""
 
 
 class ReplicatedGroup:
-    """One group's replica, store and door.  To the door it is `services.interface.Group`."""
+    """Connects one group's replica to its store and frontend: applies committed entries and serves consistent reads.
+
+    It implements `quorate.services.api.Group` for the frontend.
+    """
 
     def __init__(
         self,
@@ -57,130 +73,136 @@ class ReplicatedGroup:
         service_name: str,
         protocol: ConsensusProtocol,
         config: ReplicaConfig,
-        recovered: Recovered,
+        recovered: RecoveredState,
         store: Store,
         host: GroupHost,
         environment: Environment,
-        hold_ms: int,
+        leader_wait_timeout_ms: int,
     ) -> None:
-        """`recovered` is what the log holds of the group; the store has the snapshot on which that rests."""
+        """Build the replica from `recovered`, the group's state in the WAL. `store` must hold the snapshot that
+        precedes it.
+        """
         self.group_id = group_id
         self.service_name = service_name
         self.protocol = protocol
         self.node_id = config.node_id
         self.random: RandomSource = environment.random
-        boot = environment.random.getrandbits(63)
+        boot_id = environment.random.getrandbits(63)
         self.replica = protocol.build(config, recovered, environment.random, host.now_ms())
         self.store = store
         self.leadership = Leadership(Role.FOLLOWER, None, 0)
-        self.applied_position = 0
-        self.applied_generation = 0
-        self.handing_over = False
-        """`node.replication.leader_transfer` is at work."""
-        self.held: set[NodeId] = set()
-        """Peers that hold, while this node hands its leadership over (`node.replication.leader_transfer`)."""
+        self.applied_index = 0
+        self.applied_term = 0
+        self.is_transferring = False
+        """Whether a leadership transfer is in progress (see `node.replication.leader_transfer`)."""
+        self.paused_peers: set[NodeId] = set()
+        """The peers that have confirmed that they paused forwarding for the current leadership transfer."""
         self.bytes_since_snapshot = 0
-        """Bytes of entries applied since the last snapshot began."""
-        self.snapshot_position = 0
+        """The size of the entries that have been applied since the last snapshot began."""
+        self.snapshot_index = 0
         self.snapshot_bytes = 0
         self.time_ms = 0
-        """The highest time stamp applied: what stores see never goes back."""
-        self.comparison = Comparison(
+        """The highest timestamp applied so far. It ensures that the time that the store sees never decreases."""
+        self.corruption_checker = CorruptionChecker(
             config.node_id,
             config.incarnation,
             f"group {group_id} ({service_name})",
             self.replica,
             store,
-            host.outvoted,
+            host.on_diverged,
         )
-        self._compared_position = 0
-        """When exactly this one is applied, `comparison` wants to look at the store."""
+        self._checksum_index = 0
+        """The index at which `corruption_checker` must compute a checksum of the store."""
         self._host = host
-        self._codec = host.payloads
-        self.proposals = Proposals(group_id, config.node_id, boot, host, hold_ms, config.max_uncommitted_bytes)
-        self._following = Following(group_id, config.node_id, self.replica, host)
-        self._pace = environment.pace
-        self._to_apply: deque[Entry] = deque()
-        self._amid: Iterator[None] | None = None
-        """The entry behind `applied_position`, some of whose commands are applied: each step applies some more."""
-        self._abandoned = False
+        self._codec = host.payload_codec
+        self.proposals = ProposalQueue(
+            group_id, config.node_id, boot_id, host, leader_wait_timeout_ms, config.max_uncommitted_bytes
+        )
+        self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
+        self._pace = environment.apply_limits
+        self._unapplied_entries: deque[Entry] = deque()
+        self._current_entry: Iterator[None] | None = None
+        """The partially applied entry that follows `applied_index`. Each step of the iterator applies more of its
+        commands.
+        """
+        self._entry_abandoned = False
         """The store holds part of an entry that will not be finished. Only loading a snapshot repairs that."""
-        self.pauses = False
-        """No entry is begun: a snapshot waits until the one at hand is applied."""
-        self._unanswered: Sequence[Waiter] = ()
-        """Those of its present batch whose commands are still to be applied."""
-        self._installing = 0
-        """Position of the newest snapshot that is to replace the store; 0: none is."""
+        self.apply_paused = False
+        """While this is set, no new entry is started, because a snapshot is waiting for the current entry to finish."""
+        self._unapplied_waiters: Sequence[Waiter] = ()
+        """The waiters of the current batch whose commands have not been applied yet."""
+        self._installing_index = 0
+        """The index of the newest snapshot that is about to replace the store, or 0 if there is none."""
         self._stopped = False
         self._awaited_format = 0
         """The current entry is applied only once the data directory has this format; 0 if it does not wait."""
-        self._door: Door | None = None
+        self._frontend: Frontend | None = None
         self.opened = asyncio.Event()
-        """The door serves clients."""
-        self._next_barrier_id = 1
-        self._new_barriers: list[Callable[[bool], None]] = []
-        self._asked_barriers: dict[int, list[Callable[[bool], None]]] = {}
-        self._passed_barriers: list[tuple[int, list[Callable[[bool], None]]]] = []
-        self._reads = FreshReads(host.clock, self.barrier, self.token)
+        """Set once the frontend serves clients."""
+        self._next_read_id = 1
+        self._queued_reads: list[Callable[[bool], None]] = []
+        self._in_flight_reads: dict[int, list[Callable[[bool], None]]] = {}
+        self._confirmed_reads: list[tuple[int, list[Callable[[bool], None]]]] = []
+        self._reads = ConsistentReads(host.clock, self.read_index, self.session_token)
 
     @property
-    def door(self) -> Door:
-        assert self._door is not None, "the door is attached before the node starts"
-        return self._door
+    def frontend(self) -> Frontend:
+        assert self._frontend is not None, "the frontend must be attached before the node starts"
+        return self._frontend
 
-    def attach(self, door: Door) -> None:
-        self._door = door
-        self.proposals.attach(WaiterEvents(door.refused, door.lost, door.relieved))
+    def attach(self, frontend: Frontend) -> None:
+        self._frontend = frontend
+        self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown, frontend.on_drain))
 
-    async def open(self, patience_ms: int) -> None:
-        """Have the door serve clients once this node has applied all that was committed before this call.
+    async def open(self, timeout_ms: int) -> None:
+        """Open the frontend to clients once this node has applied everything that was committed before this call.
 
-        If for `patience_ms` no leader is known, or writes are refused for a full disk, nobody can say what was
-        committed.  Clients are served then all the same, and hear of it.
+        If no leader is known for `timeout_ms`, or a full disk blocks writes for that long, the commit index cannot be
+        determined. The frontend is then opened anyway, so that clients receive errors that explain the problem.
         """
         loop = asyncio.get_running_loop()
-        limit_s = loop.time() + patience_ms / 1000
-        while loop.time() < limit_s:
-            passed: asyncio.Future[bool] = loop.create_future()
-            self.barrier(passed.set_result)
-            await asyncio.wait([passed], timeout=patience_ms / 1000)
-            if passed.done() and passed.result():
+        deadline_s = loop.time() + timeout_ms / 1000
+        while loop.time() < deadline_s:
+            confirmed: asyncio.Future[bool] = loop.create_future()
+            self.read_index(confirmed.set_result)
+            await asyncio.wait([confirmed], timeout=timeout_ms / 1000)
+            if confirmed.done() and confirmed.result():
                 break
-            if self.leadership.leader is not None and not self._host.refuses_writes():
-                limit_s = loop.time() + patience_ms / 1000
-            await asyncio.sleep(ASK_AGAIN_S)
-        await self.door.open()
+            if self.leadership.leader is not None and not self._host.rejects_writes():
+                deadline_s = loop.time() + timeout_ms / 1000
+            await asyncio.sleep(READ_INDEX_RETRY_S)
+        await self.frontend.open()
         self.opened.set()
 
-    # --- services.interface.Group ------------------------------------------------------------
+    # --- services.api.Group ------------------------------------------------------------------
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
-        self.proposals.submit(commands, waiters, generation)
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+        self.proposals.submit(commands, waiters, term)
 
-    def barrier(self, done: Callable[[bool], None]) -> None:
-        self._new_barriers.append(done)
+    def read_index(self, callback: Callable[[bool], None]) -> None:
+        self._queued_reads.append(callback)
         self._host.schedule()
 
-    def read(self, freshness: Freshness, done: Callable[[Reading | None], None]) -> None:
-        self._reads.read(freshness, self.applied_position, done)
+    def read(self, options: ReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
+        self._reads.read(options, self.applied_index, callback)
 
-    def token(self) -> int:
-        return self.applied_position + self._holds_partial_entry()
+    def session_token(self) -> int:
+        return self.applied_index + self._holds_partial_entry()
 
     def format(self) -> int:
         return self._host.format()
 
-    def hand_over(self, why: str) -> None:
-        self._host.hand_over(self.group_id, why)
+    def transfer_leadership(self, reason: str) -> None:
+        self._host.transfer_leadership(self.group_id, reason)
 
-    def congested(self) -> bool:
-        return self.proposals.congested()
+    def is_overloaded(self) -> bool:
+        return self.proposals.is_overloaded()
 
-    def is_followed(self) -> bool:
-        return self._following.is_over()
+    def followers_caught_up(self) -> bool:
+        return self._apply_lag.followers_caught_up()
 
-    def tell(self, node: NodeId, note: bytes) -> None:
-        if self._host.send(self.group_id, node, Note(note)):
+    def send_message(self, node: NodeId, message: bytes) -> None:
+        if self._host.send(self.group_id, node, ServiceMessage(message)):
             self._host.schedule()
 
     def quorum_contact_ms(self) -> int | None:
@@ -193,7 +215,7 @@ class ReplicatedGroup:
         return self._host.wall_ms()
 
     def describe(self) -> dict[str, Any]:
-        """This group's part of the node's status."""
+        """Return this group's part of the node status."""
         status = self.replica.status()
         return {
             "group": self.group_id,
@@ -201,204 +223,214 @@ class ReplicatedGroup:
             "protocol": self.protocol.name,
             "role": status.role.value,
             "leader": status.leader,
-            "term": status.generation,
-            "term_label": self.protocol.describe_generation(status.generation),
+            "term": status.term,
+            "term_label": self.protocol.describe_term(status.term),
             "ready": status.ready and self.opened.is_set(),
             "serving": self.opened.is_set(),
-            "protocol_state": status.words,
+            "protocol_state": status.protocol_state,
             "voters": list(status.voters),
             "learners": list(status.learners),
             "old_voters": list(self.replica.configuration().old_voters),
-            "membership_version": self.replica.settled_version(),
-            "commit_index": status.commit_position,
-            "applied_index": self.applied_position,
-            "last_index": status.last_position,
-            "match_indexes": {str(peer): position for peer, position in status.peer_positions.items()},
+            "membership_version": self.replica.committed_config_version(),
+            "commit_index": status.commit_index,
+            "applied_index": self.applied_index,
+            "last_index": status.last_index,
+            "match_indexes": {str(peer): index for peer, index in status.match_indexes.items()},
             "caught_up": list(status.caught_up),
-            "snapshot_index": self.snapshot_position,
+            "snapshot_index": self.snapshot_index,
             "snapshot_bytes": self.snapshot_bytes,
-            "corruption_checks": self.comparison.compared,
-            "divergent_voters": self.comparison.differing(),
-            "store": self.store.summary(),
-            "frontend": self.door.summary(),
+            "corruption_checks": self.corruption_checker.completed_checks,
+            "divergent_voters": self.corruption_checker.divergent_voters(),
+            "store": self.store.stats(),
+            "frontend": self.frontend.stats(),
         }
 
-    def leads(self) -> bool:
-        """This node is the group's leader, and ready."""
+    def is_ready_leader(self) -> bool:
+        """Return whether this node is the group's leader and is ready to serve."""
         return self.leadership.role is Role.LEADER and self.leadership.ready
 
-    def others_are_ahead(self) -> bool:
-        """On the leader: another voter holds durably what this node has not made durable yet."""
+    def is_disk_behind_peers(self) -> bool:
+        """On the leader, return whether another voter has persisted entries that this node has not persisted yet."""
         status = self.replica.status()
         voters = self.replica.configuration().voters
-        return any(
-            position > status.durable_position for peer, position in status.peer_positions.items() if peer in voters
-        )
+        return any(index > status.durable_index for peer, index in status.match_indexes.items() if peer in voters)
 
-    # --- from the driver ---------------------------------------------------------------------
+    # --- called by the driver and the node ---------------------------------------------------
 
     def receive(self, sender: NodeId, incarnation: str, message: Message) -> None:
-        """A message of the node's own kind; the replica's go to the replica."""
+        """Handle a node-level message from a peer. Consensus messages go directly to the replica instead."""
         if isinstance(message, Forward):
-            if self.replica.configuration().names(sender, incarnation):
-                self.proposals.take_forward(sender, message, self.leadership)
+            if self.replica.configuration().has_member(sender, incarnation):
+                self.proposals.on_forward(sender, message, self.leadership)
             else:
-                # Whoever is let in to bring news (`roster`) may not write.
-                self.proposals.refuse_forward(sender, message)
-        elif isinstance(message, ForwardRefused):
-            self.proposals.forward_refused(message)
-        elif isinstance(message, Hold):
-            self.proposals.take_hold(sender, message, self.leadership)
-        elif isinstance(message, HoldEnded):
-            self.proposals.take_hold_ended(sender, message)
-        elif isinstance(message, Held):
-            if message.generation == self.leadership.generation:
-                self.held.add(sender)
-        elif isinstance(message, Note):
+                # A non-member that was admitted only to update the membership (see `peer_admission`) must not write.
+                self.proposals.reject_forward(sender, message)
+        elif isinstance(message, ForwardRejected):
+            self.proposals.on_forward_rejected(message)
+        elif isinstance(message, PauseForwarding):
+            self.proposals.on_pause_forwarding(sender, message, self.leadership)
+        elif isinstance(message, ResumeForwarding):
+            self.proposals.on_resume_forwarding(sender, message)
+        elif isinstance(message, ForwardingPaused):
+            if message.term == self.leadership.term:
+                self.paused_peers.add(sender)
+        elif isinstance(message, ServiceMessage):
             try:
-                self.door.told(sender, message.content)
+                self.frontend.on_message(sender, message.content)
             except ValueError as error:
-                _log.error("group %d: a note from node %d cannot be read: %s", self.group_id, sender, error)
+                _log.error("group %d: cannot decode a service message from node %d: %s", self.group_id, sender, error)
         else:
-            raise AssertionError(f"not a message for a group: {message!r}")
+            raise AssertionError(f"unexpected message for a group: {message!r}")
 
-    def followed(self) -> None:
-        """Others have applied more, or time has passed: large commands may go on."""
-        if self._following.has_ended() and not self.proposals.congested():
-            self.door.relieved()
+    def check_apply_lag(self) -> None:
+        """Notify the frontend if large commands may resume, because the other nodes caught up or the wait timed out."""
+        if self._apply_lag.just_caught_up() and not self.proposals.is_overloaded():
+            self.frontend.on_drain()
 
-    def compare(self, question: Question) -> None:
-        """Answer as soon as the store is at the question's position; never, if it is beyond."""
-        self.comparison.ask(question, self._host.now_ms())
-        self._compared_position = question.position
-        if not self._holds_partial_entry() and self.applied_position == question.position:
-            self.comparison.answer()
+    def on_checksum_request(self, request: ChecksumRequest) -> None:
+        """Compute the checksum when the store reaches the requested index. If it is already past that index, none is
+        computed.
+        """
+        self.corruption_checker.start_check(request, self._host.now_ms())
+        self._checksum_index = request.index
+        if not self._holds_partial_entry() and self.applied_index == request.index:
+            self.corruption_checker.compute_checksum()
 
     def flush(self) -> None:
-        """Hand what the door asked for since the last flush to the replica or the leader."""
+        """Propose or forward the commands submitted since the last flush, and request one read index for all queued
+        reads.
+        """
         self.proposals.flush(self.leadership, self.replica.uncommitted_bytes)
-        if self._new_barriers:
-            callbacks, self._new_barriers = self._new_barriers, []
-            barrier_id = self._next_barrier_id
-            self._next_barrier_id += 1
-            self._asked_barriers[barrier_id] = callbacks
-            self._host.step(self.group_id, ReadBarrier(barrier_id))
+        if self._queued_reads:
+            callbacks, self._queued_reads = self._queued_reads, []
+            read_id = self._next_read_id
+            self._next_read_id += 1
+            self._in_flight_reads[read_id] = callbacks
+            self._host.step(self.group_id, ReadIndex(read_id))
 
-    def take(self, effects: Effects) -> None:
-        """The part of a step's effects that is this group's: what to install and apply, and who leads."""
+    def handle_effects(self, effects: Effects) -> None:
+        """Handle the effects that concern this group: snapshot installation, committed entries, reads and leadership
+        changes.
+        """
         if effects.install is not None:
-            self._installing = effects.install.position
-            self._to_apply.clear()
+            self._installing_index = effects.install.index
+            self._unapplied_entries.clear()
             self._abandon_entry()
-            self._host.install_snapshot(self.group_id, effects.install.position)
+            self._host.install_snapshot(self.group_id, effects.install.index)
         if effects.committed:
-            self._to_apply.extend(effects.committed)
-        for passed in effects.barriers_passed:
-            callbacks = self._asked_barriers.pop(passed.barrier_id)
-            self._passed_barriers.append((passed.position, callbacks))
-        for barrier_id in effects.barriers_failed:
-            for done in self._asked_barriers.pop(barrier_id):
-                done(False)
+            self._unapplied_entries.extend(effects.committed)
+        for confirmed in effects.reads_confirmed:
+            callbacks = self._in_flight_reads.pop(confirmed.read_id)
+            self._confirmed_reads.append((confirmed.index, callbacks))
+        for read_id in effects.reads_failed:
+            for callback in self._in_flight_reads.pop(read_id):
+                callback(False)
         if effects.leadership is not None:
-            self._lead(effects.leadership)
+            self._update_leadership(effects.leadership)
 
     def apply(self) -> bool:
-        """Apply committed entries for at most APPLY_BUDGET_S.  True where some are left."""
-        if self._installing or self._stopped or self._awaits_format():
+        """Apply committed entries for about `APPLY_BUDGET_S`. Return True if more remain."""
+        if self._installing_index or self._stopped or self._awaits_format():
             return False
         clock = self._host.clock
-        if self._to_apply or self._amid is not None:
-            began_s = clock()
-            while self._finish_entry(began_s + self._pace.entry_s) and self._to_apply and not self.pauses:
-                if clock() - began_s > APPLY_BUDGET_S:
+        if self._unapplied_entries or self._current_entry is not None:
+            start_s = clock()
+            while (
+                self._continue_entry(start_s + self._pace.time_budget_s)
+                and self._unapplied_entries
+                and not self.apply_paused
+            ):
+                if clock() - start_s > APPLY_BUDGET_S:
                     break
-                self._amid = self._applying(self._to_apply.popleft())
-        if self._passed_barriers:
-            self._release_barriers()
-        return bool(self._to_apply) or self._amid is not None
+                self._current_entry = self._apply_entry(self._unapplied_entries.popleft())
+        if self._confirmed_reads:
+            self._complete_reads()
+        return bool(self._unapplied_entries) or self._current_entry is not None
 
-    def restored(self, info: SnapshotInfo, header: GroupSlice) -> None:
-        """The store holds this snapshot: at start, or after `GroupHost.install_snapshot`."""
-        self.applied_position = self.snapshot_position = info.position
-        self.applied_generation = info.generation
-        self._abandoned = False
+    def on_snapshot_loaded(self, info: SnapshotInfo, header: SnapshotHeader) -> None:
+        """Record that the store now holds this snapshot, either at startup or after `GroupHost.install_snapshot`."""
+        self.applied_index = self.snapshot_index = info.index
+        self.applied_term = info.term
+        self._entry_abandoned = False
         self.bytes_since_snapshot = 0
         self.snapshot_bytes = info.size_bytes
         self.time_ms = header.time_ms
-        self._host.use_format(header.format)
-        if info.position < self._installing:
-            # On a slow disk the next one can come before the log says durably that this one counts.  What is committed
-            # by now follows that one.
+        self._host.record_format(header.format)
+        if info.index < self._installing_index:
+            # On a slow disk, a newer snapshot can arrive before the WAL has durably recorded this one. The entries
+            # committed since then follow the newer snapshot, so keep waiting for it.
             return
-        if self._installing:
-            self._installing = 0
-            # Entries that the snapshot stands for may have held our batches: their results are gone.
-            self.proposals.lose_outstanding()
-            self.door.restored()
+        if self._installing_index:
+            self._installing_index = 0
+            # The entries that the snapshot covers may have contained this node's batches, whose results are now lost.
+            self.proposals.abandon_in_flight()
+            self.frontend.on_restored()
             self._host.schedule()
 
-    def disk_filled(self) -> None:
-        """This node cannot take entries: what it forwarded would not come back to be answered."""
+    def on_disk_full(self) -> None:
+        """Report forwarded commands as having an unknown outcome, because this node can no longer receive their
+        entries.
+        """
         if self.leadership.role is not Role.LEADER:
-            self.proposals.lose_outstanding()
+            self.proposals.abandon_in_flight()
 
-    def snapshot_taken(self, position: int, size_bytes: int) -> None:
-        assert position >= self.snapshot_position, (position, self.snapshot_position)
-        self.snapshot_position = position
+    def on_snapshot_taken(self, index: int, size_bytes: int) -> None:
+        assert index >= self.snapshot_index, (index, self.snapshot_index)
+        self.snapshot_index = index
         self.snapshot_bytes = size_bytes
 
-    def peer_lost(self, peer: NodeId, direction: Direction) -> None:
-        self.proposals.peer_lost(peer, direction, self.leadership)
+    def on_peer_lost(self, peer: NodeId, direction: Direction) -> None:
+        self.proposals.on_peer_lost(peer, direction, self.leadership)
 
     def tick(self, now_ms: int) -> None:
         self.proposals.tick(now_ms)
-        self.followed()
-        self.door.tick(now_ms)
+        self.check_apply_lag()
+        self.frontend.tick(now_ms)
 
     def is_installing(self) -> bool:
-        """A snapshot from a peer is about to replace the store."""
-        return self._installing > 0
+        """Return whether a snapshot from a peer is about to replace the store."""
+        return self._installing_index > 0
 
-    def is_amid_entry(self) -> bool:
-        """The store is between two positions, and no snapshot of it can be taken."""
-        return self._amid is not None
+    def is_mid_entry(self) -> bool:
+        """Return whether an entry is partially applied, in which case no snapshot can be taken."""
+        return self._current_entry is not None
 
     def stop(self) -> None:
-        """Stop applying entries, refuse queued commands, and report commands in flight as having an unknown outcome.
+        """Stop applying entries, reject queued commands, and report commands in flight as having an unknown outcome.
 
         The store may hold part of an entry afterwards. The driver keeps running while the frontends close, so it must
         not apply later entries on top of that state. The next start replays them from the log.
         """
         self._stopped = True
         self._abandon_entry()
-        self.proposals.refuse_pending(Refused.STOPPING)
-        self.proposals.lose_outstanding()
+        self.proposals.reject_pending(RejectReason.STOPPING)
+        self.proposals.abandon_in_flight()
 
-    # --- inside ------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------
 
-    def _lead(self, leadership: Leadership) -> None:
-        before, self.leadership = self.leadership, leadership
-        if (before.leader, before.generation) != (leadership.leader, leadership.generation):
+    def _update_leadership(self, leadership: Leadership) -> None:
+        previous, self.leadership = self.leadership, leadership
+        if (previous.leader, previous.term) != (leadership.leader, leadership.term):
             _log.info(
                 "group %d (%s): %s, leader %s, this node is %s",
                 self.group_id,
                 self.service_name,
-                self.protocol.describe_generation(leadership.generation),
+                self.protocol.describe_term(leadership.term),
                 "none" if leadership.leader is None else leadership.leader,
                 leadership.role.value,
             )
-            self.proposals.leadership_changed(leadership)
-        self._host.led(self.service_name, before, leadership)
-        self.door.leadership_changed(leadership)
+            self.proposals.on_leadership_change(leadership)
+        self._host.on_leadership_change(self.service_name, previous, leadership)
+        self.frontend.on_leadership_change(leadership)
 
-    def _finish_entry(self, deadline_s: float) -> bool:
-        """Go on with the entry at hand.  False where some of it is left for the next turn."""
-        if self._amid is not None:
+    def _continue_entry(self, deadline_s: float) -> bool:
+        """Continue applying the current entry, if any. Return False if part of it is left for a later iteration."""
+        if self._current_entry is not None:
             clock = self._host.clock
-            for _ in self._amid:
+            for _ in self._current_entry:
                 if clock() >= deadline_s or self._awaits_format():
                     return False
-            self._amid = None
+            self._current_entry = None
         return True
 
     def _awaits_format(self) -> bool:
@@ -406,64 +438,67 @@ class ReplicatedGroup:
             self._awaited_format = 0
         return self._awaited_format > 0
 
-    def _applying(self, entry: Entry) -> Iterator[None]:
-        """Apply an entry: some commands with each step, but for the last ones, with which it ends."""
-        assert entry.position == self.applied_position + 1, (entry.position, self.applied_position)
-        senders: list[NodeId] = []
-        if entry.payload and entry.payload[:1] != PREFIX:
+    def _apply_entry(self, entry: Entry) -> Iterator[None]:
+        """Apply an entry incrementally, yielding whenever a batch has commands left or the format must be raised
+        first.
+        """
+        assert entry.index == self.applied_index + 1, (entry.index, self.applied_index)
+        large_origins: list[NodeId] = []
+        if entry.payload and entry.payload[:1] != CONFIG_PREFIX:
             payload = self._codec.decode(entry.payload)
-            if payload.format > self.store.common_format:
+            if payload.format > self.store.cluster_format:
                 if payload.format > self._host.format():
                     self._awaited_format = payload.format
                     self._host.request_format(payload.format)
                     yield
-                self.store.common_format = payload.format
+                self.store.cluster_format = payload.format
             self.time_ms = time_ms = max(self.time_ms, payload.time_ms)
-            size = self._pace.commands
+            max_commands = self._pace.batch_size
             if len(entry.payload) >= LARGE_COMMAND_BYTES:
-                senders = self._following.begin(entry.position, payload.batches)
+                large_origins = self._apply_lag.before_apply(entry.index, payload.batches)
             for batch in payload.batches:
                 commands, waiters = batch.commands, self.proposals.take_waiters(batch)
                 if batch.origin != self.node_id and self.leadership.role is Role.LEADER:
-                    self._host.hurry()
+                    self._host.expedite_commit_notifications()
                 start = 0
                 while start < len(commands):
-                    # A store that fails leaves those whose commands it had in hand in doubt, too.
-                    self._unanswered = waiters[start:] if waiters is not None else ()
-                    results = self.store.apply(commands[start : start + size], time_ms)
+                    # If the store raises an exception, the outcome of the commands that it was applying is unknown too.
+                    self._unapplied_waiters = waiters[start:] if waiters is not None else ()
+                    results = self.store.apply(commands[start : start + max_commands], time_ms)
                     end = start + len(results)
-                    answered = None
+                    applied_waiters = None
                     if waiters is not None:
-                        answered, self._unanswered = waiters[start:end], waiters[end:]
+                        applied_waiters, self._unapplied_waiters = waiters[start:end], waiters[end:]
                     if results:
-                        self.door.applied(results, answered)
+                        self.frontend.on_applied(results, applied_waiters)
                     start = end
                     if start < len(commands):
                         yield
             self.bytes_since_snapshot += len(entry.payload)
-        self.applied_position = entry.position
-        self.applied_generation = entry.generation
-        if senders:
-            self._following.tell(senders)
-        if entry.position == self._compared_position:
-            self.comparison.answer()
+        self.applied_index = entry.index
+        self.applied_term = entry.term
+        if large_origins:
+            self._apply_lag.notify_applied(large_origins)
+        if entry.index == self._checksum_index:
+            self.corruption_checker.compute_checksum()
 
     def _holds_partial_entry(self) -> bool:
-        return self._amid is not None or self._abandoned
+        return self._current_entry is not None or self._entry_abandoned
 
     def _abandon_entry(self) -> None:
-        """The rest of the entry at hand will not be applied here: what came of it is in doubt."""
-        self._abandoned = self._holds_partial_entry()
-        self._amid = None
-        unanswered, self._unanswered = self._unanswered, ()
-        if unanswered:
-            self.door.lost(unanswered)
+        """Stop applying the current entry, and report the rest of its current batch as having an unknown outcome."""
+        self._entry_abandoned = self._holds_partial_entry()
+        self._current_entry = None
+        waiters, self._unapplied_waiters = self._unapplied_waiters, ()
+        if waiters:
+            self.frontend.on_outcome_unknown(waiters)
 
-    def _release_barriers(self) -> None:
-        ready = [item for item in self._passed_barriers if item[0] <= self.applied_position]
+    def _complete_reads(self) -> None:
+        """Invoke the callbacks of the confirmed reads whose read index has been applied."""
+        ready = [item for item in self._confirmed_reads if item[0] <= self.applied_index]
         if not ready:
             return
-        self._passed_barriers = [item for item in self._passed_barriers if item[0] > self.applied_position]
+        self._confirmed_reads = [item for item in self._confirmed_reads if item[0] > self.applied_index]
         for _, callbacks in ready:
-            for done in callbacks:
-                done(True)
+            for callback in callbacks:
+                callback(True)

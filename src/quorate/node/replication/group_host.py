@@ -1,4 +1,4 @@
-"""What a group needs from the node around it: their seam."""
+"""The interface through which a consensus group uses the node that hosts it."""
 
 from __future__ import annotations
 
@@ -10,19 +10,23 @@ from quorate.node.replication.messages import PayloadCodec
 
 
 class GroupHost(Protocol):
-    """The node as one of its groups sees it."""
+    """The facilities that a node provides to its consensus groups: clocks, flush scheduling, messaging and disk
+    status.
+    """
 
-    payloads: PayloadCodec
-    """Reads entries, and has done so for those that came from peers a short while ago."""
+    payload_codec: PayloadCodec
+    """Decodes entry payloads, and caches those that recently arrived from peers."""
 
     def now_ms(self) -> int:
-        """The loop's clock in whole milliseconds."""
+        """Return the event loop's time in whole milliseconds."""
         ...
 
     def wall_ms(self) -> int: ...
 
     def clock(self) -> float:
-        """Seconds that also pass within a turn of the loop, for durations."""
+        """Return a time in seconds for measuring durations. Unlike `now_ms`, it also advances within a loop
+        iteration.
+        """
         ...
 
     def format(self) -> int:
@@ -33,63 +37,70 @@ class GroupHost(Protocol):
         """Start raising `format()` in the background, if it is lower. A flush follows when that is done."""
         ...
 
-    def use_format(self, format: int) -> None:
-        """Write down that the folder holds what this format is needed for.  Raises OSError."""
+    def record_format(self, format: int) -> None:
+        """Record that the data directory contains data that requires this format.
+
+        Raises:
+            OSError: The format cannot be recorded.
+        """
         ...
 
     def step(self, group_id: int, event: Event) -> Effects:
-        """Feed an event to the group's replica; its effects are seen to, and returned to be looked at."""
+        """Pass an event to the group's replica. The host executes the effects, and returns them for inspection only."""
         ...
 
     def schedule(self) -> None:
-        """See to it that a flush follows in this turn of the loop or the next."""
+        """Schedule a flush for this event loop iteration or the next."""
         ...
 
     def schedule_in(self, delay_ms: int) -> None:
-        """See to it that a flush follows after this time at the latest."""
+        """Schedule a flush to run within `delay_ms`."""
         ...
 
-    def hurry(self) -> None:
-        """Clients of another node wait for the news that their commands are committed."""
+    def expedite_commit_notifications(self) -> None:
+        """Send commit notifications without delay, because clients of another node are waiting for them."""
         ...
 
-    def when_durable(self, done: Callable[[], None]) -> None:
-        """Call `done` once every record that was asked for before this call is durable."""
+    def when_durable(self, callback: Callable[[], None]) -> None:
+        """Invoke `callback` once all records that were appended before this call are durable."""
         ...
 
     def send(self, group_id: int, to: NodeId, message: Message) -> bool:
-        """Send with the next flush, which the caller schedules.  False where the peer is not connected: nothing will be
-        sent."""
+        """Queue a message for the next flush, which the caller must schedule.
+
+        Returns:
+            False if the peer is not connected, in which case the message is dropped.
+        """
         ...
 
-    def tell_applied(self, to: NodeId) -> None:
-        """Tell another node, with the flush under way, how far this one has applied each group."""
+    def send_applied_indexes(self, to: NodeId) -> None:
+        """Send this node's applied index of each group to a peer, as part of the current flush."""
         ...
 
-    def have_applied(self, group_id: int, position: int, nodes: Collection[NodeId]) -> bool:
-        """Those of them that are connected have, as far as they have said."""
+    def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:
+        """Return whether all connected nodes among `nodes` have reported that they applied `index`."""
         ...
 
-    def install_snapshot(self, group_id: int, position: int) -> None:
-        """Load the group's snapshot of `position` into its store, then call the group's `restored`."""
+    def install_snapshot(self, group_id: int, index: int) -> None:
+        """Load the snapshot at `index` into the group's store, then call `ReplicatedGroup.on_snapshot_loaded`."""
         ...
 
-    def led(self, service: str, before: Leadership, after: Leadership) -> None:
-        """A group's leadership, as this node sees it, changed."""
+    def on_leadership_change(self, service: str, before: Leadership, after: Leadership) -> None:
+        """Handle a change in this node's view of a group's leadership."""
         ...
 
-    def hand_over(self, group_id: int, why: str) -> None:
-        """Have another node lead the group, if one can."""
+    def transfer_leadership(self, group_id: int, reason: str) -> None:
+        """Start transferring the group's leadership to another node, if one is available."""
         ...
 
-    def outvoted(self, why: str) -> None:
-        """A quorum holds other data than this node."""
+    def on_diverged(self, reason: str) -> None:
+        """Handle a corruption check that found this node's data to differ from that of a quorum."""
         ...
 
-    def own_disk_full(self) -> bool:
-        """True while this node's log has no room for entries."""
+    def is_disk_full(self) -> bool:
+        """Return whether this node's WAL has no space for more entries."""
         ...
 
-    def refuses_writes(self) -> bool:
-        """True while there is no room for writes here, or not on enough disks for a quorum."""
+    def rejects_writes(self) -> bool:
+        """Return whether writes must be rejected, because the local disk is full or no quorum has free space."""
         ...

@@ -1,18 +1,19 @@
-"""Handing a group's leadership over, so that no client notices.
+"""Transfers a group's leadership to another node without failing any client request.
 
-    leader      Hold(generation) to every connected peer; keeps its own new commands back too
-    followers   forward nothing more; Held once all that they had forwarded is answered
-    leader      TransferLeadership: its log is complete at the target, which stands at once
-    everybody   another leadership begins: what was held goes to the new leader
+    leader      sends `PauseForwarding` to every connected peer, and holds back its own new commands
+    followers   stop forwarding, and send `ForwardingPaused` once none of their commands is in flight
+    leader      steps `TransferLeadership`; the target receives the whole log and campaigns immediately
+    all nodes   see the new leadership, and send the commands they held back to the new leader
 
-A peer that stops says so (`Stopping`), and takes no leadership any more.  Where it was to
-have this one, another gets it; where all the others stop too, or are not connected, it
-stays, so that the end of a whole cluster waits for nobody.
+No command is in flight when the leader changes, so none has an unknown outcome, none is rejected, and no connection is
+closed.
 
-So nothing is in doubt when the leadership changes, no command is refused and no
-connection is closed for it.  None of this is needed for safety, so nothing of it is waited
-for long: a peer that does not answer, or a disk that hangs, costs `HOLD_PATIENCE_MS`, and
-then what is under way is lost as with any other change of leaders.
+A peer that is shutting down announces this with `Stopping` and no longer accepts leadership. If it was chosen as the
+successor, another voter is chosen. If all other voters are stopping or disconnected, the transfer is abandoned, so that
+the shutdown of a whole cluster is not delayed.
+
+None of this is needed for safety, so every wait is short. An unresponsive peer or a hanging disk delays the transfer by
+`PAUSE_TIMEOUT_MS`. After that, commands in flight have an unknown outcome, as with any other leader change.
 """
 
 from __future__ import annotations
@@ -22,121 +23,145 @@ import logging
 from collections.abc import Callable
 
 from quorate.consensus.api.replica import NodeId, TransferLeadership
-from quorate.net.peer.transport import Links
+from quorate.net.peer.transport import PeerTransport
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import Hold, HoldEnded
+from quorate.node.replication.messages import PauseForwarding, ResumeForwarding
 
 _log = logging.getLogger(__name__)
 
-HOLD_PATIENCE_MS = 250
+PAUSE_TIMEOUT_MS = 250
 TRANSFER_MARGIN_MS = 250
-"""How much longer than the replica, which gives up after an election timeout, the node waits for the outcome."""
-LOOK_AGAIN_S = 0.002
-NOBODY_STAYS = "every other voter stops too, or is not connected"
+"""The replica abandons a transfer after an election timeout. The node waits this much longer for the outcome."""
+POLL_INTERVAL_S = 0.002
+NO_AVAILABLE_VOTER = "all other voters are stopping or disconnected"
 
 
-class HandOvers:
-    """Hands over what this node leads."""
+class LeaderTransfer:
+    """Transfers the leadership of this node's groups to other nodes, after draining the commands in flight."""
 
     def __init__(
-        self, host: GroupHost, links: Links, handed_over: Callable[[ReplicatedGroup, str], None], limit_ms: int
+        self,
+        host: GroupHost,
+        links: PeerTransport,
+        on_transferred: Callable[[ReplicatedGroup, str], None],
+        max_election_timeout_ms: int,
     ) -> None:
-        """`handed_over(group, kind)` is told of each success.  `limit_ms` is the longest election timeout."""
+        """`on_transferred(group, trigger)` is called after each successful transfer."""
         self._host = host
         self._links = links
-        self._handed_over = handed_over
-        self._limit_ms = limit_ms
+        self._on_transferred = on_transferred
+        self._max_election_timeout_ms = max_election_timeout_ms
 
-    async def hand_over(
-        self, group: ReplicatedGroup, kind: str, reason: str, target: NodeId | None = None, most_ms: int | None = None
+    async def transfer(
+        self,
+        group: ReplicatedGroup,
+        trigger: str,
+        reason: str,
+        target: NodeId | None = None,
+        timeout_ms: int | None = None,
     ) -> str | None:
-        """Hand the leadership to `target`, None for the best voter.  Returns why not, None where another leads now.
+        """Transfer the leadership of `group` to another voter.
 
-        `kind` is one of `metrics.HANDOVER_REASONS`, `reason` the words for the log.  `most_ms` may be less than the
-        longest election timeout.  The target is one of the group's voters.
+        Args:
+            group: A group that this node leads.
+            trigger: The metrics label, one of `metrics.TRANSFER_REASONS`.
+            reason: An explanation for the log.
+            target: One of the group's voters, or None to let the replica choose the best one.
+            timeout_ms: The time to wait for the new leader. The maximum election timeout is the default and the upper
+                limit.
+
+        Returns:
+            None if another node is now the leader, otherwise the reason for the failure.
         """
-        if not group.leads():
-            return "this node does not lead the group"
-        if group.handing_over:
-            return "the leadership is being handed over already"
-        group.handing_over = True
+        if not group.is_ready_leader():
+            return "this node is not the leader of the group"
+        if group.is_transferring:
+            return "a leadership transfer is already in progress"
+        group.is_transferring = True
         try:
-            limit_ms = self._limit_ms if most_ms is None else min(most_ms, self._limit_ms)
-            problem = await self._hand_over(group, reason, target, limit_ms)
+            wait_ms = (
+                self._max_election_timeout_ms if timeout_ms is None else min(timeout_ms, self._max_election_timeout_ms)
+            )
+            error = await self._pause_and_transfer(group, reason, target, wait_ms)
         finally:
-            group.handing_over = False
-        if problem is None:
-            self._handed_over(group, kind)
-        return problem
+            group.is_transferring = False
+        if error is None:
+            self._on_transferred(group, trigger)
+        return error
 
-    async def _hand_over(self, group: ReplicatedGroup, reason: str, target: NodeId | None, limit_ms: int) -> str | None:
+    async def _pause_and_transfer(
+        self, group: ReplicatedGroup, reason: str, target: NodeId | None, wait_ms: int
+    ) -> str | None:
         host, links = self._host, self._links
-        generation = group.leadership.generation
-        began_ms = host.now_ms()
-        peers = [peer for peer, link in links.by_peer.items() if link.connected]
-        group.held.clear()
-        group.proposals.hold()
+        term = group.leadership.term
+        start_ms = host.now_ms()
+        peers = [peer for peer, link in links.links.items() if link.is_connected]
+        group.paused_peers.clear()
+        group.proposals.pause()
         for peer in peers:
-            host.send(group.group_id, peer, Hold(generation))
+            host.send(group.group_id, peer, PauseForwarding(term))
         host.schedule()
-        while host.now_ms() < began_ms + HOLD_PATIENCE_MS and group.leadership.generation == generation:
-            if group.proposals.is_idle() and all(peer in group.held or not _stays(links, peer) for peer in peers):
+        while host.now_ms() < start_ms + PAUSE_TIMEOUT_MS and group.leadership.term == term:
+            if group.proposals.is_idle() and all(
+                peer in group.paused_peers or not _is_available(links, peer) for peer in peers
+            ):
                 break
-            if not _staying(group, links):
+            if not _available_voters(group, links):
                 break
-            await asyncio.sleep(LOOK_AGAIN_S)
-        problem = await self._transfer(group, target, generation, limit_ms)
-        if problem is None:
+            await asyncio.sleep(POLL_INTERVAL_S)
+        error = await self._run_transfer(group, target, term, wait_ms)
+        if error is None:
             _log.info(
-                "group %d (%s): handed the leadership over to node %s in %d ms (%s)",
+                "group %d (%s): transferred leadership to node %s in %d ms (%s)",
                 group.group_id,
                 group.service_name,
                 group.leadership.leader,
-                host.now_ms() - began_ms,
+                host.now_ms() - start_ms,
                 reason,
             )
             return None
-        level = logging.INFO if problem == NOBODY_STAYS else logging.WARNING
-        _log.log(level, "group %d (%s): the leadership stays here: %s", group.group_id, group.service_name, problem)
-        group.proposals.go_on()
+        level = logging.INFO if error == NO_AVAILABLE_VOTER else logging.WARNING
+        _log.log(level, "group %d (%s): leadership was not transferred: %s", group.group_id, group.service_name, error)
+        group.proposals.resume()
         for peer in peers:
-            host.send(group.group_id, peer, HoldEnded(generation))
+            host.send(group.group_id, peer, ResumeForwarding(term))
         host.schedule()
-        return problem
+        return error
 
-    async def _transfer(
-        self, group: ReplicatedGroup, target: NodeId | None, generation: int, limit_ms: int
-    ) -> str | None:
+    async def _run_transfer(self, group: ReplicatedGroup, target: NodeId | None, term: int, wait_ms: int) -> str | None:
+        """Start the replica's transfer and poll for a new leader. Return None on success, or the reason for the
+        failure.
+        """
         host, links = self._host, self._links
         successor: NodeId | None = None
-        deadline_ms = host.now_ms() + limit_ms + TRANSFER_MARGIN_MS
+        deadline_ms = host.now_ms() + wait_ms + TRANSFER_MARGIN_MS
         while host.now_ms() < deadline_ms:
             leadership = group.leadership
-            if leadership.generation != generation and leadership.leader not in (None, group.node_id):
+            if leadership.term != term and leadership.leader not in (None, group.node_id):
                 return None
-            if leadership.leader == group.node_id and leadership.generation != generation:
+            if leadership.leader == group.node_id and leadership.term != term:
                 return "this node was elected again"
-            staying = _staying(group, links)
-            if not staying:
-                return NOBODY_STAYS
-            if leadership.generation == generation and successor not in staying:
-                gone = tuple(voter for voter in group.replica.configuration().voters if voter not in staying)
-                if target in gone and target != group.node_id:
-                    return f"node {target} stops, or is not connected"
-                effects = host.step(group.group_id, TransferLeadership(target, avoid=gone))
-                if effects.refused is not None:
-                    return effects.refused.value
-                successor = group.replica.status().successor
-            await asyncio.sleep(LOOK_AGAIN_S)
-        return "the target did not take the leadership in time"
+            available = _available_voters(group, links)
+            if not available:
+                return NO_AVAILABLE_VOTER
+            if leadership.term == term and successor not in available:
+                unavailable = tuple(voter for voter in group.replica.configuration().voters if voter not in available)
+                if target in unavailable and target != group.node_id:
+                    return f"node {target} is stopping or disconnected"
+                effects = host.step(group.group_id, TransferLeadership(target, avoid=unavailable))
+                if effects.rejected is not None:
+                    return effects.rejected.value
+                successor = group.replica.status().transfer_target
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return "the target did not become the leader in time"
 
 
-def _staying(group: ReplicatedGroup, links: Links) -> list[NodeId]:
-    """The other voters that could lead."""
-    return [voter for voter in group.replica.configuration().voters if _stays(links, voter)]
+def _available_voters(group: ReplicatedGroup, links: PeerTransport) -> list[NodeId]:
+    """Return the other voters that are connected and not stopping."""
+    return [voter for voter in group.replica.configuration().voters if _is_available(links, voter)]
 
 
-def _stays(links: Links, peer: NodeId) -> bool:
-    link = links.by_peer.get(peer)
-    return link is not None and link.stays()
+def _is_available(links: PeerTransport, peer: NodeId) -> bool:
+    link = links.links.get(peer)
+    return link is not None and link.is_available()

@@ -1,9 +1,9 @@
-"""What nodes say to each other beside consensus, and what an entry's payload holds.
+"""The messages that nodes exchange outside the consensus protocol, and the payload format of log entries.
 
-A payload is the leader's time stamp and the batches that one turn of its loop gathered,
-its own and those that other nodes forwarded.  A batch carries the id under which its
-origin waits for it: (node, boot, sequence).  Position alone would not do: after a change
-of leaders another entry may stand where a node expected its own.
+A payload contains the leader's timestamp and the batches that it collected in one event loop iteration, both its own
+and forwarded ones. Each batch is identified by `(origin, boot_id, sequence)`, which the originating node uses to find
+its waiters. The log index would not be enough, because after a leader change a different entry may occupy the index at
+which a node expected its own.
 """
 
 from __future__ import annotations
@@ -15,166 +15,171 @@ from typing import Annotated, Any, Final, TypeAlias, get_args
 
 import msgspec
 
-from quorate.consensus.api.membership import PREFIX
+from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.replica import ConsensusProtocol, Message
-from quorate.consensus.common.validation import MAX_NUMBER
+from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.net.framing import FrameError
-from quorate.node.monitoring.event_log import Happening
+from quorate.node.monitoring.event_log import ClusterEvent
 from quorate.runtime import format_version
-from quorate.runtime.format_version import FIRST, NEWEST, UnknownFormat
+from quorate.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatError
 
-MAX_CHECKED: Final = 16
-"""Entries that are kept decoded from their arrival until they are applied; of more, the oldest are decoded again."""
+MAX_CACHED_PAYLOADS: Final = 16
+"""The number of decoded payloads to cache between their arrival and their application. Older ones are decoded again."""
 
-Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
-"""What nodes count and compute with."""
+BoundedInt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_TERM_OR_INDEX)]
+"""A non-negative integer from a peer, bounded so that it is safe to use in arithmetic."""
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Commands of one door, in order, under the id by which their node knows them again."""
+    """An ordered list of commands from one frontend, with the ID by which the originating node finds their waiters."""
 
     origin: int
-    boot: int
-    """Drawn at random when the process started: an earlier life of a node has no waiters."""
+    boot_id: int
+    """Chosen at random when the process starts, so that batches from before a restart match no waiters."""
     sequence: int
     commands: list[bytes]
 
 
 class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The content of an entry that carries commands."""
+    """The content of a log entry that carries commands: a timestamp and one or more batches."""
 
-    time_ms: Number
-    """Unix time by the leader's clock; stores see it clamped so that it never goes back."""
+    time_ms: BoundedInt
+    """Unix time on the leader's clock. It is clamped before stores see it, so that it never decreases."""
     batches: list[Batch]
-    format: int = FIRST
-    """By which stores apply it (`Store.common_format`).  As with the time, it never goes back for them."""
+    format: int = UNVERSIONED
+    """The format with which stores apply the entry (`Store.cluster_format`). Like the time, it never decreases for
+    them.
+    """
 
 
 class Forward(Message, frozen=True, array_like=True, tag="Forward", gc=False):
-    """A follower asks the leader of `generation` to append a batch.  Never sent twice."""
+    """A follower's request that the leader of `term` append a batch to the log. It is never retransmitted."""
 
-    generation: int
+    term: int
     batch: Batch
 
 
-class ForwardRefused(Message, frozen=True, array_like=True, tag="ForwardRefused", gc=False):
-    """The batch `sequence` of `boot` was not appended.  `disk_full` tells why: else this is no leader any more."""
+class ForwardRejected(Message, frozen=True, array_like=True, tag="ForwardRefused", gc=False):
+    """The response to a `Forward` whose batch was not appended to the log.
 
-    boot: int
+    If `disk_full` is false, the node is no longer the leader or does not know the sender as a member.
+    """
+
+    boot_id: int
     sequence: int
     disk_full: bool
 
 
-class Note(Message, frozen=True, array_like=True, tag="Note", gc=False):
-    """From one service's door to the same service's door on another node."""
+class ServiceMessage(Message, frozen=True, array_like=True, tag="Note", gc=False):
+    """An opaque message from a service's frontend to the same service's frontend on another node."""
 
     content: bytes
 
 
-class Room(Message, frozen=True, array_like=True, tag="Room", gc=False):
-    """Whether the sender's disk is full: a leader takes no write that no quorum has room for."""
+class DiskStatus(Message, frozen=True, array_like=True, tag="Room", gc=False):
+    """Reports whether the sender's disk is full, so that the leader can reject writes that no quorum can store."""
 
     full: bool
 
 
-class Hold(Message, frozen=True, array_like=True, tag="Hold", gc=False):
-    """From a leader that hands over: forward nothing more in this generation, and say when all of it is answered."""
+class PauseForwarding(Message, frozen=True, array_like=True, tag="Hold", gc=False):
+    """Asks a follower to stop forwarding commands in this term, because the leader is about to transfer leadership."""
 
-    generation: int
-
-
-class Held(Message, frozen=True, array_like=True, tag="Held", gc=False):
-    """Answer to `Hold`: nothing that the sender forwarded in this generation is under way any more."""
-
-    generation: int
+    term: int
 
 
-class HoldEnded(Message, frozen=True, array_like=True, tag="HoldEnded", gc=False):
-    """The leader of this generation leads on: forward again."""
+class ForwardingPaused(Message, frozen=True, array_like=True, tag="Held", gc=False):
+    """The response to `PauseForwarding`: no command that the sender forwarded in this term is still in flight."""
 
-    generation: int
+    term: int
 
 
-class Question(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """From a group's leader: what does this part of the store come to when exactly this position is applied?"""
+class ResumeForwarding(Message, frozen=True, array_like=True, tag="HoldEnded", gc=False):
+    """Tells a follower to resume forwarding commands, because the leadership transfer in this term was abandoned."""
 
-    position: int
+    term: int
+
+
+class ChecksumRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The leader's request for the checksum of one part of the store, computed at exactly the given log index."""
+
+    index: int
     part: bytes
-    """As a store of this format names it; another one has no answer."""
+    """The name of the part in a store of version `format`. Stores of other versions do not respond."""
     format: int
 
 
 class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to a `Question`."""
+    """The response to a `ChecksumRequest`: the checksum of one part of the store at one log index."""
 
-    position: int
-    part: int
-    """CRC-32 of its name."""
+    index: int
+    part_crc: int
+    """The CRC-32 of the part's name."""
     value: int
 
 
-class Positions(Message, frozen=True, array_like=True, tag="Positions", gc=False):
-    """How far the sender is with each of its groups: others judge by it who has caught up, and who holds other data."""
+class AppliedIndexes(Message, frozen=True, array_like=True, tag="Positions", gc=False):
+    """A node's periodic report of its applied index in each group, used to measure lag and to detect corruption."""
 
     applied: dict[int, int]
-    questions: Mapping[int, Question] = {}
-    """New ones, of groups that the sender leads."""
+    checksum_requests: Mapping[int, ChecksumRequest] = {}
+    """New checksum requests for the groups that the sender leads."""
     checksums: Mapping[int, Checksum] = {}
-    """Its last answers."""
-    members: int = 0
-    """Which version of the list of members it has."""
-    format: int = FIRST
+    """The sender's latest checksum for each group."""
+    membership_version: int = 0
+    """The version of the membership that the sender has applied."""
+    format: int = UNVERSIONED
     """The format that the sender writes. The other members adopt it."""
 
 
-class Met(Message, frozen=True, array_like=True, tag="Met", gc=False):
-    """While a cluster forms: which first members the sender has met, with their incarnations, written down."""
+class BootstrapPeers(Message, frozen=True, array_like=True, tag="Met", gc=False):
+    """During cluster bootstrap, lists the founding members and incarnations that the sender has met and persisted."""
 
-    met: dict[int, str]
+    incarnations: dict[int, str]
 
 
 class Stopping(Message, frozen=True, array_like=True, tag="Stopping", gc=False):
-    """The sender stops in order: it takes no leadership any more."""
+    """Announces that the sender is shutting down gracefully and no longer accepts leadership."""
 
 
-class Look(Message, frozen=True, array_like=True, tag="Look", gc=False):
-    """Somebody looks at the sender's console: how are you?"""
+class StatusRequest(Message, frozen=True, array_like=True, tag="Look", gc=False):
+    """Requests a peer's status and recent events for display in the sender's web console."""
 
     after_ms: int
-    """It has heard what happened up to then."""
+    """The sender already has the events up to this time."""
     wants_samples: bool
 
 
-class Report(Message, frozen=True, array_like=True, tag="Report", gc=False):
-    """Answer to `Look`."""
+class StatusResponse(Message, frozen=True, array_like=True, tag="Report", gc=False):
+    """The response to a `StatusRequest`: the sender's status, recent events and metric samples."""
 
     status: bytes
-    """JSON."""
-    happenings: list[Happening]
+    """The node status, encoded as JSON."""
+    events: list[ClusterEvent]
     samples: bytes
-    """JSON, or nothing."""
+    """The metric samples, encoded as JSON, or empty."""
 
 
-class Yield(Message, frozen=True, array_like=True, tag="Yield", gc=False):
-    """To a group's leader: an operator wants `to` to lead."""
+class TransferRequest(Message, frozen=True, array_like=True, tag="Yield", gc=False):
+    """Asks a group's leader, on behalf of an operator, to transfer leadership to `target`."""
 
-    to: int
+    target: int
 
 
 NodeMessage: TypeAlias = (
     Forward
-    | ForwardRefused
-    | Note
-    | Room
-    | Hold
-    | Held
-    | HoldEnded
-    | Positions
-    | Met
+    | ForwardRejected
+    | ServiceMessage
+    | DiskStatus
+    | PauseForwarding
+    | ForwardingPaused
+    | ResumeForwarding
+    | AppliedIndexes
+    | BootstrapPeers
     | Stopping
-    | Look
-    | Report
-    | Yield
+    | StatusRequest
+    | StatusResponse
+    | TransferRequest
 )
 
 
@@ -182,77 +187,92 @@ NODE_MESSAGES: Final = frozenset(get_args(NodeMessage))
 
 
 class PayloadCodec:
-    """Encodes and decodes payloads."""
+    """Encodes and decodes log entry payloads, and caches those that were decoded for validation."""
 
     def __init__(self) -> None:
         self.encode = msgspec.msgpack.Encoder().encode
         self._decoder = msgspec.msgpack.Decoder(Payload)
-        self._checked: dict[int, tuple[bytes, Payload]] = {}
-        """By the `id` of the encoded bytes, which therefore have to be kept as well."""
+        self._cache: dict[int, tuple[bytes, Payload]] = {}
+        """Keyed by the `id` of the encoded bytes, which must therefore be kept alive too."""
 
     def check(self, data: bytes) -> None:
-        """Raises as `decode` does.  `decode` of the same object mostly follows, and finds the work done."""
-        self._checked[id(data)] = data, self._decode(data)
-        if len(self._checked) > MAX_CHECKED:
-            del self._checked[next(iter(self._checked))]
+        """Validate a payload and cache the result, because `decode` usually follows for the same object.
+
+        Raises the same exceptions as `decode`.
+        """
+        self._cache[id(data)] = data, self._decode(data)
+        if len(self._cache) > MAX_CACHED_PAYLOADS:
+            del self._cache[next(iter(self._cache))]
 
     def decode(self, data: bytes) -> Payload:
-        """Raises msgspec.DecodeError or UnknownFormat: a committed entry that cannot be read stops the node."""
-        checked = self._checked.pop(id(data), None)
-        return self._decode(data) if checked is None else checked[1]
+        """Decode a payload. A committed entry that cannot be decoded stops the node.
+
+        Raises:
+            msgspec.DecodeError: The payload is malformed.
+            UnknownFormat: The payload has a newer format than this release can read.
+        """
+        cached = self._cache.pop(id(data), None)
+        return self._decode(data) if cached is None else cached[1]
 
     def _decode(self, data: bytes) -> Payload:
         payload = self._decoder.decode(data)
         if payload.format > NEWEST:
-            format_version.check("an entry of the log", payload.format, NEWEST)
+            format_version.check("a log entry", payload.format, NEWEST)
         return payload
 
 
 def items_decoder(protocols: Iterable[ConsensusProtocol]) -> msgspec.msgpack.Decoder[list[tuple[int, Message]]]:
-    """A decoder for a frame's items, (group, message) each, where a message is a protocol's or the node's.
+    """Return a decoder for a frame's `(group, message)` pairs, which accepts node messages and those of `protocols`.
 
-    It raises msgspec.DecodeError.
+    The decoder raises `msgspec.DecodeError` for invalid input.
     """
     message_type: Any = reduce(or_, (protocol.message_type for protocol in protocols), NodeMessage)
     return msgspec.msgpack.Decoder(list[tuple[int, message_type]])
 
 
 class FrameReader:
-    """Reads frames from a peer, and sees to it that no group gets messages of a protocol that is not its own."""
+    """Decodes and validates frames from peers, ensuring that each group receives only messages of its own protocol."""
 
-    def __init__(self, protocols: Mapping[int, ConsensusProtocol], payloads: PayloadCodec) -> None:
-        """`protocols`: group -> what it runs on.  `payloads`: of those who apply the entries that are read here."""
+    def __init__(self, protocols: Mapping[int, ConsensusProtocol], payload_codec: PayloadCodec) -> None:
+        """Create a reader.
+
+        Args:
+            protocols: The consensus protocol of each group, by group ID.
+            payload_codec: The codec that the groups use to apply entries, so that they benefit from its cache.
+        """
         self._protocols = protocols
-        self._payloads = payloads
+        self._payload_codec = payload_codec
         self._decode = items_decoder(protocols.values()).decode
-        self._types = {
+        self._allowed_types = {
             group: frozenset((*get_args(protocol.message_type), *get_args(NodeMessage)))
             for group, protocol in protocols.items()
         }
 
     def read(self, body: bytes) -> list[tuple[int, Message]]:
-        """(group, message) each; of groups that are not here anything may come.
+        """Decode a frame into `(group, message)` pairs. Messages for groups that this node does not host are not
+        validated.
 
-        Raises msgspec.DecodeError, UnicodeDecodeError and FrameError, for which the connection is cut.
+        Invalid input raises `msgspec.DecodeError`, `UnicodeDecodeError` or `FrameError`, and the caller then closes the
+        connection.
         """
         items = self._decode(body)
-        types = self._types
+        allowed_types = self._allowed_types
         for group, message in items:
-            if group not in types:
+            if group not in allowed_types:
                 continue
-            if type(message) not in types[group]:
+            if type(message) not in allowed_types[group]:
                 raise FrameError(
-                    f"group {group} runs on {self._protocols[group].name}, which knows no message "
+                    f"group {group} uses {self._protocols[group].name}, which has no message type "
                     f"{type(message).__struct_config__.tag!r}"
                 )
             for payload in message.payloads():
-                # An entry that cannot be read, once committed, would end every node, and again when it is started.
-                if payload and payload[:1] != PREFIX:
-                    self._check(payload)
+                # Once committed, an undecodable entry would crash every node, and would do so again after each restart.
+                if payload and payload[:1] != CONFIG_PREFIX:
+                    self._check_payload(payload)
         return items
 
-    def _check(self, payload: bytes) -> None:
+    def _check_payload(self, payload: bytes) -> None:
         try:
-            self._payloads.check(payload)
-        except UnknownFormat as error:
+            self._payload_codec.check(payload)
+        except UnknownFormatError as error:
             raise FrameError(str(error)) from error

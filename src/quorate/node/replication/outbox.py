@@ -1,11 +1,11 @@
-"""What leaves this node for its peers, and how soon.
+"""Batches outgoing peer messages into frames, and decides how soon they are sent.
 
-A frame costs its peer a turn of the loop, whatever is in it.  So messages wait for others that go the same way, and
-the most urgent one takes the rest along:
+Every frame costs the receiver one event loop iteration, regardless of its content. Messages therefore wait for others
+to the same peer, and the most urgent message determines when all of them are sent:
 
-    LATER       news of what others have done: a millisecond later at the most
-    THIS_FLUSH  such news, where clients of another node wait for it: before the flush under way ends
-    AT_ONCE     a peer waits for it: before anything else is done
+    LATER       a commit notification; sent within a millisecond
+    THIS_FLUSH  a commit notification that clients of another node wait for; sent before the current flush ends
+    IMMEDIATE   a message that a peer waits for; sent before any other work
 """
 
 from __future__ import annotations
@@ -14,70 +14,75 @@ import asyncio
 from typing import Final
 
 from quorate.consensus.api.replica import Message, NodeId, Send
-from quorate.net.peer.transport import Links
+from quorate.net.peer.transport import PeerTransport
 
 LATER: Final = 0
 THIS_FLUSH: Final = 1
-AT_ONCE: Final = 2
+IMMEDIATE: Final = 2
 
-NEWS_DELAY_S = 0.001
-HURRY_MS: Final = 100
-"""After a command that came through another node, others are likely to follow it there."""
+COMMIT_NOTIFICATION_DELAY_S = 0.001
+EXPEDITE_WINDOW_MS: Final = 100
+"""Commit notifications stay urgent for this long after a forwarded command, because more are likely to follow."""
 
 
 class Outbox:
-    """Messages that may leave.  Those that wait for the disk are with the driver until it has synced."""
+    """Queues outgoing peer messages and tracks how urgently they must be sent.
 
-    def __init__(self, links: Links) -> None:
+    Messages that must wait for an fsync stay in the driver until it has completed.
+    """
+
+    def __init__(self, links: PeerTransport) -> None:
         self._loop = asyncio.get_running_loop()
         self._links = links
-        self.due = LATER
-        """What is queued has to leave so soon."""
-        self._hurry_until_ms = 0
-        """Clients wait for news of the commit at other nodes."""
-        self._later: asyncio.TimerHandle | None = None
+        self.urgency = LATER
+        """The urgency of the most urgent queued message."""
+        self._expedite_until_ms = 0
+        """Until this time, clients of other nodes are assumed to be waiting for commit notifications."""
+        self._flush_timer: asyncio.TimerHandle | None = None
         self._closed = False
 
     def put(self, group_id: int, send: Send, now_ms: int) -> None:
-        """A replica's message.  It is lost where its receiver is no member."""
-        link = self._links.by_peer.get(send.to)
+        """Queue a replica's message. It is dropped if the recipient is not a member."""
+        link = self._links.links.get(send.to)
         if link is None:
             return
-        link.queue((group_id, send.message))
-        if not send.message.is_news():
-            self.due = AT_ONCE
-        elif self.due == LATER and now_ms < self._hurry_until_ms:
-            self.due = THIS_FLUSH
+        link.enqueue((group_id, send.message))
+        if not send.message.is_commit_notification():
+            self.urgency = IMMEDIATE
+        elif self.urgency == LATER and now_ms < self._expedite_until_ms:
+            self.urgency = THIS_FLUSH
 
     def send(self, group_id: int, to: NodeId, message: Message) -> bool:
-        """A message of the node's own (`GroupHost.send`)."""
-        link = self._links.by_peer.get(to)
-        if link is None or not link.connected:
+        """Queue a node-level message, or return False if the peer is not connected. See `GroupHost.send`."""
+        link = self._links.links.get(to)
+        if link is None or not link.is_connected:
             return False
-        link.queue((group_id, message))
-        self.due = AT_ONCE
+        link.enqueue((group_id, message))
+        self.urgency = IMMEDIATE
         return True
 
-    def hurry(self) -> None:
-        """Clients of another node wait for the news that their commands are committed (`GroupHost.hurry`)."""
-        self.due = max(self.due, THIS_FLUSH)
-        self._hurry_until_ms = int(self._loop.time() * 1000) + HURRY_MS
+    def expedite_commit_notifications(self) -> None:
+        """Send commit notifications with the current flush, because clients of another node are waiting for them."""
+        self.urgency = max(self.urgency, THIS_FLUSH)
+        self._expedite_until_ms = int(self._loop.time() * 1000) + EXPEDITE_WINDOW_MS
 
     def flush(self) -> None:
-        """One frame to each peer that something is queued for."""
+        """Send one frame to each peer that has queued messages."""
         if not self._closed:
-            self.due = LATER
+            self.urgency = LATER
             self._links.flush()
 
     def flush_later(self) -> None:
-        """Mostly the next entry takes the news along, and a follower is woken once and not twice."""
-        if self._later is None and self._links.has_queued:
-            self._later = self._loop.call_later(NEWS_DELAY_S, self._flush_late)
+        """Flush after a short delay. The next entry usually carries the commit notification, so followers wake up only
+        once.
+        """
+        if self._flush_timer is None and self._links.has_queued:
+            self._flush_timer = self._loop.call_later(COMMIT_NOTIFICATION_DELAY_S, self._on_flush_timer)
 
-    def _flush_late(self) -> None:
-        self._later = None
+    def _on_flush_timer(self) -> None:
+        self._flush_timer = None
         self.flush()
 
     def close(self) -> None:
-        """Nothing leaves any more."""
+        """Stop sending messages permanently."""
         self._closed = True

@@ -1,24 +1,23 @@
-"""From submitted commands to entries, and back to the waiters: the leader's and the followers' half.
+"""Batches submitted commands into log entries, or forwards them to the leader, and tracks their waiters.
 
-A batch is proposed or forwarded once, never again: whether a write that was under way when
-its leader was lost has happened cannot be known here.  Its waiters are told so (`lost`),
-and with them every command still pending on this node is refused, so that a client's
-later write never overtakes an earlier one that is in doubt.
+A batch is proposed or forwarded only once, because this layer cannot know whether a write that was in flight during a
+leader change took effect. Its waiters are notified through `on_outcome_unknown`. All commands still pending on this
+node are rejected at the same time, so that a client's later write never overtakes an earlier one whose outcome is
+unknown.
 
-Forwarded batches keep their order because they travel on one connection, which the end of
-the connection or of the leadership ends for all of them: a leader takes a batch only in
-the very generation that the follower meant.
+Forwarded batches stay in order because they travel on one connection, and the end of that connection or of the
+leadership ends all of them. A leader accepts a batch only in the term for which the follower sent it.
 
-Some commands hold in one leadership only: that a session has ended is for the leader to say
-whose clock found it so, and the next one may have prolonged it since.  They are submitted with
-the generation, wait as others do, and are refused, not forwarded, once that is over.
+Some commands are valid in only one term. For example, only the leader whose clock saw a session expire may end it,
+because the next leader may have extended it. Such commands are submitted with their term and wait like any other, but
+once that leadership has ended they are rejected instead of forwarded.
 
-Large batches are entries of their own.  One waits until nothing else is under way, on the leader and on the follower
-that forwards it, and small batches of other nodes go before it.  Otherwise everybody would wait until each node had
-written all large values that clients send at a time.
+A large batch gets its own entry. It waits until nothing else is in flight, both on the leader and on the follower that
+forwards it, and small batches from other nodes go first. Otherwise every client would wait until each node had written
+all the large values that were submitted concurrently.
 
-A leader that hands over asks everybody, itself included, to *hold*: new commands wait, and
-what is under way is answered first.  So nothing is in doubt when the leadership changes.
+Before a leadership transfer, the leader asks every node, including itself, to *pause*. New commands wait while those in
+flight complete, so no outcome is unknown when the leader changes.
 """
 
 from __future__ import annotations
@@ -28,481 +27,515 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from quorate.consensus.api.replica import Leadership, NodeId, Propose, Refusal, Role
+from quorate.consensus.api.replica import Leadership, NodeId, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import (
     Batch,
     Forward,
-    ForwardRefused,
-    Held,
-    Hold,
-    HoldEnded,
+    ForwardingPaused,
+    ForwardRejected,
+    PauseForwarding,
     Payload,
     PayloadCodec,
+    ResumeForwarding,
 )
-from quorate.services.api import Refused, Waiter
+from quorate.services.api import RejectReason, Waiter
 
 MAX_ENTRY_BYTES = 1 << 20
-"""Commands of one entry, unless a single command is larger.  Bounds what one append or one apply stops."""
-LARGE_BYTES = MAX_ENTRY_BYTES // 2
-"""A batch from here on is an entry of its own, and waits until nothing is under way: smaller ones come in between."""
-UNDER_WAY_BYTES = 2 << 20
-"""While so much is under way, everything waits for it ..."""
-BYTES_PER_MS = 50 << 10
-"""... but no longer than most disks and links take: with distant peers entries follow one another uncommitted."""
+"""The maximum size of the commands in one entry, unless a single command is larger. It bounds the stall caused by one
+append or apply.
+"""
+LARGE_BATCH_BYTES = MAX_ENTRY_BYTES // 2
+"""A batch of at least this size gets its own entry and waits until nothing is in flight, so that smaller batches can go
+in between.
+"""
+MAX_IN_FLIGHT_BYTES = 2 << 20
+"""While at least this many bytes are in flight, all batches wait."""
+PACING_BYTES_PER_MS = 50 << 10
+"""The throughput that most disks and links achieve. It limits how long a batch waits, so that entries are still
+pipelined to distant peers.
+"""
 MAX_ENTRY_COMMANDS = 1024
-"""More commands than this become several entries of one block, so that applying one stops the loop only for
-milliseconds.  Smaller entries were slower: a client's replies then leave in several writes (docs/performance.md)."""
-GATHERING_COMMANDS = 32
-"""While an entry of at least so many commands is under way, those that come gather for the next one ..."""
-GATHERING_MS = 4
-"""... but no longer than this: with distant peers entries follow one another before they are committed."""
+"""More commands than this are split into several entries of one WAL block, so that applying an entry stalls the event
+loop for only milliseconds. Smaller entries were slower, because a client's responses then need several socket writes
+(docs/performance.md).
+"""
+LINGER_MIN_COMMANDS = 32
+"""While an entry with at least this many commands is in flight, new commands accumulate for the next entry."""
+LINGER_MS = 4
+"""The maximum time that commands accumulate, so that entries are still pipelined to distant peers."""
 MAX_WAITING_BYTES = 8 << 20
-"""Commands waiting on one node, pending and under way, before its doors stop reading."""
+"""The size of a group's pending and in-flight commands on one node above which its frontend stops reading."""
 COMMAND_OVERHEAD_BYTES = 32
-"""Charged for each command beside its bytes, so that tiny commands are bounded as well."""
-MAX_DURATIONS = 256
-MAX_HOLD_MS = 2_000
-"""A follower that was told to hold, and hears no more of it, goes on after this long."""
+"""Added to the size of each command, so that the number of tiny commands is bounded too."""
+MAX_LATENCY_SAMPLES = 256
+MAX_PAUSE_MS = 2_000
+"""A paused node resumes after this time if it learns nothing more about the leadership transfer."""
 
 
-class _Pending(NamedTuple):
-    """What was submitted together and is not under way yet."""
+class _Submission(NamedTuple):
+    """Commands that were submitted together and have not been proposed or forwarded yet."""
 
     commands: Sequence[bytes]
     waiters: Sequence[Waiter]
     weight_bytes: int
-    generation: int | None
-    """Of the one leadership, this node's, that may take it; None: any may."""
+    term: int | None
+    """The only term in which this node, as leader, may propose the commands, or None if any leader may."""
 
 
 @dataclass(slots=True)
-class _Outstanding:
-    """A batch under way: who waits for it and what it weighs."""
+class _InFlightBatch:
+    """The waiters and the size of a batch that has been proposed or forwarded but not applied yet."""
 
     waiters: Sequence[Waiter]
     weight_bytes: int
-    generation: int | None
-    """As it was while it was pending."""
+    term: int | None
+    """The term restriction of the original submission."""
 
 
-class _Hold(NamedTuple):
-    """New commands wait, because the leadership is about to be handed over."""
+class _Pause(NamedTuple):
+    """The state of a node that holds back new commands because leadership is about to be transferred."""
 
     until_ms: int
-    asked_by: tuple[NodeId, int] | None
-    """The leader, and its generation, that waits to hear that nothing is under way here.  None on the leader itself."""
+    requested_by: tuple[NodeId, int] | None
+    """The leader and term to notify once nothing is in flight here. It is None on the leader itself."""
 
 
 @dataclass(frozen=True, slots=True)
-class WaiterEvents:
-    """The door's callbacks for waiters that get no result."""
+class FrontendCallbacks:
+    """The frontend's callbacks for rejected commands, unknown outcomes and the end of backpressure."""
 
-    refused: Callable[[Sequence[Waiter], Refused], None]
-    lost: Callable[[Sequence[Waiter]], None]
-    relieved: Callable[[], None]
+    on_rejected: Callable[[Sequence[Waiter], RejectReason], None]
+    on_outcome_unknown: Callable[[Sequence[Waiter]], None]
+    on_drain: Callable[[], None]
 
 
-class Proposals:
-    """Commands of one group on one node that are not applied yet."""
+class ProposalQueue:
+    """Queues one group's commands on a node, proposes or forwards them in batches, and tracks them until they apply."""
 
     def __init__(
-        self, group_id: int, node_id: NodeId, boot: int, host: GroupHost, hold_ms: int, max_uncommitted_bytes: int
+        self,
+        group_id: int,
+        node_id: NodeId,
+        boot_id: int,
+        host: GroupHost,
+        leader_wait_timeout_ms: int,
+        max_uncommitted_bytes: int,
     ) -> None:
         self._group_id = group_id
         self._node_id = node_id
-        self._boot = boot
+        self._boot_id = boot_id
         self._host = host
-        self._hold_ms = hold_ms
+        self._leader_wait_timeout_ms = leader_wait_timeout_ms
         self._max_uncommitted_bytes = max_uncommitted_bytes
-        self._room_below_bytes = max_uncommitted_bytes
-        """Propose only while fewer bytes than this are uncommitted; after a refusal less, until some are committed."""
+        self._propose_limit_bytes = max_uncommitted_bytes
+        """Propose only while fewer bytes than this are uncommitted. The limit is lowered after a rejection, until some
+        are committed.
+        """
         self._codec = PayloadCodec()
         self._sequence = 0
-        self._newest_commands = 0
-        """In the entry that was proposed last ..."""
-        self._newest_ms = 0
-        """... at this time."""
-        self._newest_bytes = 0
-        self._large_until_ms = 0
-        """The next large batch waits for what is under way, but no longer than this."""
-        self._is_passed_over = False
-        """A large batch of this node's own waited while an entry took those of others: it is next."""
-        self._pending: deque[_Pending] = deque()
+        self._last_sent_commands = 0
+        """The number of commands in the entry or batch that was last proposed or forwarded."""
+        self._last_sent_ms = 0
+        """The time at which it was proposed or forwarded."""
+        self._last_sent_bytes = 0
+        self._next_large_ms = 0
+        """The latest time until which the next large batch waits for those in flight."""
+        self._local_batch_skipped = False
+        """Whether the last entry took forwarded batches while a large local batch was waiting. The local batch then
+        goes next.
+        """
+        self._pending: deque[_Submission] = deque()
         self._forwarded: deque[tuple[NodeId, Batch]] = deque()
-        self._outstanding: dict[int, _Outstanding] = {}
-        self._outstanding_bytes = 0
-        self._durations_ms: deque[float] | None = None
-        """Of batches, from when they got under way until they were applied here; None while nobody wants to know."""
-        self._timed = 0
-        """The batch that is being measured, one at a time ..."""
-        self._timed_s = 0.0
-        """... and when it began."""
+        self._in_flight: dict[int, _InFlightBatch] = {}
+        self._in_flight_bytes = 0
+        self._latencies_ms: deque[float] | None = None
+        """Sampled batch latencies, from sending to local application. It is None until samples are first requested."""
+        self._sampled_sequence = 0
+        """The sequence number of the batch that is being timed. Only one batch is timed at once."""
+        self._sample_start_s = 0.0
+        """The time at which that batch was sent."""
         self._waiting_bytes = 0
-        self._stuck_since_ms: int | None = None
-        """Since when there has been something pending that no leader could be given."""
-        self._congested = False
-        self._hold: _Hold | None = None
-        self._events: WaiterEvents | None = None
+        self._leaderless_since_ms: int | None = None
+        """The time since which commands have been pending with no reachable leader."""
+        self._overloaded = False
+        self._pause: _Pause | None = None
+        self._callbacks: FrontendCallbacks | None = None
 
-    def attach(self, events: WaiterEvents) -> None:
-        """Name the door; it does not exist yet when the group is built."""
-        self._events = events
+    def attach(self, callbacks: FrontendCallbacks) -> None:
+        """Set the frontend's callbacks. The frontend does not exist yet when the group is constructed."""
+        self._callbacks = callbacks
 
     @property
-    def events(self) -> WaiterEvents:
-        assert self._events is not None, "a group takes commands only when its door is attached"
-        return self._events
+    def callbacks(self) -> FrontendCallbacks:
+        assert self._callbacks is not None, "the frontend must be attached before the group accepts commands"
+        return self._callbacks
 
-    # --- from the door -----------------------------------------------------------------------
+    # --- called by the frontend --------------------------------------------------------------
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
         assert len(commands) == len(waiters) > 0
         for start in range(0, len(commands), MAX_ENTRY_COMMANDS):
             end = start + MAX_ENTRY_COMMANDS
-            self._add(commands[start:end], waiters[start:end], generation)
+            self._enqueue(commands[start:end], waiters[start:end], term)
         if self._waiting_bytes > MAX_WAITING_BYTES:
-            self._congested = True
+            self._overloaded = True
         self._host.schedule()
 
-    def _add(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None) -> None:
+    def _enqueue(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None) -> None:
+        """Queue a submission, splitting it in half until each part is small enough or is a single command."""
         weight_bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
-        if weight_bytes > LARGE_BYTES and len(commands) > 1:
+        if weight_bytes > LARGE_BATCH_BYTES and len(commands) > 1:
             half = len(commands) // 2
-            self._add(commands[:half], waiters[:half], generation)
-            self._add(commands[half:], waiters[half:], generation)
+            self._enqueue(commands[:half], waiters[:half], term)
+            self._enqueue(commands[half:], waiters[half:], term)
             return
-        self._pending.append(_Pending(commands, waiters, weight_bytes, generation))
+        self._pending.append(_Submission(commands, waiters, weight_bytes, term))
         self._waiting_bytes += weight_bytes
 
-    def congested(self) -> bool:
-        return self._congested
+    def is_overloaded(self) -> bool:
+        return self._overloaded
 
-    def durations_ms(self) -> list[float]:
-        """How long writes of this node's clients took since the last call, a sample of them.  The first gives none."""
-        taken, self._durations_ms = self._durations_ms, deque(maxlen=MAX_DURATIONS)
-        return [*(taken or ())]
+    def take_latencies_ms(self) -> list[float]:
+        """Return the write latencies sampled since the last call. The first call enables sampling and returns none."""
+        samples, self._latencies_ms = self._latencies_ms, deque(maxlen=MAX_LATENCY_SAMPLES)
+        return [*(samples or ())]
 
-    # --- towards the log ---------------------------------------------------------------------
+    # --- proposing and forwarding ------------------------------------------------------------
 
     def flush(self, leadership: Leadership, uncommitted_bytes: Callable[[], int]) -> None:
-        """Propose or forward what is pending, as far as the leader, the disk and backpressure allow."""
-        if self._pending and self._host.own_disk_full():
-            # Also on a follower: a write whose entry it cannot take would never be answered here.
-            self.refuse_pending(Refused.DISK_FULL)
-        self._refuse_outdated(leadership)
-        held = self._hold is not None
-        is_led = leadership.role is Role.LEADER
-        if is_led:
-            # A leader takes nothing before its opening entry is committed; being ready brings the next flush.
-            while leadership.ready and (self._forwarded or (self._pending and not held)):
-                under_way_bytes = uncommitted_bytes()
-                if under_way_bytes >= self._room_below_bytes:
+        """Propose or forward the pending commands, as far as leadership, disk space and backpressure allow."""
+        if self._pending and self._host.is_disk_full():
+            # This applies to followers too: a node that cannot store a write's entry could never respond to it.
+            self.reject_pending(RejectReason.DISK_FULL)
+        self._reject_stale_terms(leadership)
+        is_paused = self._pause is not None
+        has_leader = leadership.role is Role.LEADER
+        if has_leader:
+            # A leader proposes nothing until its no-op entry is committed. Becoming ready triggers another flush.
+            while leadership.ready and (self._forwarded or (self._pending and not is_paused)):
+                in_flight_bytes = uncommitted_bytes()
+                if in_flight_bytes >= self._propose_limit_bytes:
                     break
-                if under_way_bytes and (self._gathers() or self._is_paced(0, under_way_bytes)):
+                if in_flight_bytes and (self._should_linger() or self._should_delay(0, in_flight_bytes)):
                     break
-                if self._host.refuses_writes():
-                    self._refuse_for_full_disk()
+                if self._host.rejects_writes():
+                    self._reject_for_full_disk()
                     return
-                if not self._propose_one(under_way_bytes):
+                if not self._propose_one(in_flight_bytes):
                     break
-        elif leadership.leader is not None and self._pending and not held:
-            is_led = self._forward_all(leadership.leader, leadership.generation)
-        if is_led or not self._pending:
-            self._stuck_since_ms = None
-        elif self._stuck_since_ms is None:
-            self._stuck_since_ms = self._host.now_ms()
+        elif leadership.leader is not None and self._pending and not is_paused:
+            has_leader = self._forward_all(leadership.leader, leadership.term)
+        if has_leader or not self._pending:
+            self._leaderless_since_ms = None
+        elif self._leaderless_since_ms is None:
+            self._leaderless_since_ms = self._host.now_ms()
 
-    def _gathers(self) -> bool:
-        """Whether the next entry can wait for the one under way, whose commit brings the next flush.
+    def _should_linger(self) -> bool:
+        """Return whether the next entry should wait for the one in flight, whose commit triggers another flush.
 
-        An entry costs each node a sync, a frame and steps of its replica, however many commands it has: under full load
-        few large ones are cheaper (docs/performance.md).
+        Each entry costs every node an fsync, a frame and several replica steps, regardless of how many commands it has.
+        Under full load, a few large entries are therefore cheaper (docs/performance.md).
         """
-        if self._newest_commands < GATHERING_COMMANDS:
+        if self._last_sent_commands < LINGER_MIN_COMMANDS:
             return False
         commands = sum(len(pending.commands) for pending in self._pending)
         if commands + sum(len(batch.commands) for _, batch in self._forwarded) >= MAX_ENTRY_COMMANDS:
             return False
-        left_ms = self._newest_ms + GATHERING_MS - self._host.now_ms()
-        if left_ms <= 0:
+        remaining_ms = self._last_sent_ms + LINGER_MS - self._host.now_ms()
+        if remaining_ms <= 0:
             return False
-        self._host.schedule_in(left_ms)
+        self._host.schedule_in(remaining_ms)
         return True
 
     def _propose_one(self, uncommitted_bytes: int) -> bool:
-        """Propose one entry of at most about MAX_ENTRY_COMMANDS and MAX_ENTRY_BYTES.  False where none may go now."""
+        """Propose one entry of up to about `MAX_ENTRY_COMMANDS` and `MAX_ENTRY_BYTES`. Return False if none can be
+        proposed now.
+        """
         forwarded: list[tuple[NodeId, Batch]] = []
         size_bytes = 0
-        if not self._is_own_turn(uncommitted_bytes):
+        if not self._is_local_batch_due(uncommitted_bytes):
             forwarded, size_bytes = self._take_forwarded(uncommitted_bytes)
         batches = [batch for _, batch in forwarded]
-        self._is_passed_over = False
-        own = None
-        room_bytes, room_commands = MAX_ENTRY_BYTES - size_bytes, MAX_ENTRY_COMMANDS - _count(batches)
-        if self._pending and self._hold is None and room_bytes > 0 and room_commands > 0:
+        self._local_batch_skipped = False
+        local_batch = None
+        budget_bytes, budget_commands = MAX_ENTRY_BYTES - size_bytes, MAX_ENTRY_COMMANDS - _count_commands(batches)
+        if self._pending and self._pause is None and budget_bytes > 0 and budget_commands > 0:
             next_bytes = self._pending[0].weight_bytes
-            if next_bytes >= LARGE_BYTES and batches:
-                self._is_passed_over = True
-            elif next_bytes < LARGE_BYTES or not self._is_paced(next_bytes, uncommitted_bytes):
-                own = self._next_own_batch(room_bytes, room_commands)
-                batches.append(own)
+            if next_bytes >= LARGE_BATCH_BYTES and batches:
+                self._local_batch_skipped = True
+            elif next_bytes < LARGE_BATCH_BYTES or not self._should_delay(next_bytes, uncommitted_bytes):
+                local_batch = self._take_local_batch(budget_bytes, budget_commands)
+                batches.append(local_batch)
         if not batches:
             return False
         payload = self._codec.encode(Payload(self._host.wall_ms(), batches, self._host.format()))
-        refused = self._host.step(self._group_id, Propose(payload)).refused
-        if refused is None:
-            self._room_below_bytes = self._max_uncommitted_bytes
-            self._went(_count(batches), len(payload))
+        rejection = self._host.step(self._group_id, Propose(payload)).rejected
+        if rejection is None:
+            self._propose_limit_bytes = self._max_uncommitted_bytes
+            self._record_sent(_count_commands(batches), len(payload))
             return True
-        assert refused in (Refusal.NOT_LEADER, Refusal.OVERLOADED, Refusal.TRANSFERRING)
-        # All of it waits, in its order: refusing some of a stream and taking what follows would leave a gap.
+        assert rejection in (Rejection.NOT_LEADER, Rejection.OVERLOADED, Rejection.TRANSFERRING)
+        # Requeue everything in order. Rejecting part of a stream and accepting later commands would leave a gap.
         self._forwarded.extendleft(reversed(forwarded))
-        if own is not None:
-            self._put_back(own)
-        # Trying again before anything is committed would only turn in circles.
-        self._room_below_bytes = min(uncommitted_bytes, self._max_uncommitted_bytes)
+        if local_batch is not None:
+            self._requeue(local_batch)
+        # Retrying before anything has been committed would be a busy loop.
+        self._propose_limit_bytes = min(uncommitted_bytes, self._max_uncommitted_bytes)
         return False
 
-    def _is_own_turn(self, uncommitted_bytes: int) -> bool:
-        """Whether a large batch of this node goes alone now, because the last entry left it out."""
+    def _is_local_batch_due(self, uncommitted_bytes: int) -> bool:
+        """Return whether a large local batch that the last entry skipped should now be proposed on its own."""
         return (
-            self._is_passed_over
-            and self._hold is None
+            self._local_batch_skipped
+            and self._pause is None
             and bool(self._pending)
-            and not self._is_paced(self._pending[0].weight_bytes, uncommitted_bytes)
+            and not self._should_delay(self._pending[0].weight_bytes, uncommitted_bytes)
         )
 
     def _take_forwarded(self, uncommitted_bytes: int) -> tuple[list[tuple[NodeId, Batch]], int]:
-        """As much as one entry takes, in each sender's order, and how many bytes.  A large batch is taken alone."""
-        taken: list[tuple[NodeId, Batch]] = []
-        left: list[tuple[NodeId, Batch]] = []
-        behind_large: dict[NodeId, None] = {}
+        """Dequeue the forwarded batches for one entry, preserving each sender's order. A large batch is taken alone.
+
+        Returns:
+            The batches with their senders, and the number of bytes that they use of the entry's budget.
+        """
+        selected: list[tuple[NodeId, Batch]] = []
+        deferred: list[tuple[NodeId, Batch]] = []
+        blocked_senders: dict[NodeId, None] = {}
         size_bytes = commands = 0
         while self._forwarded and size_bytes < MAX_ENTRY_BYTES and commands < MAX_ENTRY_COMMANDS:
             sender, batch = item = self._forwarded.popleft()
             batch_bytes = sum(map(len, batch.commands))
-            is_large = batch_bytes >= LARGE_BYTES
-            if sender in behind_large or (is_large and (taken or self._is_paced(batch_bytes, uncommitted_bytes))):
-                behind_large[sender] = None
-                left.append(item)
+            is_large = batch_bytes >= LARGE_BATCH_BYTES
+            if sender in blocked_senders or (
+                is_large and (selected or self._should_delay(batch_bytes, uncommitted_bytes))
+            ):
+                blocked_senders[sender] = None
+                deferred.append(item)
                 continue
-            taken.append(item)
+            selected.append(item)
             size_bytes += MAX_ENTRY_BYTES if is_large else batch_bytes
             commands += len(batch.commands)
-        self._forwarded.extendleft(reversed(left))
-        return taken, size_bytes
+        self._forwarded.extendleft(reversed(deferred))
+        return selected, size_bytes
 
-    def _went(self, commands: int, size_bytes: int) -> None:
-        """So much was proposed, or forwarded."""
-        self._newest_commands, self._newest_bytes = commands, size_bytes
-        self._newest_ms = self._host.now_ms()
-        if commands == 1 and size_bytes >= LARGE_BYTES:
-            self._large_until_ms = self._newest_ms + size_bytes // BYTES_PER_MS
+    def _record_sent(self, commands: int, size_bytes: int) -> None:
+        """Record the size and time of an entry or batch that was just proposed or forwarded."""
+        self._last_sent_commands, self._last_sent_bytes = commands, size_bytes
+        self._last_sent_ms = self._host.now_ms()
+        if commands == 1 and size_bytes >= LARGE_BATCH_BYTES:
+            self._next_large_ms = self._last_sent_ms + size_bytes // PACING_BYTES_PER_MS
 
-    def _is_paced(self, next_bytes: int, under_way_bytes: int) -> bool:
-        """Whether what comes next, of this size, waits for what is under way, whose end brings the next flush."""
-        if next_bytes >= LARGE_BYTES:
-            until_ms = self._large_until_ms
-        elif under_way_bytes >= UNDER_WAY_BYTES:
-            until_ms = self._newest_ms + self._newest_bytes // BYTES_PER_MS
+    def _should_delay(self, next_bytes: int, in_flight_bytes: int) -> bool:
+        """Return whether a batch of `next_bytes` should wait for those in flight, whose completion triggers another
+        flush.
+        """
+        if next_bytes >= LARGE_BATCH_BYTES:
+            until_ms = self._next_large_ms
+        elif in_flight_bytes >= MAX_IN_FLIGHT_BYTES:
+            until_ms = self._last_sent_ms + self._last_sent_bytes // PACING_BYTES_PER_MS
         else:
             return False
-        left_ms = until_ms - self._host.now_ms()
-        if not under_way_bytes or left_ms <= 0:
+        remaining_ms = until_ms - self._host.now_ms()
+        if not in_flight_bytes or remaining_ms <= 0:
             return False
-        self._host.schedule_in(left_ms)
+        self._host.schedule_in(remaining_ms)
         return True
 
-    def _next_own_batch(self, room_bytes: int, room_commands: int) -> Batch:
-        """Move pending commands, at least one submission's, into a batch that is outstanding from now on."""
+    def _take_local_batch(self, budget_bytes: int, budget_commands: int) -> Batch:
+        """Merge one or more pending submissions into a batch, and record the batch as in flight."""
         pending = self._pending
         first = pending.popleft()
         commands, waiters, weight_bytes = list(first.commands), list(first.waiters), first.weight_bytes
         while (
             pending
-            and weight_bytes + pending[0].weight_bytes <= room_bytes
-            and max(first.weight_bytes, pending[0].weight_bytes) < LARGE_BYTES
-            and len(commands) + len(pending[0].commands) <= room_commands
-            and pending[0].generation == first.generation
+            and weight_bytes + pending[0].weight_bytes <= budget_bytes
+            and max(first.weight_bytes, pending[0].weight_bytes) < LARGE_BATCH_BYTES
+            and len(commands) + len(pending[0].commands) <= budget_commands
+            and pending[0].term == first.term
         ):
-            more = pending.popleft()
-            commands.extend(more.commands)
-            waiters.extend(more.waiters)
-            weight_bytes += more.weight_bytes
+            submission = pending.popleft()
+            commands.extend(submission.commands)
+            waiters.extend(submission.waiters)
+            weight_bytes += submission.weight_bytes
         self._sequence += 1
-        self._outstanding[self._sequence] = _Outstanding(waiters, weight_bytes, first.generation)
-        self._outstanding_bytes += weight_bytes
-        if self._durations_ms is not None and self._timed not in self._outstanding:
-            self._timed, self._timed_s = self._sequence, self._host.clock()
-        return Batch(self._node_id, self._boot, self._sequence, commands)
+        self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)
+        self._in_flight_bytes += weight_bytes
+        if self._latencies_ms is not None and self._sampled_sequence not in self._in_flight:
+            self._sampled_sequence, self._sample_start_s = self._sequence, self._host.clock()
+        return Batch(self._node_id, self._boot_id, self._sequence, commands)
 
-    def _forward_all(self, leader: NodeId, generation: int) -> bool:
-        """False where the leader cannot be reached.  What is left otherwise waits for what is under way."""
-        while self._pending and not self._is_paced(self._pending[0].weight_bytes, self._outstanding_bytes):
-            before_bytes = self._outstanding_bytes
-            batch = self._next_own_batch(LARGE_BYTES, MAX_ENTRY_COMMANDS)
-            if not self._host.send(self._group_id, leader, Forward(generation, batch)):
-                self._put_back(batch)
+    def _forward_all(self, leader: NodeId, term: int) -> bool:
+        """Forward pending commands as far as pacing allows. Return False if the leader is unreachable."""
+        while self._pending and not self._should_delay(self._pending[0].weight_bytes, self._in_flight_bytes):
+            before_bytes = self._in_flight_bytes
+            batch = self._take_local_batch(LARGE_BATCH_BYTES, MAX_ENTRY_COMMANDS)
+            if not self._host.send(self._group_id, leader, Forward(term, batch)):
+                self._requeue(batch)
                 return False
-            self._went(len(batch.commands), self._outstanding_bytes - before_bytes)
+            self._record_sent(len(batch.commands), self._in_flight_bytes - before_bytes)
         return True
 
-    def _put_back(self, batch: Batch) -> None:
-        """It did not get under way."""
-        was = self._outstanding.pop(batch.sequence)
-        self._outstanding_bytes -= was.weight_bytes
-        self._pending.appendleft(_Pending(batch.commands, was.waiters, was.weight_bytes, was.generation))
+    def _requeue(self, batch: Batch) -> None:
+        """Return a batch that could not be proposed or forwarded to the front of the pending queue."""
+        in_flight = self._in_flight.pop(batch.sequence)
+        self._in_flight_bytes -= in_flight.weight_bytes
+        self._pending.appendleft(_Submission(batch.commands, in_flight.waiters, in_flight.weight_bytes, in_flight.term))
 
-    def _refuse_outdated(self, leadership: Leadership) -> None:
-        """What was for a leadership of this node that is over."""
-        leads_in = leadership.generation if leadership.role is Role.LEADER else None
-        outdated = [pending for pending in self._pending if pending.generation not in (None, leads_in)]
-        if outdated:
-            self._pending = deque(pending for pending in self._pending if pending.generation in (None, leads_in))
-            self._refuse(outdated, Refused.NO_LEADER)
+    def _reject_stale_terms(self, leadership: Leadership) -> None:
+        """Reject the pending commands that are restricted to a term in which this node is no longer the leader."""
+        leader_term = leadership.term if leadership.role is Role.LEADER else None
+        stale = [pending for pending in self._pending if pending.term not in (None, leader_term)]
+        if stale:
+            self._pending = deque(pending for pending in self._pending if pending.term in (None, leader_term))
+            self._reject(stale, RejectReason.NO_LEADER)
 
-    def _refuse_for_full_disk(self) -> None:
+    def _reject_for_full_disk(self) -> None:
         forwarded, self._forwarded = self._forwarded, deque()
         for sender, batch in forwarded:
-            self._host.send(self._group_id, sender, ForwardRefused(batch.boot, batch.sequence, True))
-        self.refuse_pending(Refused.DISK_FULL)
+            self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, True))
+        self.reject_pending(RejectReason.DISK_FULL)
 
-    # --- from peers --------------------------------------------------------------------------
+    # --- forwarded batches -------------------------------------------------------------------
 
-    def take_forward(self, sender: NodeId, forward: Forward, leadership: Leadership) -> None:
-        """On the leader: append with the next flush what a follower forwarded, or say that we do not."""
+    def on_forward(self, sender: NodeId, forward: Forward, leadership: Leadership) -> None:
+        """Queue a follower's batch for the next flush, or reject it if this node is not the leader of that term."""
         batch = forward.batch
-        if leadership.role is Role.LEADER and leadership.generation == forward.generation:
+        if leadership.role is Role.LEADER and leadership.term == forward.term:
             self._forwarded.append((sender, batch))
             self._host.schedule()
         else:
-            self.refuse_forward(sender, forward)
+            self.reject_forward(sender, forward)
 
-    def refuse_forward(self, sender: NodeId, forward: Forward) -> None:
+    def reject_forward(self, sender: NodeId, forward: Forward) -> None:
         batch = forward.batch
-        self._host.send(self._group_id, sender, ForwardRefused(batch.boot, batch.sequence, False))
+        self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, False))
         self._host.schedule()
 
-    # --- holding -----------------------------------------------------------------------------
+    # --- pausing for a leadership transfer ---------------------------------------------------
 
-    def hold(self) -> None:
-        """New commands of this node wait, until `go_on` or another leadership."""
-        self._hold = _Hold(self._host.now_ms() + MAX_HOLD_MS, None)
+    def pause(self) -> None:
+        """Hold back this node's new commands until `resume` is called or the leader changes."""
+        self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, None)
 
-    def take_hold(self, sender: NodeId, hold: Hold, leadership: Leadership) -> None:
-        """The leader is about to hand over: hold, and tell it when nothing of ours is under way."""
-        if (leadership.leader, leadership.generation) == (sender, hold.generation):
-            self._hold = _Hold(self._host.now_ms() + MAX_HOLD_MS, (sender, hold.generation))
-            self._answer_hold()
+    def on_pause_forwarding(self, sender: NodeId, request: PauseForwarding, leadership: Leadership) -> None:
+        """Pause at the leader's request, and confirm once none of this node's batches is in flight."""
+        if (leadership.leader, leadership.term) == (sender, request.term):
+            self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
+            self._confirm_pause_if_drained()
 
-    def take_hold_ended(self, sender: NodeId, ended: HoldEnded) -> None:
-        if self._hold is not None and self._hold.asked_by == (sender, ended.generation):
-            self.go_on()
+    def on_resume_forwarding(self, sender: NodeId, request: ResumeForwarding) -> None:
+        if self._pause is not None and self._pause.requested_by == (sender, request.term):
+            self.resume()
 
-    def go_on(self) -> None:
-        """What was held goes its way."""
-        self._hold = None
-        # Refused as being handed over, a batch waits for the next flush and not for the next commit.
-        self._room_below_bytes = self._max_uncommitted_bytes
+    def resume(self) -> None:
+        """End the pause and schedule a flush for the commands that were held back."""
+        self._pause = None
+        # A batch that was rejected because of the transfer must be retried at the next flush, not after the next
+        # commit.
+        self._propose_limit_bytes = self._max_uncommitted_bytes
         self._host.schedule()
 
     def is_idle(self) -> bool:
-        """Nothing of this node, or forwarded to it, is under way."""
-        return not self._outstanding and not self._forwarded
+        """Return whether no local batch is in flight and no forwarded batch is queued."""
+        return not self._in_flight and not self._forwarded
 
-    def _answer_hold(self) -> None:
-        if self._hold is not None and self._hold.asked_by is not None and not self._outstanding:
-            leader, generation = self._hold.asked_by
-            if self._host.send(self._group_id, leader, Held(generation)):
+    def _confirm_pause_if_drained(self) -> None:
+        if self._pause is not None and self._pause.requested_by is not None and not self._in_flight:
+            leader, term = self._pause.requested_by
+            if self._host.send(self._group_id, leader, ForwardingPaused(term)):
                 self._host.schedule()
 
-    def forward_refused(self, refusal: ForwardRefused) -> None:
-        outstanding = self._outstanding.pop(refusal.sequence, None) if refusal.boot == self._boot else None
-        if outstanding is None:
+    def on_forward_rejected(self, rejection: ForwardRejected) -> None:
+        in_flight = self._in_flight.pop(rejection.sequence, None) if rejection.boot_id == self._boot_id else None
+        if in_flight is None:
             return
-        self._outstanding_bytes -= outstanding.weight_bytes
-        self._release(outstanding.weight_bytes)
-        if refusal.disk_full:
-            self.events.refused(outstanding.waiters, Refused.DISK_FULL)
+        self._in_flight_bytes -= in_flight.weight_bytes
+        self._release(in_flight.weight_bytes)
+        if rejection.disk_full:
+            self.callbacks.on_rejected(in_flight.waiters, RejectReason.DISK_FULL)
         else:
-            # Its clients are sent away, so what they asked for later must not be done.
-            self.events.refused(outstanding.waiters, Refused.NO_LEADER)
-            self.refuse_pending(Refused.NO_LEADER)
+            # The clients of this batch get an error, so their later commands must not be applied either.
+            self.callbacks.on_rejected(in_flight.waiters, RejectReason.NO_LEADER)
+            self.reject_pending(RejectReason.NO_LEADER)
 
-    # --- ends --------------------------------------------------------------------------------
+    # --- completion and failure --------------------------------------------------------------
 
     def take_waiters(self, batch: Batch) -> Sequence[Waiter] | None:
-        """A batch was applied: who waits for it here, if anybody."""
-        if batch.boot != self._boot or batch.origin != self._node_id:
+        """Complete a batch that is being applied and return its waiters, or None if it has none on this node."""
+        if batch.boot_id != self._boot_id or batch.origin != self._node_id:
             return None
-        outstanding = self._outstanding.pop(batch.sequence, None)
-        if outstanding is None:
+        in_flight = self._in_flight.pop(batch.sequence, None)
+        if in_flight is None:
             return None
-        self._outstanding_bytes -= outstanding.weight_bytes
-        self._release(outstanding.weight_bytes)
-        if self._durations_ms is not None and batch.sequence == self._timed:
-            self._durations_ms.append((self._host.clock() - self._timed_s) * 1000)
-        self._answer_hold()
+        self._in_flight_bytes -= in_flight.weight_bytes
+        self._release(in_flight.weight_bytes)
+        if self._latencies_ms is not None and batch.sequence == self._sampled_sequence:
+            self._latencies_ms.append((self._host.clock() - self._sample_start_s) * 1000)
+        self._confirm_pause_if_drained()
         if self._pending:
             self._host.schedule()
-        return outstanding.waiters
+        return in_flight.waiters
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        """Another leader, another generation or none: what was under way is in doubt."""
-        self.go_on()
-        self.lose_outstanding()
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        """Handle a change of leader or term, which makes the outcome of all batches in flight unknown."""
+        self.resume()
+        self.abandon_in_flight()
         if leadership.role is not Role.LEADER:
             self._forwarded.clear()
         self._host.schedule()
 
-    def peer_lost(self, peer: NodeId, direction: Direction, leadership: Leadership) -> None:
-        """A connection with `peer` ended, and with it the order of what was forwarded on it."""
+    def on_peer_lost(self, peer: NodeId, direction: Direction, leadership: Leadership) -> None:
+        """Handle a closed connection to `peer`, which ends the ordering guarantee for the batches forwarded on it."""
         if direction is Direction.INCOMING:
             self._forwarded = deque(item for item in self._forwarded if item[0] != peer)
         elif leadership.role is not Role.LEADER and leadership.leader == peer:
-            self.lose_outstanding()
+            self.abandon_in_flight()
 
-    def lose_outstanding(self) -> None:
-        if not self._outstanding:
+    def abandon_in_flight(self) -> None:
+        """Report all batches in flight as having an unknown outcome, and reject the pending commands that follow
+        them.
+        """
+        if not self._in_flight:
             return
-        outstanding, self._outstanding = self._outstanding, {}
-        self._outstanding_bytes = 0
-        self._release(sum(item.weight_bytes for item in outstanding.values()))
-        for item in outstanding.values():
-            self.events.lost(item.waiters)
-        self.refuse_pending(Refused.NO_LEADER)
+        in_flight, self._in_flight = self._in_flight, {}
+        self._in_flight_bytes = 0
+        self._release(sum(item.weight_bytes for item in in_flight.values()))
+        for item in in_flight.values():
+            self.callbacks.on_outcome_unknown(item.waiters)
+        self.reject_pending(RejectReason.NO_LEADER)
 
-    def refuse_pending(self, why: Refused) -> None:
+    def reject_pending(self, reason: RejectReason) -> None:
         pending, self._pending = self._pending, deque()
-        self._refuse(pending, why)
+        self._reject(pending, reason)
 
-    def _refuse(self, taken: Collection[_Pending], why: Refused) -> None:
-        self._release(sum(pending.weight_bytes for pending in taken))
-        for pending in taken:
-            self.events.refused(pending.waiters, why)
+    def _reject(self, submissions: Collection[_Submission], reason: RejectReason) -> None:
+        self._release(sum(pending.weight_bytes for pending in submissions))
+        for pending in submissions:
+            self.callbacks.on_rejected(pending.waiters, reason)
 
     def tick(self, now_ms: int) -> None:
-        """Refuse what has waited too long for a leader that can be reached."""
-        if self._hold is not None and now_ms > self._hold.until_ms:
-            self.go_on()
+        """End a pause that has expired, and reject commands that have waited too long for a reachable leader."""
+        if self._pause is not None and now_ms > self._pause.until_ms:
+            self.resume()
         elif self._forwarded or self._pending:
-            # Nothing else tells of a hand-over that the replica gave up.
-            self._room_below_bytes = self._max_uncommitted_bytes
+            # Retry periodically, because no event signals that the replica has abandoned a leadership transfer.
+            self._propose_limit_bytes = self._max_uncommitted_bytes
             self._host.schedule()
-        since_ms = self._stuck_since_ms
-        if since_ms is not None and now_ms - since_ms > self._hold_ms:
-            self._stuck_since_ms = None
-            self.refuse_pending(Refused.NO_LEADER)
+        since_ms = self._leaderless_since_ms
+        if since_ms is not None and now_ms - since_ms > self._leader_wait_timeout_ms:
+            self._leaderless_since_ms = None
+            self.reject_pending(RejectReason.NO_LEADER)
 
     def _release(self, weight_bytes: int) -> None:
+        """Subtract completed commands from the backlog, and end backpressure once it is below half the limit."""
         self._waiting_bytes -= weight_bytes
-        if self._congested and self._waiting_bytes < MAX_WAITING_BYTES // 2:
-            self._congested = False
-            self.events.relieved()
+        if self._overloaded and self._waiting_bytes < MAX_WAITING_BYTES // 2:
+            self._overloaded = False
+            self.callbacks.on_drain()
 
 
-def _count(batches: Sequence[Batch]) -> int:
-    """Their commands."""
+def _count_commands(batches: Sequence[Batch]) -> int:
+    """Return the total number of commands in `batches`."""
     return sum([len(batch.commands) for batch in batches])

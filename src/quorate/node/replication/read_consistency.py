@@ -1,11 +1,11 @@
-"""Reads on four levels, the same under every service (docs/consistency.md).
+"""Implements the four read consistency levels for all services (see docs/consistency.md).
 
-    strong      a read barrier that began after the call: all that was answered anywhere before is in the store
-    bounded     the newest barrier that passed here began recently enough, by this node's clock
-    session     what the client's token stands for is applied here
-    eventual    at once
+    strong      waits for a read index that was requested after the read began
+    bounded     requires that the last completed read index was requested recently enough, by this node's clock
+    session     requires that the index in the client's session token has been applied on this node
+    eventual    is served immediately
 
-Where a weaker level does not hold yet, a barrier makes it hold.
+If the condition of a weaker level is not met, the read falls back to a read index.
 """
 
 from __future__ import annotations
@@ -15,47 +15,54 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from quorate.services.api import Freshness, Level, Reading
+from quorate.services.api import ConsistencyLevel, ReadInfo, ReadOptions
 
 
-class FreshReads:
-    """Of one group on one node."""
+class ConsistentReads:
+    """Decides when a read can be served from one group's local store at the requested consistency level."""
 
     def __init__(
-        self, clock: Callable[[], float], barrier: Callable[[Callable[[bool], None]], None], token: Callable[[], int]
+        self,
+        clock: Callable[[], float],
+        read_index: Callable[[Callable[[bool], None]], None],
+        session_token: Callable[[], int],
     ) -> None:
-        """`clock` in seconds: the precise one.  The loop's stands still while a turn goes on, however long."""
+        """`clock` must be the precise clock, in seconds. The event loop's clock does not advance during an iteration,
+        however long.
+        """
         self._clock: Final = clock
-        self._barrier: Final = barrier
-        self._token: Final = token
-        self._as_of_s = -math.inf
-        """All that was answered anywhere before this moment is applied here."""
-        self._renewing = False
-        """A barrier is under way for which nobody waits."""
+        self._read_index: Final = read_index
+        self._session_token: Final = session_token
+        self._fresh_as_of_s = -math.inf
+        """The local store reflects everything that any node had returned to a client before this time."""
+        self._is_refreshing = False
+        """Whether a background read index, which no client is waiting for, is in flight."""
 
-    def read(self, freshness: Freshness, applied_position: int, done: Callable[[Reading | None], None]) -> None:
-        asked_s = self._clock()
-        age_s = asked_s - self._as_of_s
-        level = freshness.level
-        if level is Level.BOUNDED:
-            holds = age_s * 1000 <= freshness.max_age_ms
-            if holds and age_s * 2000 > freshness.max_age_ms and not self._renewing:
-                # Whoever reads often need never wait.
-                self._renewing = True
-                self._barrier(partial(self._renewed, asked_s))
+    def read(self, options: ReadOptions, applied_index: int, callback: Callable[[ReadInfo | None], None]) -> None:
+        requested_s = self._clock()
+        age_s = requested_s - self._fresh_as_of_s
+        level = options.level
+        if level is ConsistencyLevel.BOUNDED:
+            is_satisfied = age_s * 1000 <= options.max_age_ms
+            if is_satisfied and age_s * 2000 > options.max_age_ms and not self._is_refreshing:
+                # Refresh in the background at half the maximum age, so that a frequent reader never has to wait.
+                self._is_refreshing = True
+                self._read_index(partial(self._on_refreshed, requested_s))
         else:
-            holds = level is Level.EVENTUAL or (level is Level.SESSION and freshness.token <= applied_position)
-        if holds:
-            done(Reading(level, None if age_s == math.inf else math.ceil(age_s * 1000), self._token()))
+            is_satisfied = level is ConsistencyLevel.EVENTUAL or (
+                level is ConsistencyLevel.SESSION and options.token <= applied_index
+            )
+        if is_satisfied:
+            callback(ReadInfo(level, None if age_s == math.inf else math.ceil(age_s * 1000), self._session_token()))
         else:
-            self._barrier(partial(self._passed, asked_s, done))
+            self._read_index(partial(self._on_read_index, requested_s, callback))
 
-    def _renewed(self, asked_s: float, passed: bool) -> None:
-        self._renewing = False
-        if passed:
-            self._as_of_s = max(self._as_of_s, asked_s)
+    def _on_refreshed(self, requested_s: float, confirmed: bool) -> None:
+        self._is_refreshing = False
+        if confirmed:
+            self._fresh_as_of_s = max(self._fresh_as_of_s, requested_s)
 
-    def _passed(self, asked_s: float, done: Callable[[Reading | None], None], passed: bool) -> None:
-        if passed:
-            self._as_of_s = max(self._as_of_s, asked_s)
-        done(Reading(Level.STRONG, 0, self._token()) if passed else None)
+    def _on_read_index(self, requested_s: float, callback: Callable[[ReadInfo | None], None], confirmed: bool) -> None:
+        if confirmed:
+            self._fresh_as_of_s = max(self._fresh_as_of_s, requested_s)
+        callback(ReadInfo(ConsistencyLevel.STRONG, 0, self._session_token()) if confirmed else None)

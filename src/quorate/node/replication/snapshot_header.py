@@ -1,4 +1,4 @@
-"""What a group keeps beside its store: the first slice of each snapshot."""
+"""The first chunk of every snapshot, which holds the group's state that is not part of the store."""
 
 from __future__ import annotations
 
@@ -7,29 +7,41 @@ from contextlib import closing
 import msgspec
 
 from quorate.runtime import format_version
-from quorate.runtime.format_version import FIRST
-from quorate.storage.snapshots import SnapshotInfo, Snapshots
+from quorate.runtime.format_version import UNVERSIONED
+from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 
 
-class GroupSlice(msgspec.Struct, frozen=True, array_like=True):
-    """`configuration` says who decided as of the snapshot's position (`membership.Configuration.encode`).
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first chunk of a snapshot: the group's timestamp, configuration and format at the snapshot's index.
 
-    It is empty where these were the first members, and the node that took the snapshot was not there yet.
+    `configuration` is the output of `membership.Configuration.encode`. It is empty if the initial configuration was
+    still in effect and the node that took the snapshot was not a founding member.
     """
 
     time_ms: int
     configuration: bytes
-    format: int = FIRST
-    """By which the store applied commands, and was written."""
+    format: int = UNVERSIONED
+    """The format with which the store applied commands and wrote the snapshot."""
 
 
-def decode_header(slice_: bytes) -> GroupSlice:
-    """Raises msgspec.DecodeError, and UnknownFormat whatever else stands in it."""
-    format_version.check_item("a snapshot", slice_, 2, *range(format_version.OLDEST, format_version.NEWEST + 1))
-    return msgspec.msgpack.decode(slice_, type=GroupSlice)
+def decode_header(chunk: bytes) -> SnapshotHeader:
+    """Decode the first chunk of a snapshot.
+
+    Raises:
+        UnknownFormat: This release cannot read the format. This is checked before the other fields.
+        msgspec.DecodeError: The chunk is malformed.
+    """
+    format_version.check_array_item("a snapshot", chunk, 2, *range(format_version.OLDEST, format_version.NEWEST + 1))
+    return msgspec.msgpack.decode(chunk, type=SnapshotHeader)
 
 
-def read_header(snapshots: Snapshots, info: SnapshotInfo) -> GroupSlice:
-    """Raises CorruptSnapshot, UnknownFormat, and ValueError where the first slice is not a group's."""
-    with closing(snapshots.open(info)) as slices:
-        return decode_header(next(slices, b""))
+def read_header(snapshots: SnapshotStore, info: SnapshotInfo) -> SnapshotHeader:
+    """Read the header of a snapshot file.
+
+    Raises:
+        CorruptSnapshot: The file is corrupt.
+        UnknownFormat: This release cannot read the format.
+        ValueError: The first chunk is not a header.
+    """
+    with closing(snapshots.open(info)) as chunks:
+        return decode_header(next(chunks, b""))

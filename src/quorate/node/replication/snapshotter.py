@@ -1,7 +1,6 @@
-"""When snapshots are taken, and how they go to disk, come back and travel, in slices between other work.
+"""Schedules, writes, loads, verifies and sends snapshots, in chunks so that the event loop stays responsive.
 
-A snapshot file's first slice is the group's own (what it must know beside the store), the
-rest are the store's.
+The first chunk of a snapshot file is the group's `SnapshotHeader`. The remaining chunks belong to the store.
 """
 
 from __future__ import annotations
@@ -13,366 +12,382 @@ from contextlib import closing
 
 import msgspec
 
-from quorate.consensus.api.replica import Compacted, SendSnapshot, SnapshotArrived, SnapshotSent
+from quorate.consensus.api.replica import Compacted, SendSnapshot, SnapshotReceived, SnapshotSent
 from quorate.net.peer.handshake import Handshake
-from quorate.net.peer.handshake_messages import HandshakeRefused
-from quorate.net.peer.snapshot_transfer import DoubtfulSnapshot, Offer, TransferFailed, send_snapshot
-from quorate.net.peer.transport import Links
+from quorate.net.peer.handshake_messages import HandshakeError
+from quorate.net.peer.snapshot_transfer import SnapshotOffer, SnapshotTransferError, SuspectSnapshotError, send_snapshot
+from quorate.net.peer.transport import PeerTransport
 from quorate.node.monitoring.metrics import Metrics
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.snapshot_header import GroupSlice, decode_header, read_header
-from quorate.services.api import Store, StoreLoader
-from quorate.storage.disk.api import DiskFull, File
-from quorate.storage.snapshots import CorruptSnapshot, SnapshotInfo, Snapshots
-from quorate.storage.wal.log import Log
+from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
+from quorate.services.api import SnapshotLoader, Store
+from quorate.storage.disk.api import DiskFullError, File
+from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore
+from quorate.storage.wal.log import WriteAheadLog
 
 _log = logging.getLogger(__name__)
 
-LONG_SLICE_S = 0.002
-"""A snapshot is written half of the time where a slice takes longer: all nodes write theirs at about the same time."""
-LOAD_TURN_S = 0.02
-"""While a snapshot is loaded or verified by a node that runs, the loop turns at least this often."""
+SLOW_CHUNK_S = 0.002
+"""After a chunk that took longer than this, the writer sleeps for the same time, because all nodes take their snapshots
+at about the same moment.
+"""
+LOAD_YIELD_INTERVAL_S = 0.02
+"""While a running node loads or verifies a snapshot, it yields to the event loop at least this often."""
 
 
-class DamagedData(Exception):
-    """The data folder misses something that was acknowledged; the message names it."""
+class CorruptDataError(Exception):
+    """The data directory is missing acknowledged data or holds corrupt data. The message identifies it."""
 
 
-class SnapshotFailed(Exception):
-    """None could be taken; the message says why."""
+class SnapshotError(Exception):
+    """A snapshot could not be taken. The message gives the cause."""
 
 
 class Snapshotter:
-    """Takes, loads and sends the snapshots of a node's groups; one is taken at a time."""
+    """Takes, loads and sends the snapshots of a node's groups. It takes only one snapshot at a time."""
 
     def __init__(
         self,
         groups: Mapping[int, ReplicatedGroup],
-        snapshots: Snapshots,
-        log: Log,
+        snapshots: SnapshotStore,
+        wal: WriteAheadLog,
         host: GroupHost,
-        links: Links,
+        links: PeerTransport,
         handshake: Handshake,
         metrics: Metrics,
-        snapshot_log_bytes: int,
+        threshold_bytes: int,
         on_failure: Callable[[BaseException], None],
     ) -> None:
         self._groups = groups
         self._snapshots = snapshots
-        self._log = log
+        self._wal = wal
         self._host = host
         self._links = links
         self._handshake = handshake
         self._metrics = metrics
-        self._snapshot_log_bytes = snapshot_log_bytes
+        self._threshold_bytes = threshold_bytes
         self._stopped = False
         self._on_failure = on_failure
-        self._taking: asyncio.Task[None] | None = None
-        self._wanted: dict[int, int] = {}
-        """Per group that is installing, the position of the newest snapshot that it was told to install."""
-        self._installing: dict[int, asyncio.Task[None]] = {}
-        self._asked: dict[int, int] = {}
-        """Per group of which a snapshot was asked for, in that order, the position that it must have reached."""
-        self._rotten: dict[int, int] = {}
-        """Per group, the position of the snapshot whose file is damaged or gone, until another takes its place."""
-        self._retry_ms = 0
-        self.failure: SnapshotFailed | None = None
-        """Of the last one that was taken, or is being taken."""
+        self._snapshot_task: asyncio.Task[None] | None = None
+        self._install_targets: dict[int, int] = {}
+        """The index of the newest snapshot to install, for each group with an installation in progress."""
+        self._install_tasks: dict[int, asyncio.Task[None]] = {}
+        self._requested: dict[int, int] = {}
+        """The index that the next snapshot must reach, for each group with a pending request, in request order."""
+        self._corrupt_indexes: dict[int, int] = {}
+        """The index of each group's corrupt or missing snapshot, until a new snapshot replaces it."""
+        self._retry_at_ms = 0
+        self.last_error: SnapshotError | None = None
+        """The error of the most recent snapshot attempt, if it failed."""
 
     def tick(self, now_ms: int) -> None:
-        """Start a snapshot where one was asked for or is due.
+        """Start a snapshot if one has been requested or is due.
 
-        Due is a group whose snapshot is damaged, and one whose log has grown by
-        `snapshot_log_bytes`, or by half of its last snapshot where that is more: so the work
-        of snapshots stays in proportion to the work of writes, and the log that a restart
-        must replay to that of the snapshot.
+        A snapshot is due if the group's current one is corrupt, or if its log has grown by `threshold_bytes` or by half
+        the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
+        volume, and the log that a restart must replay proportional to the snapshot. A snapshot is also due for a group
+        that keeps an oversized WAL from being truncated.
         """
-        if self._taking is not None or now_ms < self._retry_ms or self._start_asked():
+        if self._snapshot_task is not None or now_ms < self._retry_at_ms or self._start_requested():
             return
         groups = self._groups
-        for group_id in self._rotten:
+        for group_id in self._corrupt_indexes:
             if self.start(groups[group_id]):
                 return
         for group in groups.values():
-            due_bytes = max(self._snapshot_log_bytes, group.snapshot_bytes // 2)
+            due_bytes = max(self._threshold_bytes, group.snapshot_bytes // 2)
             if group.bytes_since_snapshot >= due_bytes:
                 self.start(group)
                 return
-        if self._log.size_bytes() > 2 * self._snapshot_log_bytes:
-            pinning = self._log.pinned_by()
-            if pinning is not None and groups[pinning].applied_position > groups[pinning].snapshot_position:
-                self.start(groups[pinning])
+        if self._wal.size_bytes() > 2 * self._threshold_bytes:
+            pinning_group = self._wal.pinning_group()
+            if pinning_group is not None and groups[pinning_group].applied_index > groups[pinning_group].snapshot_index:
+                self.start(groups[pinning_group])
 
-    def ask(self) -> list[int]:
-        """Have a snapshot of each group as it is now, one after another; ids of those where it says anything new."""
-        wanted = {
-            group_id: group.applied_position for group_id, group in self._groups.items() if self._is_worth_it(group)
+    def request_all(self) -> list[int]:
+        """Request a snapshot of each group's current state, to be taken one at a time. Return the IDs of the groups
+        that need one.
+        """
+        targets = {
+            group_id: group.applied_index for group_id, group in self._groups.items() if self._is_snapshot_useful(group)
         }
-        self._asked |= wanted
-        if self._taking is None:
-            self._start_asked()
-        return [*wanted]
+        self._requested |= targets
+        if self._snapshot_task is None:
+            self._start_requested()
+        return [*targets]
 
-    def _start_asked(self) -> bool:
-        for group_id, position in [*self._asked.items()]:
+    def _start_requested(self) -> bool:
+        for group_id, index in [*self._requested.items()]:
             group = self._groups[group_id]
-            if group.snapshot_position >= position and group_id not in self._rotten:
-                del self._asked[group_id]
+            if group.snapshot_index >= index and group_id not in self._corrupt_indexes:
+                del self._requested[group_id]
             elif self.start(group):
                 return True
         return False
 
-    def _is_worth_it(self, group: ReplicatedGroup) -> bool:
+    def _is_snapshot_useful(self, group: ReplicatedGroup) -> bool:
         if self._stopped or group.is_installing():
             return False
-        rotten = self._rotten.get(group.group_id)
-        if rotten is not None:
-            # Also of the same position: the file takes the name of the rotten one.
-            return group.applied_position >= rotten
-        return group.applied_position > group.snapshot_position
+        corrupt_index = self._corrupt_indexes.get(group.group_id)
+        if corrupt_index is not None:
+            # The same index is fine too, because the new file then overwrites the corrupt one.
+            return group.applied_index >= corrupt_index
+        return group.applied_index > group.snapshot_index
 
     def start(self, group: ReplicatedGroup) -> bool:
-        """Start a snapshot of the group now.  False where one is under way already or would say nothing new."""
-        if self._taking is not None or not self._is_worth_it(group):
+        """Start a snapshot of the group. Return False if one is already in progress or it would contain nothing new."""
+        if self._snapshot_task is not None or not self._is_snapshot_useful(group):
             return False
-        self.failure = None
-        self._taking = asyncio.get_running_loop().create_task(self._take(group), name="snapshot")
-        self._taking.add_done_callback(self._ended)
+        self.last_error = None
+        self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(group), name="snapshot")
+        self._snapshot_task.add_done_callback(self._on_snapshot_done)
         return True
 
     def newest(self, group_id: int) -> SnapshotInfo | None:
-        """None also where that is known to be damaged: the log has gone on from there, so an older one is of no use."""
+        """Return the group's newest snapshot, or None if there is none or it is known to be corrupt.
+
+        An older snapshot would be useless, because the log has been compacted up to the newest one.
+        """
         info = self._snapshots.newest(group_id)
-        rotten = self._rotten.get(group_id)
-        return None if info is not None and rotten is not None and info.position <= rotten else info
+        corrupt_index = self._corrupt_indexes.get(group_id)
+        return None if info is not None and corrupt_index is not None and info.index <= corrupt_index else info
 
     async def verify(self, group: ReplicatedGroup, info: SnapshotInfo | None) -> None:
-        """Read the group's `newest` again, in turns; where it is damaged, it is not offered any more but replaced.
+        """Reread the group's newest snapshot incrementally. If it is corrupt, stop offering it and take a new one.
 
-        What the node serves is the store in its memory, so nothing is lost yet; but a
-        restart would find the damage too, and could do no more than be refilled.
+        No data has been lost yet, because the node serves from the store in memory. A restart, however, would hit the
+        corruption and force a resync.
         """
         if info is None:
-            if group.snapshot_position and group.group_id not in self._rotten and not group.is_installing():
-                self._replace(group, group.snapshot_position, "its snapshot is gone")
+            if group.snapshot_index and group.group_id not in self._corrupt_indexes and not group.is_installing():
+                self._replace_corrupt(group, group.snapshot_index, "its snapshot is missing")
             return
         try:
-            turn_began_s = self._host.clock()
+            last_yield_s = self._host.clock()
             for _ in self._snapshots.open(info):
-                if self._host.clock() - turn_began_s > LOAD_TURN_S:
+                if self._host.clock() - last_yield_s > LOAD_YIELD_INTERVAL_S:
                     await asyncio.sleep(0)
-                    turn_began_s = self._host.clock()
-        except (CorruptSnapshot, OSError) as error:
+                    last_yield_s = self._host.clock()
+        except (CorruptSnapshotError, OSError) as error:
             newest = self._snapshots.newest(group.group_id)
-            if newest is not None and newest.position > info.position:
-                return  # a newer one has taken its place meanwhile
-            self._replace(group, info.position, error)
+            if newest is not None and newest.index > info.index:
+                return  # a newer snapshot has replaced it in the meantime
+            self._replace_corrupt(group, info.index, error)
 
-    def _replace(self, group: ReplicatedGroup, position: int, why: CorruptSnapshot | OSError | str) -> None:
-        _log.error("group %d: damaged data: %s; a new snapshot is taken in its place", group.group_id, why)
-        self._rotten[group.group_id] = position
-        # Where one is under way, the next tick finds this one due.
+    def _replace_corrupt(self, group: ReplicatedGroup, index: int, cause: CorruptSnapshotError | OSError | str) -> None:
+        _log.error("group %d: corrupt data: %s; taking a new snapshot to replace it", group.group_id, cause)
+        self._corrupt_indexes[group.group_id] = index
+        # If another snapshot is in progress, a later tick starts this one.
         self.start(group)
 
     def open(self, info: SnapshotInfo) -> File:
-        """Its file, as it is; close it.  Raises OSError."""
+        """Open the raw snapshot file, which the caller must close. Raises `OSError` on failure."""
         return self._snapshots.open_file(info)
 
     async def stop(self) -> None:
         """Abandon the snapshots in progress and take no new ones: a stopped group may hold part of an entry."""
         self._stopped = True
-        for task in self._installing.values():
+        for task in self._install_tasks.values():
             task.cancel()
-        if self._installing:
-            await asyncio.wait(self._installing.values())
-        await self._abandon()
+        if self._install_tasks:
+            await asyncio.wait(self._install_tasks.values())
+        await self._cancel_snapshot()
 
-    async def _abandon(self) -> None:
-        if self._taking is not None:
-            self._taking.cancel()
-            await asyncio.wait([self._taking])
+    async def _cancel_snapshot(self) -> None:
+        if self._snapshot_task is not None:
+            self._snapshot_task.cancel()
+            await asyncio.wait([self._snapshot_task])
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        self._taking = None
+    def _on_snapshot_done(self, task: asyncio.Task[None]) -> None:
+        self._snapshot_task = None
         if not task.cancelled() and task.exception() is not None:
-            # A snapshot that fails costs log space, not data: say so and try again later.
-            self._retry_ms = self._host.now_ms() + 30_000
+            # A failed snapshot costs only WAL space and loses no data, so log the error and retry later.
+            self._retry_at_ms = self._host.now_ms() + 30_000
             error = task.exception()
-            level = logging.WARNING if isinstance(error, DiskFull) else logging.ERROR
-            trace = None if isinstance(error, OSError) else error
-            self.failure = SnapshotFailed(f"a snapshot could not be taken: {error}")
-            _log.log(level, "%s, next try in 30 s", self.failure, exc_info=trace)
+            level = logging.WARNING if isinstance(error, DiskFullError) else logging.ERROR
+            exc_info = None if isinstance(error, OSError) else error
+            self.last_error = SnapshotError(f"a snapshot could not be taken: {error}")
+            _log.log(level, "%s; retrying in 30 s", self.last_error, exc_info=exc_info)
 
-    async def _take(self, group: ReplicatedGroup) -> None:
-        group.pauses = True
+    async def _take_snapshot(self, group: ReplicatedGroup) -> None:
+        group.apply_paused = True
         try:
-            while group.is_amid_entry():  # noqa: ASYNC110 - some turns of the loop at most, and rarely
+            while group.is_mid_entry():  # noqa: ASYNC110 - some turns of the loop at most, and rarely
                 await asyncio.sleep(0)
         finally:
-            group.pauses = False
+            group.apply_paused = False
             self._host.schedule()
         if group.is_installing():
             return
-        position = group.applied_position
-        generation = group.applied_generation
-        began_ms = self._host.now_ms()
-        writer = self._snapshots.create(group.group_id, position, generation, group.service_name)
+        index = group.applied_index
+        term = group.applied_term
+        start_ms = self._host.now_ms()
+        writer = self._snapshots.create(group.group_id, index, term, group.service_name)
         group.bytes_since_snapshot = 0
         try:
-            with closing(group.store.snapshot()) as slices:
-                configuration = group.replica.configuration_at(position)
-                decided = configuration.encode() if configuration.voters else b""
+            with closing(group.store.snapshot()) as chunks:
+                configuration = group.replica.configuration_at(index)
+                encoded_configuration = configuration.encode() if configuration.voters else b""
                 await writer.write(
-                    msgspec.msgpack.encode(GroupSlice(group.time_ms, decided, group.store.common_format))
+                    msgspec.msgpack.encode(
+                        SnapshotHeader(group.time_ms, encoded_configuration, group.store.cluster_format)
+                    )
                 )
                 clock = self._host.clock
-                began_s = clock()
-                for slice_ in slices:
-                    await writer.write(slice_)
-                    took_s = clock() - began_s
-                    await asyncio.sleep(took_s if took_s > LONG_SLICE_S else 0)
-                    began_s = clock()
+                chunk_start_s = clock()
+                for chunk in chunks:
+                    await writer.write(chunk)
+                    elapsed_s = clock() - chunk_start_s
+                    await asyncio.sleep(elapsed_s if elapsed_s > SLOW_CHUNK_S else 0)
+                    chunk_start_s = clock()
             info = await writer.finish()
         except BaseException:
-            writer.abandon()
+            writer.abort()
             raise
-        group.snapshot_taken(info.position, info.size_bytes)
-        self._replaced(info)
-        self._host.step(group.group_id, Compacted(position))
-        # Until the log says so durably, a restart would still look for the snapshot before this one.
-        self._host.when_durable(lambda: self._clean_up(group.group_id, position))
+        group.on_snapshot_taken(info.index, info.size_bytes)
+        self._clear_corruption(info)
+        self._host.step(group.group_id, Compacted(index))
+        # Until the WAL has durably recorded the compaction, a restart would still need the previous snapshot.
+        self._host.when_durable(lambda: self._clean_up(group.group_id, index))
         _log.info(
-            "group %d: snapshot of position %d, %d bytes, in %.1f s",
+            "group %d: took a snapshot at index %d, %d bytes, in %.1f s",
             group.group_id,
-            position,
+            index,
             info.size_bytes,
-            (self._host.now_ms() - began_ms) / 1000,
+            (self._host.now_ms() - start_ms) / 1000,
         )
 
-    def _replaced(self, info: SnapshotInfo) -> None:
-        """A snapshot was written: is it in the place of a rotten one?"""
-        rotten = self._rotten.get(info.group)
-        if rotten is not None and info.position >= rotten:
-            del self._rotten[info.group]
+    def _clear_corruption(self, info: SnapshotInfo) -> None:
+        """Clear the group's corruption marker if the new snapshot supersedes the corrupt one."""
+        corrupt_index = self._corrupt_indexes.get(info.group)
+        if corrupt_index is not None and info.index >= corrupt_index:
+            del self._corrupt_indexes[info.group]
 
-    def _clean_up(self, group_id: int, position: int) -> None:
+    def _clean_up(self, group_id: int, index: int) -> None:
         try:
-            self._snapshots.remove_older(group_id, position)
+            self._snapshots.remove_older(group_id, index)
         except OSError as error:
-            # An old file costs room and nothing else; the next snapshot's clean-up finds it again.
-            _log.warning("older snapshots of group %d cannot be removed: %s", group_id, error)
-        self._log.release()
+            # An old file only wastes space, and the cleanup after the next snapshot tries again.
+            _log.warning("cannot remove older snapshots of group %d: %s", group_id, error)
+        self._wal.release_segments()
 
     # --- loading -----------------------------------------------------------------------------
 
-    async def restore(self, group_id: int, store: Store, position: int) -> tuple[SnapshotInfo, GroupSlice]:
-        """At start: load the snapshot that the log rests on.  Raises DamagedData, CorruptSnapshot, UnknownFormat.
+    async def restore(self, group_id: int, store: Store, index: int) -> tuple[SnapshotInfo, SnapshotHeader]:
+        """At startup, load the snapshot at `index`, which is where the group's log begins.
 
-        Newer ones, which the log does not know yet, are as if never taken.
+        Newer snapshots that the WAL has not recorded yet are ignored.
+
+        Raises:
+            CorruptDataError: The snapshot is missing.
+            CorruptSnapshot: The snapshot file is corrupt.
+            UnknownFormat: This release cannot decode the snapshot.
         """
-        info = self._find(group_id, position)
+        info = self._find(group_id, index)
         with decoding(info.path):
-            header, loader = await self._feed(store, info)
+            header, loader = await self._load_chunks(store, info)
             loader.finish()
         return info, header
 
-    def install(self, group_id: int, position: int) -> None:
-        """Load the snapshot of `position` into the group's store, once the log says durably that it counts."""
-        self._host.when_durable(lambda: self._begin_to_install(self._groups[group_id], position))
+    def install(self, group_id: int, index: int) -> None:
+        """Load the snapshot at `index` into the group's store, once the WAL has durably recorded it."""
+        self._host.when_durable(lambda: self._start_install(self._groups[group_id], index))
 
-    def _begin_to_install(self, group: ReplicatedGroup, position: int) -> None:
-        """Replace a running group's store, while the loop goes on turning.
+    def _start_install(self, group: ReplicatedGroup, index: int) -> None:
+        """Start replacing a running group's store in a background task.
 
-        A newer snapshot that is wanted meanwhile takes the older one's place: the group goes
-        on only from the newest.
+        If a newer snapshot is requested in the meantime, it supersedes this one. The group resumes only from the
+        newest.
         """
-        self._wanted[group.group_id] = max(position, self._wanted.get(group.group_id, 0))
-        if group.group_id not in self._installing:
+        self._install_targets[group.group_id] = max(index, self._install_targets.get(group.group_id, 0))
+        if group.group_id not in self._install_tasks:
             task = asyncio.get_running_loop().create_task(self._install(group), name="snapshot-install")
-            self._installing[group.group_id] = task
-            task.add_done_callback(lambda done: self._install_ended(group.group_id, done))
+            self._install_tasks[group.group_id] = task
+            task.add_done_callback(lambda done: self._on_install_done(group.group_id, done))
 
     async def _install(self, group: ReplicatedGroup) -> None:
-        # An own snapshot of the state that is about to go would have nothing to stand on.
-        await self._abandon()
+        # Cancel any local snapshot in progress, because the state that it reads may be about to be replaced.
+        await self._cancel_snapshot()
         while True:
-            info = self._find(group.group_id, self._wanted[group.group_id])
+            info = self._find(group.group_id, self._install_targets[group.group_id])
             with decoding(info.path):
-                header, loader = await self._feed(group.store, info)
-            if self._wanted[group.group_id] == info.position:
+                header, loader = await self._load_chunks(group.store, info)
+            if self._install_targets[group.group_id] == info.index:
                 break
         with decoding(info.path):
             loader.finish()
-        group.restored(info, header)
-        self._replaced(info)
-        self._clean_up(group.group_id, info.position)
-        _log.info("group %d: installed the snapshot of position %d", group.group_id, info.position)
+        group.on_snapshot_loaded(info, header)
+        self._clear_corruption(info)
+        self._clean_up(group.group_id, info.index)
+        _log.info("group %d: installed the snapshot at index %d", group.group_id, info.index)
 
-    def _install_ended(self, group_id: int, task: asyncio.Task[None]) -> None:
-        del self._installing[group_id], self._wanted[group_id]
+    def _on_install_done(self, group_id: int, task: asyncio.Task[None]) -> None:
+        del self._install_tasks[group_id], self._install_targets[group_id]
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._on_failure(error)
 
-    def _find(self, group_id: int, position: int) -> SnapshotInfo:
-        for info in self._snapshots.all(group_id):
-            if info.position == position:
+    def _find(self, group_id: int, index: int) -> SnapshotInfo:
+        for info in self._snapshots.list_snapshots(group_id):
+            if info.index == index:
                 return info
-        raise DamagedData(
-            f"the log of group {group_id} begins after position {position}, "
-            f"but the snapshot of that position is missing from {self._snapshots.folder}/"
+        raise CorruptDataError(
+            f"the log of group {group_id} begins after index {index}, but the snapshot at that index is missing from "
+            f"{self._snapshots.directory}/"
         )
 
-    async def _feed(self, store: Store, info: SnapshotInfo) -> tuple[GroupSlice, StoreLoader]:
-        """Load all slices, in turns; the store does not change before the loader's `finish`."""
-        slices = self._snapshots.open(info)
-        header = decode_header(next(slices, b""))
-        store.common_format = header.format
+    async def _load_chunks(self, store: Store, info: SnapshotInfo) -> tuple[SnapshotHeader, SnapshotLoader]:
+        """Feed all chunks to a new loader, yielding periodically. The store's data does not change until the loader's
+        `finish`.
+        """
+        chunks = self._snapshots.open(info)
+        header = decode_header(next(chunks, b""))
+        store.cluster_format = header.format
         loader = store.restore()
-        turn_began_s = self._host.clock()
-        for slice_ in slices:
-            loader.feed(slice_)
-            if self._host.clock() - turn_began_s > LOAD_TURN_S:
+        last_yield_s = self._host.clock()
+        for chunk in chunks:
+            loader.feed(chunk)
+            if self._host.clock() - last_yield_s > LOAD_YIELD_INTERVAL_S:
                 await asyncio.sleep(0)
-                turn_began_s = self._host.clock()
+                last_yield_s = self._host.clock()
         return header, loader
 
-    # --- to and from peers -------------------------------------------------------------------
+    # --- transfers between peers -------------------------------------------------------------
 
-    async def send(self, group_id: int, wanted: SendSnapshot) -> None:
-        """Send a peer the newest one.  The replica is told what came of it, and may ask again."""
-        sent: int | None = None
+    async def send(self, group_id: int, request: SendSnapshot) -> None:
+        """Send the newest snapshot to a peer and report the outcome to the replica, which may retry."""
+        sent_index: int | None = None
         info = self.newest(group_id)
         try:
             if info is None:
-                raise DoubtfulSnapshot("there is none that could be sent yet")
-            _log.info("sending node %d the snapshot of group %d at position %d", wanted.to, group_id, info.position)
-            link = self._links.by_peer.get(wanted.to)
+                raise SuspectSnapshotError("no usable snapshot is available yet")
+            _log.info("sending node %d the snapshot of group %d at index %d", request.to, group_id, info.index)
+            link = self._links.links.get(request.to)
             if link is None:
-                raise TransferFailed(f"node {wanted.to} is no member any more")
+                raise SnapshotTransferError(f"node {request.to} is no longer a member")
             await send_snapshot(
-                self._handshake, link.address, wanted.to, self._snapshots, info, group_id, wanted.generation
+                self._handshake, link.address, request.to, self._snapshots, info, group_id, request.term
             )
-            sent = info.position
+            sent_index = info.index
             self._metrics.snapshots_sent += 1
-        except (TransferFailed, HandshakeRefused, OSError) as error:
-            _log.warning("a snapshot did not reach node %d: %s", wanted.to, error)
-            self._metrics.peer_troubles["snapshot"] += 1
-            if isinstance(error, DoubtfulSnapshot):
+        except (SnapshotTransferError, HandshakeError, OSError) as error:
+            _log.warning("cannot send a snapshot to node %d: %s", request.to, error)
+            self._metrics.peer_failures["snapshot"] += 1
+            if isinstance(error, SuspectSnapshotError):
                 await self.verify(self._groups[group_id], info)
-        self._host.step(group_id, SnapshotSent(wanted.to, sent))
+        self._host.step(group_id, SnapshotSent(request.to, sent_index))
 
-    async def arrived(self, peer: int, offer: Offer) -> None:
-        """The peer's snapshot is whole and durable here."""
+    async def on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:
+        """Notify the replica that a snapshot from `peer` has been received completely and is durable."""
         if offer.group not in self._groups:
             return
-        info = next((info for info in self._snapshots.all(offer.group) if info.position == offer.position), None)
+        info = next((info for info in self._snapshots.list_snapshots(offer.group) if info.index == offer.index), None)
         if info is None:
-            return  # a newer one has taken its place meanwhile
+            return  # a newer snapshot has replaced it in the meantime
         configuration = read_header(self._snapshots, info).configuration
         self._host.step(
             offer.group,
-            SnapshotArrived(peer, offer.generation, offer.position, offer.position_generation, configuration),
+            SnapshotReceived(peer, offer.term, offer.index, offer.index_term, configuration),
         )

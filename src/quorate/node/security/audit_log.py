@@ -1,8 +1,8 @@
-"""The audit log: who asked this node for what, and what came of it.  Each line is a JSON object.
+"""The audit log, which records who made each request and its outcome, as one JSON object per line.
 
-Values and secrets are never in it.  A thread writes it, and what that cannot take in time is left out, so nobody waits.
-Nor can strangers fill it until older lines are gone: after a thousand refusals there is one line a second for them.
-The next line says how many were left out before it.
+It never contains values or secrets. A thread writes the file, and records are dropped if it falls behind, so requests
+never wait for it. Denials are rate-limited to one per second after a burst of 1,000, so that unauthenticated clients
+cannot push older records out of the rotated files. The next record states how many were dropped before it.
 """
 
 from __future__ import annotations
@@ -18,29 +18,32 @@ from typing import Final
 import msgspec
 
 from quorate.node.config.config import NodeConfig
-from quorate.security.principal import ANYBODY, Principal
+from quorate.security.principal import ANONYMOUS, Principal
 
 _log = logging.getLogger(__name__)
 
-NAME: Final = "audit.log"
-LIMIT_BYTES: Final = 16 << 20
-"""A longer file becomes `audit.log.1`, and that `audit.log.2`."""
-KEPT_FILES: Final = 4
-"""Beside the newest."""
-GATHER_S: Final = 0.05
-MAX_WAITING: Final = 20_000
-"""Lines that are not written yet."""
-REFUSED_AT_ONCE: Final = 1_000
-REFUSED_A_SECOND: Final = 1
+DEFAULT_FILE_NAME: Final = "audit.log"
+MAX_FILE_BYTES: Final = 16 << 20
+"""A larger file is rotated: it becomes `audit.log.1`, the previous `audit.log.1` becomes `audit.log.2`, and so on."""
+MAX_ROTATED_FILES: Final = 4
+"""The number of files that are kept in addition to the current one."""
+FLUSH_DELAY_S: Final = 0.05
+MAX_PENDING_RECORDS: Final = 20_000
+"""The maximum number of unwritten records. Further records are dropped."""
+DENIAL_BURST: Final = 1_000
+DENIALS_PER_SECOND: Final = 1
 
 
-class Entry(msgspec.Struct, omit_defaults=True):
-    """A line.  `time` is in Unix milliseconds until it is written."""
+class AuditRecord(msgspec.Struct, omit_defaults=True):
+    """One line of the audit log: who requested which operation, and its outcome.
+
+    `time` is in Unix milliseconds until the writer thread formats it.
+    """
 
     time: int | str
     listener: str
     user: str
-    """Empty for somebody unknown."""
+    """Empty for an unauthenticated client."""
     auth_method: str
     remote_address: str
     """The client's address."""
@@ -48,115 +51,137 @@ class Entry(msgspec.Struct, omit_defaults=True):
     details: object = None
     """The request's keys, path or members."""
     outcome: str = ""
-    """ "ok", or why not."""
+    """"ok", or the reason for the failure."""
     dropped: int = 0
-    """Lines before this one."""
+    """The number of records that were dropped before this one."""
 
 
 class AuditLog:
-    """`services.interface.Audit`."""
+    """Buffers audit records and appends them to a rotating file from a thread. Implements `AuditSink`."""
 
     def __init__(self, config: NodeConfig, wall_ms: Callable[[], int]) -> None:
-        """Raises OSError that names the setting."""
-        self.reads = "reads" in config.audit.requests
-        self.writes = "writes" in config.audit.requests
-        self._path = config.audit.file or config.data / NAME
+        """Create the audit log. Raises OSError if `audit.file` is set and cannot be written."""
+        self.logs_reads = "reads" in config.audit.requests
+        self.logs_writes = "writes" in config.audit.requests
+        self._path = config.audit.file or config.data / DEFAULT_FILE_NAME
         self._wall_ms = wall_ms
         self._loop = asyncio.get_running_loop()
-        self._waiting: list[Entry] = []
-        self._left_out = 0
-        self._due: asyncio.TimerHandle | None = None
-        self._writing: asyncio.Future[None] | None = None
+        self._pending: list[AuditRecord] = []
+        self._dropped = 0
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._write_future: asyncio.Future[None] | None = None
         self._has_failed = False
-        self._room: float = REFUSED_AT_ONCE
-        """For refusals, as of `_room_s`."""
-        self._room_s = self._loop.time()
+        self._denial_budget: float = DENIAL_BURST
+        """A token bucket for denial records, last refilled at `_budget_updated_s`."""
+        self._budget_updated_s = self._loop.time()
         if config.audit.file is not None:
             try:
-                os.close(_open(self._path))
+                os.close(_open_for_append(self._path))
             except OSError as error:
                 raise OSError(f"audit.file: {self._path} cannot be written: {error.strerror}") from error
 
-    def note(self, listener: str, who: Principal, origin: str, call: str, about: object, outcome: str) -> None:
-        if len(self._waiting) >= MAX_WAITING:
-            self._left_out += 1
+    def record(
+        self, listener: str, principal: Principal, remote_address: str, operation: str, details: object, outcome: str
+    ) -> None:
+        if len(self._pending) >= MAX_PENDING_RECORDS:
+            self._dropped += 1
             return
-        left_out, self._left_out = self._left_out, 0
-        self._waiting.append(
-            Entry(self._wall_ms(), listener, who.name, who.proof, origin, call, about, outcome, left_out)
+        dropped, self._dropped = self._dropped, 0
+        self._pending.append(
+            AuditRecord(
+                self._wall_ms(),
+                listener,
+                principal.name,
+                principal.auth_method,
+                remote_address,
+                operation,
+                details,
+                outcome,
+                dropped,
+            )
         )
-        self._gather()
+        self._schedule_flush()
 
-    def refuse(self, listener: str, who: Principal, origin: str, call: str, why: str, about: object = None) -> None:
-        """Somebody was not let in, or not to this."""
+    def record_denial(
+        self,
+        listener: str,
+        principal: Principal,
+        remote_address: str,
+        operation: str,
+        reason: str,
+        details: object = None,
+    ) -> None:
+        """Record a request that failed authentication or authorization, subject to the rate limit."""
         now_s = self._loop.time()
-        self._room = min(REFUSED_AT_ONCE, self._room + (now_s - self._room_s) * REFUSED_A_SECOND)
-        self._room_s = now_s
-        if self._room < 1:
-            self._left_out += 1
+        self._denial_budget = min(
+            DENIAL_BURST, self._denial_budget + (now_s - self._budget_updated_s) * DENIALS_PER_SECOND
+        )
+        self._budget_updated_s = now_s
+        if self._denial_budget < 1:
+            self._dropped += 1
             return
-        self._room -= 1
-        self.note(listener, who, origin, call, about, why)
+        self._denial_budget -= 1
+        self.record(listener, principal, remote_address, operation, details, reason)
 
-    def turn_away(self, listener: str, address: object, why: str) -> None:
-        """Somebody came without a certificate that is accepted."""
+    def record_rejected_connection(self, listener: str, address: object, reason: str) -> None:
+        """Record a connection that was rejected because it had no acceptable certificate."""
         origin = f"{address[0]}:{address[1]}" if isinstance(address, tuple) else str(address)
-        self.refuse(listener, ANYBODY, origin, "connect", why)
+        self.record_denial(listener, ANONYMOUS, origin, "connect", reason)
 
-    def _gather(self) -> None:
-        if self._due is None and self._writing is None:
-            self._due = self._loop.call_later(GATHER_S, self._write)
+    def _schedule_flush(self) -> None:
+        if self._flush_timer is None and self._write_future is None:
+            self._flush_timer = self._loop.call_later(FLUSH_DELAY_S, self._flush)
 
-    def _write(self) -> None:
-        self._due = None
-        entries, self._waiting = self._waiting, []
-        self._writing = self._loop.run_in_executor(None, _append, self._path, entries)
-        self._writing.add_done_callback(lambda done: self._written(done, len(entries)))
+    def _flush(self) -> None:
+        self._flush_timer = None
+        entries, self._pending = self._pending, []
+        self._write_future = self._loop.run_in_executor(None, _append, self._path, entries)
+        self._write_future.add_done_callback(lambda future: self._on_written(future, len(entries)))
 
-    def _written(self, done: asyncio.Future[None], count: int) -> None:
-        self._writing = None
-        error = None if done.cancelled() else done.exception()
+    def _on_written(self, future: asyncio.Future[None], count: int) -> None:
+        self._write_future = None
+        error = None if future.cancelled() else future.exception()
         if error is not None:
-            self._left_out += count
+            self._dropped += count
             if not self._has_failed:
-                _log.error("the audit log cannot be written, and lines are left out: %s", error)
+                _log.error("cannot write the audit log, so records are being dropped: %s", error)
         self._has_failed = error is not None
-        if self._waiting:
-            self._gather()
+        if self._pending:
+            self._schedule_flush()
 
     async def close(self) -> None:
-        """Write what is left."""
-        while self._writing is not None or self._waiting:
-            if self._writing is None:
-                if self._due is not None:
-                    self._due.cancel()
-                self._write()
-            assert self._writing is not None
-            await asyncio.wait([self._writing])
-            await asyncio.sleep(0)  # `_written` comes now
+        """Flush all pending records."""
+        while self._write_future is not None or self._pending:
+            if self._write_future is None:
+                if self._flush_timer is not None:
+                    self._flush_timer.cancel()
+                self._flush()
+            assert self._write_future is not None
+            await asyncio.wait([self._write_future])
+            await asyncio.sleep(0)  # let `_on_written` run
 
 
-def _append(path: Path, entries: Sequence[Entry]) -> None:
-    """Raises OSError."""
-    known_s, text = -1, ""
+def _append(path: Path, entries: Sequence[AuditRecord]) -> None:
+    """Append records to the file, after rotating it if it is too large. Runs in a thread. Raises OSError."""
+    formatted_s, timestamp = -1, ""
     for entry in entries:
         assert isinstance(entry.time, int)
         time_s, milliseconds = divmod(entry.time, 1000)
-        if time_s != known_s:
-            known_s, text = time_s, datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-        entry.time = f"{text}.{milliseconds:03}Z"
-    if path.exists() and path.stat().st_size > LIMIT_BYTES:
-        for number in range(KEPT_FILES, 0, -1):
-            older = _numbered(path, number - 1)
+        if time_s != formatted_s:
+            formatted_s, timestamp = time_s, datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+        entry.time = f"{timestamp}.{milliseconds:03}Z"
+    if path.exists() and path.stat().st_size > MAX_FILE_BYTES:
+        for number in range(MAX_ROTATED_FILES, 0, -1):
+            older = _rotated_path(path, number - 1)
             if older.exists():
-                older.replace(_numbered(path, number))
-    with open(_open(path), "ab") as file:
+                older.replace(_rotated_path(path, number))
+    with open(_open_for_append(path), "ab") as file:
         file.write(msgspec.json.Encoder().encode_lines(entries))
 
 
-def _numbered(path: Path, number: int) -> Path:
+def _rotated_path(path: Path, number: int) -> Path:
     return path.with_name(f"{path.name}.{number}") if number else path
 
 
-def _open(path: Path) -> int:
+def _open_for_append(path: Path) -> int:
     return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

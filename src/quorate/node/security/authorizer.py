@@ -1,12 +1,12 @@
-"""Who may ask what of the admin listener.
+"""Authenticates and authorizes requests to the admin API.
 
-An operator may change the cluster, an observer may look at it.  A certificate of the cluster says who is which
-(`quorate.security.certificate_identity`), or a token: `Authorization: Bearer TOKEN`.  A browser that has logged in has
-a cookie and a key (`quorate.node.security.browser_sessions`).
+An operator may change the cluster, and an observer may only inspect it. The role comes from a certificate of the
+cluster (`quorate.security.certificate_identity`) or from the header `Authorization: Bearer TOKEN`. A browser that has
+logged in presents a cookie and a session key instead (`quorate.node.security.browser_sessions`).
 
-What an operator's browser sends is not always what the operator wants.  A page from anywhere can have it ask any
-address for anything.  So a change needs a content type that such a page cannot have without being asked for its
-origin, and a name of this node, which a page from elsewhere does not have.
+Any website can make an operator's browser send requests to any address. To prevent cross-site request forgery, a change
+requires a content type that a foreign page cannot send without a CORS preflight. To prevent DNS rebinding, the `Host`
+header must name this node.
 """
 
 from __future__ import annotations
@@ -21,148 +21,171 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from quorate.net.http1.messages import Answer, Request, json_answer
+from quorate.net.http1.messages import Request, Response, json_response
 from quorate.node.config.config import NodeConfig
-from quorate.node.security.bearer_tokens import Tokens
-from quorate.node.security.browser_sessions import Badges
-from quorate.security.certificate_identity import Kind
-from quorate.security.principal import Principal, Proof
+from quorate.node.security.bearer_tokens import TokenFile
+from quorate.node.security.browser_sessions import BrowserSessions
+from quorate.security.certificate_identity import IdentityKind
+from quorate.security.principal import AuthMethod, Principal
 
 _log = logging.getLogger(__name__)
 
 
-class Right(enum.IntEnum):
-    """Each one includes those before it."""
+class Permission(enum.IntEnum):
+    """A level of access to the admin API. Each level includes the lower ones."""
 
     NONE = 0
-    LOOK = 1
-    CHANGE = 2
+    READ = 1
+    WRITE = 2
 
 
-RIGHTS: Final[Mapping[Kind, Right]] = MappingProxyType(
-    {"operator": Right.CHANGE, "observer": Right.LOOK, "node": Right.LOOK, "client": Right.NONE}
+ROLE_PERMISSIONS: Final[Mapping[IdentityKind, Permission]] = MappingProxyType(
+    {"operator": Permission.WRITE, "observer": Permission.READ, "node": Permission.READ, "client": Permission.NONE}
 )
 
 
-KEY: Final = "quorate-key"
-"""The header with a page's key."""
-RIGHT_OF_KEY: Final = (Right.CHANGE, Right.LOOK)
+SESSION_KEY_HEADER: Final = "quorate-key"
+"""The header that carries the console's session key."""
+SESSION_KEY_PERMISSIONS: Final = (Permission.WRITE, Permission.READ)
 
 
-class Visitor(NamedTuple):
-    """Whoever has sent a request."""
+class Caller(NamedTuple):
+    """The authenticated sender of an admin request and its permission level."""
 
     principal: Principal
-    right: Right
+    permission: Permission
 
 
-class Gate:
-    """Of one node's admin listener."""
+class Authorizer:
+    """Determines the permission of admin API callers from their certificate, bearer token or browser session."""
 
     def __init__(self, config: NodeConfig) -> None:
-        """Raises OSError that names the setting."""
-        tls = config.tls_at("admin")
-        files: dict[Kind, Path | None] = {
+        """Load the token files and the certificate. Raises OSError, naming the setting, if one is unusable."""
+        tls = config.tls_for("admin")
+        files: dict[IdentityKind, Path | None] = {
             "operator": config.admin.operator_token_file,
             "observer": config.admin.observer_token_file,
         }
         self._tokens = {
-            kind: Tokens(f"admin.{kind}_token_file", kind, path) for kind, path in files.items() if path is not None
+            kind: TokenFile(f"admin.{kind}_token_file", kind, path) for kind, path in files.items() if path is not None
         }
-        self.badges = Badges(self._tokens)
-        callers = config.objects.token_file
-        self.callers = None if callers is None else Tokens("objects.token_file", "caller", callers)
-        """Who may call objects; None: whoever can connect."""
+        self.browser_sessions = BrowserSessions(self._tokens)
+        caller_token_file = config.objects.token_file
+        self.caller_tokens = (
+            None if caller_token_file is None else TokenFile("objects.token_file", "caller", caller_token_file)
+        )
+        """The tokens that may call objects. If None, any client that can connect may call them."""
         self._cluster = config.cluster
         self._is_open = not self._tokens and (tls is None or tls.ca is None)
-        """Nobody can say who he is.  Other machines reach such a listener only if the settings call it insecure."""
-        self._certificate = tls.cert if tls is not None else None
+        """True if no authentication is configured, so that every caller is an operator. Such a listener is open to
+        other machines only if it is listed in `insecure`.
+        """
+        self._cert_path = tls.cert if tls is not None else None
         listen = config.listen
-        addresses = (listen.peer, listen.admin, *config.clients().values(), *config.members.values())
+        addresses = (listen.peer, listen.admin, *config.client_listeners().values(), *config.members.values())
         hosts = ("localhost", *config.admin.allowed_hosts, *(address.host for address in addresses))
-        self._hosts = {host.lower() for host in hosts}
-        self._certified = self._read_certificate()
-        self._signer = tls.ca if tls is not None else None
-        clients_tls = {name: config.tls_at(name) for name in config.services}
-        self._client_signers = {name: own.client_ca if own is not None else None for name, own in clients_tls.items()}
+        self._allowed_hosts = {host.lower() for host in hosts}
+        self._cert_hosts = self._read_cert_hosts()
+        self._admin_ca = tls.ca if tls is not None else None
+        clients_tls = {name: config.tls_for(name) for name in config.services}
+        self._client_cas = {
+            name: service_tls.client_ca if service_tls is not None else None
+            for name, service_tls in clients_tls.items()
+        }
 
     def refresh(self) -> None:
-        """Use what the files say now."""
-        for tokens in [*self._tokens.values(), *([self.callers] if self.callers is not None else [])]:
+        """Reload the token files and the certificate's host names."""
+        for tokens in [*self._tokens.values(), *([self.caller_tokens] if self.caller_tokens is not None else [])]:
             tokens.refresh()
         try:
-            self._certified = self._read_certificate()
+            self._cert_hosts = self._read_cert_hosts()
         except OSError:
-            return  # `TlsFiles` logs it, and goes on with the old one, too
+            return  # `TlsFiles` logs the error and also keeps the old certificate
 
-    def _read_certificate(self) -> tuple[str, ...]:
-        """The names in this node's certificate: no page from elsewhere can have one of them."""
-        if self._certificate is None:
+    def _read_cert_hosts(self) -> tuple[str, ...]:
+        """Return the host names in this node's certificate. A foreign website cannot be served under these names."""
+        if self._cert_path is None:
             return ()
-        from quorate.security.ca import CertificateError, hosts_of, load  # takes a node's time, and most have no TLS
+        # Slow to import, and most nodes do not use TLS.
+        from quorate.security.ca import CertificateError, hosts_of, load_certificate
 
         try:
-            return tuple(host.lower() for host in hosts_of(load(self._certificate)))
+            return tuple(host.lower() for host in hosts_of(load_certificate(self._cert_path)))
         except CertificateError as error:
             raise OSError(f"tls.cert: {error}") from error
 
-    def enter(self, request: Request) -> Visitor:
-        best = Visitor(request.principal, self._right_of(request.principal))
+    def authenticate(self, request: Request) -> Caller:
+        """Return the caller with the highest permission that any credential in the request grants."""
+        caller = Caller(request.principal, self._certificate_permission(request.principal))
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "bearer":
             for kind, tokens in self._tokens.items():
-                name = tokens.holder_of(token.strip())
-                if name is not None and RIGHTS[kind] > best.right:
-                    best = Visitor(Principal(name, Proof.TOKEN), RIGHTS[kind])
-        if key := request.headers.get(KEY):
-            held = self.badges.holder_of(cookie_of(request), key)
-            if held is not None and (right := min(RIGHTS[held.kind], RIGHT_OF_KEY[held.only_looks])) > best.right:
-                best = Visitor(Principal(held.name, Proof.TOKEN), right)
-        return best
+                name = tokens.authenticate(token.strip())
+                if name is not None and ROLE_PERMISSIONS[kind] > caller.permission:
+                    caller = Caller(Principal(name, AuthMethod.TOKEN), ROLE_PERMISSIONS[kind])
+        if key := request.headers.get(SESSION_KEY_HEADER):
+            session = self.browser_sessions.authenticate(session_cookie(request), key)
+            if (
+                session is not None
+                and (permission := min(ROLE_PERMISSIONS[session.kind], SESSION_KEY_PERMISSIONS[session.is_read_only]))
+                > caller.permission
+            ):
+                caller = Caller(Principal(session.name, AuthMethod.TOKEN), permission)
+        return caller
 
-    def _right_of(self, who: Principal) -> Right:
+    def _certificate_permission(self, principal: Principal) -> Permission:
         if self._is_open:
-            return Right.CHANGE
-        holder = who.holder
-        return RIGHTS[holder.kind] if holder is not None and holder.cluster == self._cluster else Right.NONE
+            return Permission.WRITE
+        holder = principal.identity
+        return (
+            ROLE_PERMISSIONS[holder.kind] if holder is not None and holder.cluster == self._cluster else Permission.NONE
+        )
 
-    def permits(self, who: Principal, service: str) -> bool:
-        """Return whether a connection to a client port has an operator's rights.
+    def is_operator(self, principal: Principal, service: str) -> bool:
+        """Return whether a connection to a client port has an operator's permissions.
 
-        A client port never grants more than the admin listener does.  A certificate counts only if the same CA signs
-        for both listeners, because a separate client CA could issue operator certificates at will.
+        A client port never grants more than the admin listener does. A certificate counts only if the same CA signs for
+        both listeners, because a separate client CA could issue operator certificates at will.
         """
-        signer = self._client_signers.get(service)
-        return self._is_open or (signer is not None and signer == self._signer and self._right_of(who) is Right.CHANGE)
+        client_ca = self._client_cas.get(service)
+        return self._is_open or (
+            client_ca is not None
+            and client_ca == self._admin_ca
+            and self._certificate_permission(principal) is Permission.WRITE
+        )
 
     def operator_by_token(self, token: str) -> Principal | None:
         """Return the operator who owns a token, or None if it is not in `admin.operator_token_file`."""
         tokens = self._tokens.get("operator")
-        name = None if tokens is None else tokens.holder_of(token)
-        return None if name is None else Principal(name, Proof.TOKEN)
+        name = None if tokens is None else tokens.authenticate(token)
+        return None if name is None else Principal(name, AuthMethod.TOKEN)
 
-    def refusal(self, request: Request) -> Answer | None:
-        """Why a change is not taken from where this request comes, whoever sends it."""
+    def check_origin(self, request: Request) -> Response | None:
+        """Return an error response if the request may be cross-site or DNS-rebound, otherwise None. Credentials are
+        ignored.
+        """
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
-        if not self._is_known(host):
-            problem = f"this node is not known as {host!r}: use an address, or put the name into admin.allowed_hosts"
-            return json_answer({"problem": problem}, HTTPStatus.MISDIRECTED_REQUEST)
+        if not self._is_allowed_host(host):
+            problem = f"unknown host name {host!r}: use an IP address, or add the name to admin.allowed_hosts"
+            return json_response({"problem": problem}, HTTPStatus.MISDIRECTED_REQUEST)
         if origin is not None and origin.partition("://")[2] != host:
-            return json_answer({"problem": f"a page of {origin!r} may change nothing"}, HTTPStatus.FORBIDDEN)
+            return json_response(
+                {"problem": f"cross-origin requests from {origin!r} are not allowed"}, HTTPStatus.FORBIDDEN
+            )
         if request.headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
-            # Browsers name no origin when a page has a picture, or a link, that is a backup.
-            return json_answer({"problem": "a page from elsewhere may ask for nothing"}, HTTPStatus.FORBIDDEN)
+            # Browsers send no Origin header for an image or a link, either of which could point to /backup.
+            return json_response({"problem": "cross-site requests are not allowed"}, HTTPStatus.FORBIDDEN)
         content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if request.method not in ("GET", "HEAD") and content_type != "application/json":
-            problem = "a change needs the header Content-Type: application/json"
-            return json_answer({"problem": problem}, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+            problem = "this request requires the header Content-Type: application/json"
+            return json_response({"problem": problem}, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
         return None
 
-    def _is_known(self, authority: str) -> bool:
-        """host[:port]"""
+    def _is_allowed_host(self, authority: str) -> bool:
+        """Return whether `authority`, given as `host[:port]`, is an IP address or a known name of this node."""
         try:
             host = urlsplit(f"//{authority}").hostname or ""
-            if host in self._hosts or host in self._certified:  # it is in lower case
+            if host in self._allowed_hosts or host in self._cert_hosts:  # `hostname` is already lowercase
                 return True
             ipaddress.ip_address(host)
         except ValueError:
@@ -171,12 +194,12 @@ class Gate:
 
 
 def cookie_name(request: Request) -> str:
-    """One for each port: browsers tell cookies apart by the host alone."""
+    """Return the session cookie's name. It includes the port, because browsers scope cookies by host only."""
     return f"quorate-{request.headers.get('host', '').rpartition(':')[2]}"
 
 
-def cookie_of(request: Request) -> str:
-    """The value of the console's cookie; empty if there is none."""
-    wanted = cookie_name(request)
+def session_cookie(request: Request) -> str:
+    """Return the value of the console's session cookie, or an empty string if there is none."""
+    expected_name = cookie_name(request)
     pairs = (pair.strip().partition("=") for pair in request.headers.get("cookie", "").split(";"))
-    return next((value for name, _, value in pairs if name == wanted), "")
+    return next((value for name, _, value in pairs if name == expected_name), "")

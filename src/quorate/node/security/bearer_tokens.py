@@ -1,4 +1,4 @@
-"""Files of tokens, by which callers say who they are: `Authorization: Bearer TOKEN`."""
+"""Loads files of bearer tokens and authenticates callers that send `Authorization: Bearer TOKEN`."""
 
 from __future__ import annotations
 
@@ -8,63 +8,68 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from quorate.node.security.tls_reloader import refuse_readable
+from quorate.node.security.tls_reloader import check_file_permissions
 
 _log = logging.getLogger(__name__)
 
 
-LEAST_BYTES: Final = 16
-"""Of a token.  A name that stands alone in a line, because its token was forgotten, must not become one."""
+MIN_TOKEN_BYTES: Final = 16
+"""The minimum token length. It also keeps a name whose token was left out from being accepted as a token."""
 
 
-class Tokens:
-    """The tokens of a file: one in each line, with the holder's name before it or without."""
+class TokenFile:
+    """A reloadable file of bearer tokens, with `TOKEN` or `NAME TOKEN` on each line."""
 
-    def __init__(self, setting: str, holder: str, path: Path) -> None:
-        """`holder`: the name of those who have none in the file.  Raises OSError that names the setting."""
+    def __init__(self, setting: str, default_name: str, path: Path) -> None:
+        """Load the file. Tokens without a name get `default_name`. Raises OSError, naming `setting`, if the file is
+        unusable.
+        """
         self._path = path
         self._setting = setting
-        self._holder = holder
-        self._problem = ""
-        self._known = list(self._read())
+        self._default_name = default_name
+        self._last_error = ""
+        self._entries = list(self._read())
 
     def refresh(self) -> None:
-        """A file that cannot be used lets nobody in: it may have been taken away for that."""
-        problem = ""
+        """Reload the file. If it is unusable, reject all tokens, because it may have been removed to revoke them."""
+        error_message = ""
         try:
-            self._known = list(self._read())
+            self._entries = list(self._read())
         except OSError as error:
-            problem = str(error)
-            self._known = []
-        if problem and problem != self._problem:
-            _log.error("nobody is let in by a token: %s", problem)
-        self._problem = problem
+            error_message = str(error)
+            self._entries = []
+        if error_message and error_message != self._last_error:
+            _log.error("rejecting all tokens from this file: %s", error_message)
+        self._last_error = error_message
 
     def _read(self) -> Iterator[tuple[str, bytes]]:
         try:
             lines = self._path.read_bytes().splitlines()
         except OSError as error:
             raise OSError(f"{self._setting}: {self._path} cannot be read: {error.strerror}") from error
-        refuse_readable(self._setting, self._path)
-        for number, line in enumerate(lines, 1):
+        check_file_permissions(self._setting, self._path)
+        for line_number, line in enumerate(lines, 1):
             match line.partition(b"#")[0].split():
                 case []:
                     continue
-                case [*name, token] if len(name) < 2 and len(token) >= LEAST_BYTES:
-                    yield name[0].decode("utf-8", "replace") if name else self._holder, token
+                case [*name, token] if len(name) < 2 and len(token) >= MIN_TOKEN_BYTES:
+                    yield name[0].decode("utf-8", "replace") if name else self._default_name, token
                 case _:
                     raise OSError(
-                        f"{self._setting}: {self._path}, line {number}: expected TOKEN or NAME TOKEN, and "
-                        f"of a token at least {LEAST_BYTES} characters that nobody can guess: openssl rand -hex 32"
+                        f"{self._setting}: {self._path}, line {line_number}: expected TOKEN or NAME TOKEN, where the "
+                        f"token has at least {MIN_TOKEN_BYTES} random characters: generate one with openssl rand -hex "
+                        "32"
                     )
 
-    def holder_of(self, token: str) -> str | None:
-        """All are compared, and in full: the time tells nothing."""
-        given = token.encode("utf-8", "replace")
-        found = self.find(lambda known: hmac.compare_digest(known, given))
-        return None if found is None else found[0]
+    def authenticate(self, token: str) -> str | None:
+        """Return the name of the token's owner, or None. Every token is compared in constant time to prevent timing
+        attacks.
+        """
+        presented = token.encode("utf-8", "replace")
+        entry = self.find(lambda candidate: hmac.compare_digest(candidate, presented))
+        return None if entry is None else entry[0]
 
-    def find(self, proves: Callable[[bytes], bool]) -> tuple[str, bytes] | None:
-        """(holder's name, token) of the first for which `proves` says yes; it is asked of each."""
-        found = [held for held in self._known if proves(held[1])]
-        return found[0] if found else None
+    def find(self, predicate: Callable[[bytes], bool]) -> tuple[str, bytes] | None:
+        """Return the name and token of the first entry that satisfies `predicate`, or None. Every token is tested."""
+        matches = [entry for entry in self._entries if predicate(entry[1])]
+        return matches[0] if matches else None

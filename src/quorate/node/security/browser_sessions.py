@@ -1,12 +1,13 @@
-"""How a browser is known: by a link that logs it in once, and then by a cookie and a key.
+"""Stateless login sessions for the web console, based on one-time links, signed cookies and session keys.
 
-Each is signed with the token of whoever has it, and holds until a time.  So a node keeps no list of them; all nodes
-with the same files of tokens take them, also after a restart; and they end when the token is taken out of its file.
+A browser logs in with a one-time link or a bearer token, and receives a cookie and two keys. Links, cookies and keys
+are signed with the user's bearer token and expire at a fixed time. A node therefore stores no sessions. They are valid
+on every node with the same token files, survive restarts, and are revoked by removing the token from its file.
 
-A browser sends the cookie to every server on this machine, whatever its port, so it is worth nothing alone.  The key
-is known to the page alone.  There are two.  With the first one somebody may only look: the page sends it again and
-again while its node is down, and another program may listen in the node's place.  The second one is for what people do
-themselves.
+A browser sends the cookie to every server on the same host, regardless of the port, so the cookie alone grants nothing.
+The keys are known only to the console page. The read key is used for background requests: the page keeps retrying them
+while its node is down, when another program might be listening on the port. The write key is sent only for actions that
+the user takes.
 """
 
 from __future__ import annotations
@@ -18,106 +19,114 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias
 
-from quorate.node.security.bearer_tokens import Tokens
-from quorate.security.certificate_identity import Kind
+from quorate.node.security.bearer_tokens import TokenFile
+from quorate.security.certificate_identity import IdentityKind
 
-LINK_S: Final = 15 * 60
-STAY_S: Final = 12 * 3600
-_HEAD_BYTES: Final = 10
-"""A time in Unix seconds, and chance."""
+LINK_TTL_S: Final = 15 * 60
+SESSION_TTL_S: Final = 12 * 3600
+_HEADER_BYTES: Final = 10
+"""Five bytes of expiry time in Unix seconds, followed by five random bytes."""
 _SIGNATURE_BYTES: Final = 20
 
 Purpose: TypeAlias = Literal["link", "cookie", "look", "change"]
 
 
-class Login(NamedTuple):
-    """What a browser gets."""
+class SessionCredentials(NamedTuple):
+    """The cookie and the two session keys that a browser receives when it logs in."""
 
     cookie: str
-    look: str
-    """A key with which its holder may look."""
-    change: str
-    """A key with which he may do all that his token allows."""
+    read_key: str
+    """The key that grants read-only access."""
+    write_key: str
+    """The key that grants all permissions of the user's token."""
 
 
-class Held(NamedTuple):
-    """What a browser has shown."""
+class BrowserSession(NamedTuple):
+    """The role and name of a logged-in console user, and whether the presented key is read-only."""
 
-    kind: Kind
+    kind: IdentityKind
     name: str
-    only_looks: bool
+    is_read_only: bool
 
 
-def make_link(token: str, now_s: float) -> str:
-    """For whoever has this token.  It is put behind the # of the console's address."""
-    return _make("link", token.encode(), now_s + LINK_S)
+def create_login_link(token: str, now_s: float) -> str:
+    """Return a one-time login code for the owner of `token`, to be used as the fragment of the console's URL."""
+    return _issue("link", token.encode(), now_s + LINK_TTL_S)
 
 
-def _make(purpose: Purpose, token: bytes, until_s: float) -> str:
-    head = int(until_s).to_bytes(5, "big") + os.urandom(5)
-    return urlsafe_b64encode(head + _sign(purpose, token, head)).decode()
+def _issue(purpose: Purpose, token: bytes, expires_s: float) -> str:
+    header = int(expires_s).to_bytes(5, "big") + os.urandom(5)
+    return urlsafe_b64encode(header + _sign(purpose, token, header)).decode()
 
 
 def _sign(purpose: Purpose, token: bytes, content: bytes) -> bytes:
     return hmac.digest(token, purpose.encode() + b"\0" + content, "sha256")[:_SIGNATURE_BYTES]
 
 
-def _holds(purpose: Purpose, badge: str, token: bytes, now_s: float) -> bool:
+def _is_valid(purpose: Purpose, credential: str, token: bytes, now_s: float) -> bool:
     try:
-        content = urlsafe_b64decode(badge)
+        content = urlsafe_b64decode(credential)
     except ValueError:
         return False
-    if urlsafe_b64encode(content).decode() != badge:
-        return False  # Decoding leaves out what is no base 64, and a used link must not come back in another form.
-    head, signature = content[:_HEAD_BYTES], content[_HEAD_BYTES:]
-    return int.from_bytes(head[:5], "big") > now_s and hmac.compare_digest(signature, _sign(purpose, token, head))
+    if urlsafe_b64encode(content).decode() != credential:
+        # Decoding ignores invalid characters, so require the canonical encoding to prevent the replay of a used link.
+        return False
+    header, signature = content[:_HEADER_BYTES], content[_HEADER_BYTES:]
+    return int.from_bytes(header[:5], "big") > now_s and hmac.compare_digest(signature, _sign(purpose, token, header))
 
 
-class Badges:
-    """Makes them, and knows them again."""
+class BrowserSessions:
+    """Issues and verifies the signed links, cookies and session keys of the web console."""
 
-    def __init__(self, tokens: Mapping[Kind, Tokens], clock: Callable[[], float] = time.time) -> None:
-        """`clock`: Unix seconds."""
+    def __init__(self, tokens: Mapping[IdentityKind, TokenFile], clock: Callable[[], float] = time.time) -> None:
+        """Create the session manager. `clock` returns Unix time in seconds."""
         self._tokens = tokens
         self._clock = clock
-        self._used: dict[str, float] = {}
-        """Links that have logged somebody in -> when they end by themselves."""
+        self._used_links: dict[str, float] = {}
+        """Maps each link that has been used to a time by which it will have expired."""
 
-    def log_in(self, link: str, token: str) -> Login | None:
-        """By one of the two.  None where it is wrong, too old, or was used before."""
-        now_s, given = self._clock(), token.encode("utf-8", "replace")
-        self._used = {used: until_s for used, until_s in self._used.items() if until_s > now_s}
-        if link in self._used:
+    def log_in(self, link: str, token: str) -> SessionCredentials | None:
+        """Log in with either a link or a token. Return None if it is invalid, expired or already used."""
+        now_s, presented = self._clock(), token.encode("utf-8", "replace")
+        self._used_links = {
+            used_link: expires_s for used_link, expires_s in self._used_links.items() if expires_s > now_s
+        }
+        if link in self._used_links:
             return None
         for tokens in self._tokens.values():
-            held = tokens.find(
-                lambda known: hmac.compare_digest(known, given) or (bool(link) and _holds("link", link, known, now_s))
+            entry = tokens.find(
+                lambda candidate: (
+                    hmac.compare_digest(candidate, presented)
+                    or (bool(link) and _is_valid("link", link, candidate, now_s))
+                )
             )
-            if held is not None:
+            if entry is not None:
                 if link:
-                    self._used[link] = now_s + LINK_S
-                cookie = _make("cookie", held[1], now_s + STAY_S)
-                look, change = (_sign(right, held[1], cookie.encode()).hex() for right in ("look", "change"))
-                return Login(cookie, look, change)
+                    self._used_links[link] = now_s + LINK_TTL_S
+                cookie = _issue("cookie", entry[1], now_s + SESSION_TTL_S)
+                read_key, write_key = (
+                    _sign(purpose, entry[1], cookie.encode()).hex() for purpose in ("look", "change")
+                )
+                return SessionCredentials(cookie, read_key, write_key)
         return None
 
-    def holder_of(self, cookie: str, key: str) -> Held | None:
-        """None where the two are not a login that still holds."""
-        found = self._find(cookie, key)
-        return None if found is None else found[0]
+    def authenticate(self, cookie: str, key: str) -> BrowserSession | None:
+        """Return the session that a cookie and a key prove, or None if they are invalid or expired."""
+        match = self._find_session(cookie, key)
+        return None if match is None else match[0]
 
-    def link_for(self, cookie: str, key: str) -> str:
-        """A link to another node, for whoever is logged in here; empty if nobody is."""
-        found = self._find(cookie, key)
-        return "" if found is None or found[0].only_looks else make_link(found[1].decode(), self._clock())
+    def create_link(self, cookie: str, key: str) -> str:
+        """Return a login link for another node, or an empty string unless `key` is a valid write key."""
+        match = self._find_session(cookie, key)
+        return "" if match is None or match[0].is_read_only else create_login_link(match[1].decode(), self._clock())
 
-    def _find(self, cookie: str, key: str) -> tuple[Held, bytes] | None:
-        now_s, given = self._clock(), key.encode("utf-8", "replace")
+    def _find_session(self, cookie: str, key: str) -> tuple[BrowserSession, bytes] | None:
+        now_s, presented = self._clock(), key.encode("utf-8", "replace")
         for kind, tokens in self._tokens.items():
-            held = tokens.find(lambda known: _holds("cookie", cookie, known, now_s))
-            if held is None:
+            entry = tokens.find(lambda candidate: _is_valid("cookie", cookie, candidate, now_s))
+            if entry is None:
                 continue
-            for right in ("look", "change"):
-                if hmac.compare_digest(_sign(right, held[1], cookie.encode()).hex().encode(), given):
-                    return Held(kind, held[0], right == "look"), held[1]
+            for purpose in ("look", "change"):
+                if hmac.compare_digest(_sign(purpose, entry[1], cookie.encode()).hex().encode(), presented):
+                    return BrowserSession(kind, entry[0], purpose == "look"), entry[1]
         return None

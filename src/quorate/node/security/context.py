@@ -1,4 +1,4 @@
-"""All that keeps strangers out of a node: certificates, the cluster's secret, operators' tokens, and the audit log."""
+"""Builds a node's security components from its configuration and keeps certificates and tokens up to date."""
 
 from __future__ import annotations
 
@@ -12,44 +12,49 @@ from typing import Final
 from quorate.net.tls.credentials import Credentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.audit_log import AuditLog
-from quorate.node.security.authorizer import Gate
-from quorate.node.security.tls_reloader import TlsFiles, open_tls, read_secret
+from quorate.node.security.authorizer import Authorizer
+from quorate.node.security.tls_reloader import TlsFiles, load_tls_files, read_secret
 
-LOOK_INTERVAL_S: Final = 5.0
+RELOAD_INTERVAL_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Guards:
-    """Of one node."""
+class SecurityContext:
+    """Holds a node's admin authorizer, TLS files, shared cluster secret and audit log."""
 
-    gate: Gate
+    authorizer: Authorizer
     tls: Mapping[str, TlsFiles] = field(default_factory=dict)
-    """Of each listener that speaks it."""
+    """The TLS files of each listener that uses TLS."""
     secret: bytes | None = None
-    """What all nodes of the cluster know, if they have one."""
+    """The secret that all nodes of the cluster share, if one is configured."""
     audit: AuditLog | None = None
 
     @classmethod
-    def post(cls, config: NodeConfig, wall_ms: Callable[[], int] | None = None) -> Guards:
-        """As the settings say.  `wall_ms` is for an audit log.  Raises OSError that names the setting."""
-        tls, secret, gate = open_tls(config), read_secret(config), Gate(config)
+    def from_config(cls, config: NodeConfig, wall_ms: Callable[[], int] | None = None) -> SecurityContext:
+        """Load all configured files. An audit log is created only if `wall_ms` is given.
+
+        Raises OSError, naming the setting, if a file is unusable.
+        """
+        tls, secret, authorizer = load_tls_files(config), read_secret(config), Authorizer(config)
         audit = AuditLog(config, wall_ms) if wall_ms is not None else None
         if audit is not None:
             for listener, files in tls.items():
-                files.credentials.turned_away = partial(audit.turn_away, listener)
-        return cls(gate, tls, secret, audit)
+                files.credentials.on_rejected = partial(audit.record_rejected_connection, listener)
+        return cls(authorizer, tls, secret, audit)
 
     def credentials(self, listener: str) -> Credentials | None:
-        """None where it speaks in the clear."""
+        """Return a listener's TLS credentials, or None if it uses plaintext."""
         files = self.tls.get(listener)
         return files.credentials if files is not None else None
 
-    async def keep_fresh(self, asked: asyncio.Event) -> None:
-        """Use renewed certificates and tokens within seconds, and at once where it is `asked`.  Never returns."""
+    async def reload_forever(self, reload_event: asyncio.Event) -> None:
+        """Reload certificates and tokens every few seconds, and immediately when `reload_event` is set. Runs until
+        cancelled.
+        """
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(asked.wait(), LOOK_INTERVAL_S)
-            self.gate.refresh()
+                await asyncio.wait_for(reload_event.wait(), RELOAD_INTERVAL_S)
+            self.authorizer.refresh()
             for files in self.tls.values():
-                files.refresh(always=asked.is_set())
-            asked.clear()
+                files.refresh(force=reload_event.is_set())
+            reload_event.clear()

@@ -1,4 +1,4 @@
-"""The PEM files of `[tls]`, as listeners use them.  They are read again when they change."""
+"""Loads the TLS certificates, keys and shared secret of a node, and reloads the TLS files when they change."""
 
 from __future__ import annotations
 
@@ -10,50 +10,59 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from quorate.net.grpc.alpn import PROTOCOLS
-from quorate.net.tls.contexts import EncryptedKey, node_context, server_context
+from quorate.net.grpc.alpn import ALPN_PROTOCOLS
+from quorate.net.tls.contexts import EncryptedKeyError, peer_client_context, server_context
 from quorate.net.tls.credentials import Credentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.security import TlsConfig, is_loopback
-from quorate.security.certificate_identity import Holder
+from quorate.security.certificate_identity import CertificateIdentity
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
 _log = logging.getLogger(__name__)
 
-LEAST_SECRET_BYTES: Final = 32
+MIN_SECRET_BYTES: Final = 32
 
 
-class Visitors(enum.Enum):
-    """Who comes to a listener."""
+class ClientPolicy(enum.Enum):
+    """The kind of client that a listener serves, which determines the certificates that it requires."""
 
     CLIENTS = "clients"
-    """They need a certificate where `client_ca` says whose."""
-    PEOPLE = "people"
-    """Operators and observers, who may have a token instead of a certificate from `ca`."""
+    """Service clients, which need a certificate only if `client_ca` is set."""
+    ADMINS = "people"
+    """Operators and observers, who may present a token instead of a certificate signed by `ca`."""
     NODES = "nodes"
-    """They need a certificate from `ca`."""
+    """Peer nodes, which need a certificate signed by `ca`."""
 
 
-def open_tls(config: NodeConfig) -> dict[str, TlsFiles]:
-    """Listener -> its files, of those that speak TLS.  Raises OSError that names the setting."""
-    visitors = {**dict.fromkeys(config.services, Visitors.CLIENTS), "peer": Visitors.NODES, "admin": Visitors.PEOPLE}
-    opened = {}
-    for listener, who in visitors.items():
-        tls = config.tls_at(listener)
+def load_tls_files(config: NodeConfig) -> dict[str, TlsFiles]:
+    """Load the files of each listener that uses TLS. Raises OSError, naming the setting, if one is unusable."""
+    policies = {
+        **dict.fromkeys(config.services, ClientPolicy.CLIENTS),
+        "peer": ClientPolicy.NODES,
+        "admin": ClientPolicy.ADMINS,
+    }
+    files = {}
+    for listener, policy in policies.items():
+        tls = config.tls_for(listener)
         if tls is not None:
-            # On this machine nobody listens in, and whoever asks the admin listener has to say who he is anyway.
-            at_home = listener == "admin" and is_loopback(config.listen.admin.host)
-            protocols = PROTOCOLS if listener == "etcd" else ()
-            takes_clear = at_home or listener in config.insecure
-            holder = Holder(config.cluster, "node", str(config.node)) if who is Visitors.NODES else None
-            opened[listener] = TlsFiles(listener, tls, who, takes_clear=takes_clear, protocols=protocols, holder=holder)
-    return opened
+            # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is
+            # allowed.
+            is_local_admin = listener == "admin" and is_loopback(config.listen.admin.host)
+            protocols = ALPN_PROTOCOLS if listener == "etcd" else ()
+            allows_plaintext = is_local_admin or listener in config.insecure
+            identity = (
+                CertificateIdentity(config.cluster, "node", str(config.node)) if policy is ClientPolicy.NODES else None
+            )
+            files[listener] = TlsFiles(
+                listener, tls, policy, allows_plaintext=allows_plaintext, protocols=protocols, identity=identity
+            )
+    return files
 
 
 def read_secret(config: NodeConfig) -> bytes | None:
-    """What all nodes of the cluster know, if they have such a thing.  Raises OSError that names the setting."""
+    """Return the cluster's shared secret, or None if none is configured. Raises OSError, naming the setting."""
     path = config.secret_file
     if path is None:
         return None
@@ -61,166 +70,177 @@ def read_secret(config: NodeConfig) -> bytes | None:
         secret = path.read_bytes().strip()
     except OSError as error:
         raise OSError(f"secret_file: {path} cannot be read: {error.strerror}") from error
-    refuse_readable("secret_file", path)
-    if len(secret) < LEAST_SECRET_BYTES:
+    check_file_permissions("secret_file", path)
+    if len(secret) < MIN_SECRET_BYTES:
         raise OSError(
-            f"secret_file: {path} has {len(secret)} characters, and needs at least {LEAST_SECRET_BYTES} that nobody "
-            f"can guess: openssl rand -hex 32 > {path}"
+            f"secret_file: {path} has {len(secret)} characters, but needs at least {MIN_SECRET_BYTES} random "
+            f"characters: openssl rand -hex 32 > {path}"
         )
     return secret
 
 
 class TlsFiles:
-    """Those of one listener."""
+    """The TLS contexts of one listener, built from PEM files and rebuilt when the files change."""
 
     def __init__(
         self,
         listener: str,
         tls: TlsConfig,
-        visitors: Visitors,
+        policy: ClientPolicy,
         *,
-        takes_clear: bool = False,
+        allows_plaintext: bool = False,
         protocols: tuple[str, ...] = (),
-        holder: Holder | None = None,
+        identity: CertificateIdentity | None = None,
     ) -> None:
-        """`holder`: whom the certificate must be for, if it matters.  Raises OSError that names the setting."""
+        """Load the files. If `identity` is given, the certificate must be issued to it.
+
+        Raises OSError, naming the setting, if a file is unusable.
+        """
         self.listener = listener
         self._tls = tls
-        self._visitors = visitors
+        self._policy = policy
         self._protocols = protocols
-        self._holder = holder
-        self._seen = self._look()
-        context, trusts, self.dialling = self._read()
-        """`dialling`: for a node's own connections to others."""
-        self.end_s = _end_of(tls.cert)
-        """When the certificate ends, in Unix time."""
-        self.credentials = Credentials(context, takes_clear=takes_clear, trusts=trusts)
+        self._identity = identity
+        self._file_stats = self._stat_files()
+        context, is_trusted, self.client_context = self._load_contexts()
+        """`client_context` is for this node's outgoing peer connections."""
+        self.expiry_s = _read_expiry(tls.cert)
+        """When the certificate expires, in Unix seconds."""
+        self.credentials = Credentials(context, allows_plaintext=allows_plaintext, is_trusted=is_trusted)
         self.trusted_cas = _fingerprints(context)
         """SHA-256 fingerprints of the CAs whose certificates the listener accepts."""
 
     @property
-    def _authority(self) -> Path | None:
-        return self._tls.client_ca if self._visitors is Visitors.CLIENTS else self._tls.ca
+    def _ca_path(self) -> Path | None:
+        return self._tls.client_ca if self._policy is ClientPolicy.CLIENTS else self._tls.ca
 
-    def refresh(self, *, always: bool = False) -> None:
-        """Use what the files say now, if they have changed.  What cannot be used is logged, and changes nothing."""
-        seen = self._look()
-        if seen == self._seen and not always:
+    def refresh(self, *, force: bool = False) -> None:
+        """Reload the files if they have changed or `force` is set. If they are unusable, log an error and keep the old
+        ones.
+        """
+        file_stats = self._stat_files()
+        if file_stats == self._file_stats and not force:
             return
-        self._seen = seen
+        self._file_stats = file_stats
         try:
-            context, trusts, dialling = self._read()
-            self.end_s = _end_of(self._tls.cert)
+            context, is_trusted, client_context = self._load_contexts()
+            self.expiry_s = _read_expiry(self._tls.cert)
         except OSError as error:
-            _log.error("the new certificates of listen.%s are not used: %s", self.listener, error)
+            _log.error(
+                "cannot reload the certificates of listen.%s, keeping the previous ones: %s", self.listener, error
+            )
             return
-        self.dialling = dialling
+        self.client_context = client_context
         self.trusted_cas = _fingerprints(context)
-        self.credentials.change(context, trusts)
-        _log.info("listen.%s uses the certificates of its files as they are now", self.listener)
+        self.credentials.update(context, is_trusted)
+        _log.info("reloaded the certificates of listen.%s", self.listener)
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
-        """What changes when a file does."""
-        found: list[tuple[int, int, int] | None] = []
-        for path in (self._tls.cert, self._tls.key, self._authority):
+    def _stat_files(self) -> list[tuple[int, int, int] | None]:
+        """Return the inode, modification time and size of each file, for detecting changes."""
+        stats: list[tuple[int, int, int] | None] = []
+        for path in (self._tls.cert, self._tls.key, self._ca_path):
             try:
                 stat = path.stat() if path is not None else None
             except OSError:
                 stat = None
-            found.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat is not None else None)
-        return found
+            stats.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat is not None else None)
+        return stats
 
-    def _read(self) -> tuple[ssl.SSLContext, Callable[[bytes], bool], ssl.SSLContext | None]:
-        """Raises OSError."""
-        tls, authority = self._tls, self._authority
-        ca = "client_ca" if self._visitors is Visitors.CLIENTS else "ca"
-        for name, path in (("cert", tls.cert), ("key", tls.key), (ca, authority)):
+    def _load_contexts(self) -> tuple[ssl.SSLContext, Callable[[bytes], bool], ssl.SSLContext | None]:
+        """Return the server context, the trust check and, for the peer listener, the client context. Raises OSError."""
+        tls, ca_path = self._tls, self._ca_path
+        ca_key = "client_ca" if self._policy is ClientPolicy.CLIENTS else "ca"
+        for name, path in (("cert", tls.cert), ("key", tls.key), (ca_key, ca_path)):
             try:
                 if path is not None:
                     path.read_bytes()
             except OSError as error:
                 raise OSError(f"tls.{name}: {path} cannot be read: {error.strerror}") from error
-        asks = ssl.CERT_OPTIONAL if self._visitors is Visitors.PEOPLE else ssl.CERT_REQUIRED
+        verify_mode = ssl.CERT_OPTIONAL if self._policy is ClientPolicy.ADMINS else ssl.CERT_REQUIRED
         try:
-            context = server_context(tls.cert, tls.key, authority, asks=asks, protocols=self._protocols)
-            is_node = self._visitors is Visitors.NODES and authority is not None
-            dialling = node_context(tls.cert, tls.key, authority) if is_node and authority is not None else None
-        except EncryptedKey as error:
+            context = server_context(tls.cert, tls.key, ca_path, verify_mode=verify_mode, protocols=self._protocols)
+            is_node = self._policy is ClientPolicy.NODES and ca_path is not None
+            client_context = (
+                peer_client_context(tls.cert, tls.key, ca_path) if is_node and ca_path is not None else None
+            )
+        except EncryptedKeyError as error:
             raise OSError(
-                f"tls.key: {error}, and nobody is asked for a passphrase: keep the key in the clear where only this "
-                f"node's user can read it (openssl pkey -in {tls.key} -out FILE)"
+                f"tls.key: {error}, but passphrases are not supported: store the key unencrypted in a file that only "
+                f"this node's user can read (openssl pkey -in {tls.key} -out FILE)"
             ) from error
         except ssl.SSLError as error:
             raise OSError(
-                f"[tls]: {error.reason or error}; expected are PEM files, and a key that fits cert"
+                f"[tls]: {error.reason or error}; the files must be in PEM format, and the key must match the "
+                "certificate"
             ) from error
-        refuse_readable("tls.key", tls.key)
+        check_file_permissions("tls.key", tls.key)
         try:
-            if self._holder is not None:
-                _check_holder(tls.cert, self._holder)
-            return context, _trust_in(authority), dialling
-        except ValueError as error:  # OpenSSL takes more for a certificate
-            raise OSError(f"tls.{ca}: {authority} holds no certificate that can be read: {error}") from error
+            if self._identity is not None:
+                _check_identity(tls.cert, self._identity)
+            return context, _create_trust_check(ca_path), client_context
+        except ValueError as error:  # OpenSSL accepts some certificates that `cryptography` rejects
+            raise OSError(f"tls.{ca_key}: {ca_path} contains no readable certificate: {error}") from error
 
 
 def _fingerprints(context: ssl.SSLContext) -> list[str]:
     return sorted(hashlib.sha256(der).hexdigest() for der in context.get_ca_certs(binary_form=True))
 
 
-def _check_holder(path: Path, holder: Holder) -> None:
-    """The other nodes would refuse another one's certificate.  Raises OSError."""
-    from quorate.security.ca import holder_of  # takes a node's time, and most have no TLS
+def _check_identity(path: Path, identity: CertificateIdentity) -> None:
+    """Raise OSError unless the certificate is issued to `identity`, because the other nodes would reject it."""
+    from quorate.security.ca import identity_of  # slow to import, and most nodes do not use TLS
 
-    found = holder_of(_load(path))
-    if found != holder:
+    actual = identity_of(_load_certificate(path))
+    if actual != identity:
         raise OSError(
-            f"tls.cert: {path} is for {'nobody of a cluster' if found is None else found.uri}. The other nodes know "
-            f"this one by the URI {holder.uri} among the certificate's names: `quorate certs node {holder.name} HOST` "
-            "makes such a certificate"
+            f"tls.cert: {path} is issued to {'no cluster identity' if actual is None else actual.uri}, but the other "
+            f"nodes require the URI {identity.uri} among its subject alternative names: create such a certificate "
+            f"with `quorate certs node {identity.name} HOST`"
         )
 
 
-def _end_of(path: Path) -> float:
-    """Raises OSError."""
-    return _load(path).not_valid_after_utc.timestamp()
+def _read_expiry(path: Path) -> float:
+    """Return when the certificate expires, in Unix seconds. Raises OSError."""
+    return _load_certificate(path).not_valid_after_utc.timestamp()
 
 
-def _load(path: Path) -> Certificate:
-    """Raises OSError, also for what OpenSSL takes for a certificate, and others do not."""
-    from quorate.security.ca import CertificateError, load  # takes a node's time, and most have no TLS
+def _load_certificate(path: Path) -> Certificate:
+    """Load a certificate. Raises OSError if it cannot be parsed, even if OpenSSL accepts it."""
+    from quorate.security.ca import CertificateError, load_certificate  # slow to import, and most nodes do not use TLS
 
     try:
-        return load(path)
+        return load_certificate(path)
     except CertificateError as error:
         raise OSError(f"tls.cert: {error}") from error
 
 
-def refuse_readable(setting: str, path: Path) -> None:
-    """Raises OSError where every user of this machine can read a secret."""
+def check_file_permissions(setting: str, path: Path) -> None:
+    """Raise OSError if a file that holds a secret is accessible to all users of this machine."""
     if path.stat().st_mode & 0o007:
-        raise OSError(f"{setting}: every user of this machine can read {path}: chmod 600 {path}")
+        raise OSError(f"{setting}: {path} is accessible to every user of this machine: run chmod 600 {path}")
 
 
-def _trust_in(authority: Path | None) -> Callable[[bytes], bool]:
-    """Whether a certificate is signed by one of these.
+def _create_trust_check(ca_path: Path | None) -> Callable[[bytes], bool]:
+    """Return a function that checks whether a DER certificate is directly signed by one of the CAs in `ca_path`.
 
-    One that is signed by way of others is not recognised: its holder is closed, comes again, and is looked at in full.
+    A certificate signed through an intermediate CA fails this check. Its client is disconnected, reconnects, and is
+    fully verified in the new handshake.
     """
-    if authority is None:
+    if ca_path is None:
         return lambda _: True
-    from cryptography import x509  # takes a node's time, and most have no TLS
+    from cryptography import x509  # slow to import, and most nodes do not use TLS
     from cryptography.exceptions import InvalidSignature
 
-    authorities = x509.load_pem_x509_certificates(authority.read_bytes())
+    ca_certificates = x509.load_pem_x509_certificates(ca_path.read_bytes())
 
-    def trusts(der: bytes) -> bool:
+    def is_trusted(der: bytes) -> bool:
         certificate = x509.load_der_x509_certificate(der)
-        for signer in authorities:
+        for ca_certificate in ca_certificates:
             try:
-                certificate.verify_directly_issued_by(signer)
+                certificate.verify_directly_issued_by(ca_certificate)
             except (ValueError, TypeError, InvalidSignature):
                 continue
             return True
         return False
 
-    return trusts
+    return is_trusted

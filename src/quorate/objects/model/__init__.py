@@ -1,1 +1,6 @@
-"""The programming model for user-defined objects and transactions."""
+"""The programming model for user-defined objects and transactions.
+
+The public API is in `object` (read it first), `transaction` and `deferred_calls`. The other modules turn user code into
+something that a worker can serve: `loader` imports the file, `reflection` inspects its classes, `openapi` and `schema`
+describe them, and `errors` converts exceptions into responses.
+"""

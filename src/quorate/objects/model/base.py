@@ -1,6 +1,6 @@
-"""Definitions that `Object`, `Transaction`, class reflection and task scheduling share.
+"""Definitions shared by `Object`, `Transaction`, class reflection and task scheduling.
 
-`Object` uses reflection (`kinds`) and task scheduling (`asking`), so those modules know only its base class.
+`Object` imports `reflection` and `deferred_calls`, so those modules refer to its base class to avoid an import cycle.
 """
 
 from __future__ import annotations
@@ -9,19 +9,19 @@ import re
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
-from quorate.objects.protocol.messages import Later as Asking
+from quorate.objects.protocol.messages import TaskSpec
 
-TRANSACTION_MARK: Final = "_quorate_transaction"
+TRANSACTION_ATTR: Final = "_quorate_transaction"
 """The attribute that `@quorate.transaction` sets on a function."""
 
-OWNER: Final = "_quorate_owner"
-"""Attribute of each method: the class of which it is taken, as `Stock` of `Stock.take`."""
+OWNER_ATTR: Final = "_quorate_owner"
+"""The attribute that records the class through which a method is accessed, such as `Stock` for `Stock.take`."""
 
-RESERVED: Final = frozenset({"key", "revision", "later", "upgrade"})
+RESERVED_NAMES: Final = frozenset({"key", "revision", "later", "upgrade"})
 
 
-def name_in_urls(name: str) -> str:
-    """`GiftCard` -> `gift_card`."""
+def to_url_name(name: str) -> str:
+    """Convert a class name to the form used in URLs, for example `GiftCard` to `gift_card`."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name).lower()
 
 
@@ -47,24 +47,24 @@ class PendingRevision:
 
 
 @dataclass(slots=True)
-class Asked:
-    """What is to be done, so long after the method has run."""
+class PendingTask:
+    """A task that user code has scheduled, but that has no due time yet and is not committed."""
 
-    after_s: float
-    what: Asking
+    delay_s: float
+    spec: TaskSpec
 
 
 class ObjectBase:
     """The bookkeeping attributes of a replicated object.  `quorate.Object` is the only direct subclass."""
 
-    __slots__ = ("__dict__", "__weakref__", "_asked", "_key", "_revision")
+    __slots__ = ("__dict__", "__weakref__", "_key", "_pending_tasks", "_revision")
 
     _key: str
     _revision: int | PendingRevision
-    _asked: list[Asked]
+    _pending_tasks: list[PendingTask]
     _quorate_version: ClassVar[int] = 1
     _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
-    """Which of "read", "list" and "delete" callers may not use."""
+    """The built-in operations ("read", "list" and "delete") that callers may not use."""
 
 
 def public_base(cls: type[ObjectBase]) -> type:
@@ -72,20 +72,20 @@ def public_base(cls: type[ObjectBase]) -> type:
     return next(base for base in cls.__mro__ if ObjectBase in base.__bases__)
 
 
-def put(target: ObjectBase, key: str, revision: int) -> None:
-    """What is no state."""
-    target._key = key
-    target._revision = revision
-    target._asked = []
+def init_metadata(instance: ObjectBase, key: str, revision: int) -> None:
+    """Initialize the bookkeeping attributes, which are not part of the object's state."""
+    instance._key = key
+    instance._revision = revision
+    instance._pending_tasks = []
 
 
-def asked_by(target: ObjectBase) -> list[Asked]:
-    """What its methods have asked for since this was called last."""
-    asked = target._asked
-    if asked:
-        target._asked = []
-    return asked
+def take_pending_tasks(instance: ObjectBase) -> list[PendingTask]:
+    """Remove and return the tasks that the object's methods have scheduled since the last call of this function."""
+    tasks = instance._pending_tasks
+    if tasks:
+        instance._pending_tasks = []
+    return tasks
 
 
 def is_transaction(function: object) -> bool:
-    return hasattr(function, TRANSACTION_MARK)
+    return hasattr(function, TRANSACTION_ATTR)

@@ -1,4 +1,4 @@
-"""A call as a path and JSON: what clients send, and what methods ask for at a later time."""
+"""Defines `TaskBuilder`, and encodes calls as a URL path with JSON arguments for both tasks and clients."""
 
 from __future__ import annotations
 
@@ -11,91 +11,150 @@ from urllib.parse import quote
 import msgspec
 
 from quorate.errors import InvalidCommand
-from quorate.objects.model.base import OWNER, Asked, is_transaction
-from quorate.objects.model.reflection import kind_of
-from quorate.objects.protocol.messages import Later as Asking
+from quorate.objects.model.base import OWNER_ATTR, PendingTask, is_transaction
+from quorate.objects.model.reflection import object_type_of
+from quorate.objects.protocol.messages import TaskSpec
 
 P = ParamSpec("P")
 O = TypeVar("O")  # noqa: E741
 
 MAX_KEY_BYTES: Final = 1024
-"""Of an object's key."""
-MAX_LATER: Final = 1_000
-"""Calls and requests that one method or transaction asks for."""
+"""The maximum size of an object's key in UTF-8."""
+MAX_TASKS_PER_COMMIT: Final = 1_000
+"""The maximum number of tasks that one method or transaction may schedule."""
 
 
-def path_of(*parts: str) -> str:
-    """`/stock/apples/add`: each part may hold any character."""
+def build_path(*parts: str) -> str:
+    """Join the parts into a path such as `/stock/apples/add`. Each is percent-encoded, so it may contain any
+    character.
+    """
     return "".join(f"/{quote(part, safe='')}" for part in parts)
 
 
-def checked_key(made: type, key: object) -> str:
-    """The key of an object of a class.  Raises InvalidCommand."""
+def validate_key(cls: type, key: object) -> str:
+    """Return `key` if it is a valid key for an object of `cls`, and raise `InvalidCommand` otherwise."""
     if not isinstance(key, str):
-        raise InvalidCommand(f"the key of a {made.__name__} is text: {str(key)!r}, not {key!r}")
+        raise InvalidCommand(f"the key of a {cls.__name__} must be a string: use {str(key)!r}, not {key!r}")
     try:
-        size = len(key.encode())
+        size_bytes = len(key.encode())
     except UnicodeEncodeError as error:
-        raise InvalidCommand(f"the key of a {made.__name__} is text that has a form in UTF-8, not {key!r}") from error
-    if not 0 < size <= MAX_KEY_BYTES:
-        raise InvalidCommand(f"the key of a {made.__name__} has from 1 to {MAX_KEY_BYTES} bytes, not {size}")
+        raise InvalidCommand(f"the key of a {cls.__name__} must be encodable as UTF-8, got {key!r}") from error
+    if not 0 < size_bytes <= MAX_KEY_BYTES:
+        raise InvalidCommand(f"the key of a {cls.__name__} must be 1 to {MAX_KEY_BYTES} bytes long, not {size_bytes}")
     return key
 
 
-def call_request(method: Callable[..., Any], key: str, args: Any, kwargs: Any) -> tuple[str, bytes]:
-    """(path, JSON) of `call(Stock.take, "apples", 3)`.  Raises InvalidCommand."""
-    owner = getattr(method, OWNER, None)
+def encode_call(method: Callable[..., Any], key: str, args: Any, kwargs: Any) -> tuple[str, bytes]:
+    """Return the path and JSON body for a call such as `call(Stock.take, "apples", 3)`.
+
+    Raises:
+        InvalidCommand: The method, the key or the arguments are invalid.
+    """
+    owner = getattr(method, OWNER_ATTR, None)
     name = getattr(method, "__name__", repr(method))
     if owner is None:
-        raise InvalidCommand(f"{name} is no method of an object's class: give one as Stock.take")
+        raise InvalidCommand(f"{name} is not a method of a quorate.Object subclass: pass a method such as Stock.take")
     if inspect.ismethod(method):
-        raise InvalidCommand(f"{name} of one instance was given: call it as {owner.__name__}.{name}")
+        raise InvalidCommand(f"{name} is bound to an instance: pass {owner.__name__}.{name} instead")
     if not isinstance(key, str) or not key:
-        raise InvalidCommand(f"{owner.__name__}.{name} is called with the object's key first, as in ('apples', 3)")
+        raise InvalidCommand(
+            f"{owner.__name__}.{name} needs the object's key as its first argument, as in ('apples', 3)"
+        )
     if name.startswith("_"):
         try:
-            kind_of(owner).private_method(name)
+            object_type_of(owner).private_method(name)
         except TypeError as error:
             raise InvalidCommand(str(error)) from error
-    return path_of(kind_of(owner).name, checked_key(owner, key), name), arguments_of(method, key, args, kwargs)
+    return build_path(object_type_of(owner).name, validate_key(owner, key), name), encode_arguments(
+        method, key, args, kwargs
+    )
 
 
-def run_request(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple[str, bytes]:
-    """(path, JSON) of `run(place_order, "ann")`.  Raises InvalidCommand."""
+def encode_transaction(function: Callable[..., Any], args: Any, kwargs: Any) -> tuple[str, bytes]:
+    """Return the path and JSON body for a transaction such as `run(place_order, "ann")`.
+
+    Raises:
+        InvalidCommand: The function is not a transaction, or the arguments are invalid.
+    """
     if not is_transaction(function):
-        raise InvalidCommand(f"{getattr(function, '__name__', function)!r} is no function with @quorate.transaction")
-    return path_of(function.__name__), arguments_of(function, None, args, kwargs)
+        raise InvalidCommand(f"{getattr(function, '__name__', function)!r} is not decorated with @quorate.transaction")
+    return build_path(function.__name__), encode_arguments(function, None, args, kwargs)
 
 
-def arguments_of(function: Callable[..., Any], first: Any, args: Any, kwargs: Any) -> bytes:
-    """As JSON, by name; `first` stands for the object or transaction.  Raises InvalidCommand."""
+def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kwargs: Any) -> bytes:
+    """Encode the arguments as a JSON object, keyed by parameter name.
+
+    `first_arg` is a placeholder for `self` or the `Transaction`, and is omitted from the result.
+
+    Raises:
+        InvalidCommand: The arguments do not match the signature, or cannot be encoded as JSON.
+    """
     try:
-        bound = _signature(function).bind(first, *args, **kwargs).arguments
-        named = dict([*bound.items()][1:])
-        return msgspec.json.encode(named)
+        bound = _cached_signature(function).bind(first_arg, *args, **kwargs).arguments
+        by_name = dict([*bound.items()][1:])
+        return msgspec.json.encode(by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
 
-_signature = lru_cache(maxsize=1024)(inspect.signature)
-"""One method may ask for a thousand calls."""
+_cached_signature = lru_cache(maxsize=1024)(inspect.signature)
+"""Signatures are cached because one method may schedule a thousand calls."""
 
 
 class TaskBuilder:
-    """Schedules or cancels a task. Returned by `Object.later` and `Transaction.later`."""
+    """Schedules or cancels a task. Returned by `Object.later` and `Transaction.later`.
 
-    def __init__(self, asked: list[Asked], delay: float, name: str) -> None:
+    A task is committed atomically with the changes of the method or transaction that schedules it, and it survives
+    restarts and leader changes. One method or transaction can schedule up to 1,000 tasks.
+
+    Example:
+        ```python
+        class Cart(quorate.Object):
+            items: list[str] = []
+
+            def add(self, item: str) -> None:
+                self.items.append(item)
+                self.later(3600, name="expiry").call(Cart.clear, self.key)
+
+            def check_out(self) -> None:
+                self.later(name="expiry").cancel()
+                self.later().post("https://example.com/orders", {"items": self.items})
+                self.clear()
+
+            def clear(self) -> None:
+                self.items = []
+        ```
+    """
+
+    def __init__(self, tasks: list[PendingTask], delay: float, name: str) -> None:
         if not isinstance(delay, int | float) or not 0 <= delay < 1e10:
-            raise ValueError(f"later({delay!r}): must be so many seconds from now, 0 or more")
+            raise ValueError(f"later({delay!r}): the delay must be a number of seconds, at least 0 and less than 1e10")
         if not isinstance(name, str):
-            raise TypeError(f"later(name={name!r}): a name is text")
-        self._asked = asked
+            raise TypeError(f"later(name={name!r}): the name must be a string")
+        self._tasks = tasks
         self._delay_s = delay
         self._name = name
 
     def call(self, method: Callable[Concatenate[O, P], Any], key: str, /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """A method of this or another object: `call(Stock.add, "apples", 3)`."""
-        self._ask(*call_request(method, key, args, kwargs))
+        """Schedule a method call on this or another object. The call takes effect at most once, even if it is retried.
+
+        Args:
+            method: The method, accessed through its class, such as `Stock.add`. It may be private.
+            key: The key of the target object.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Raises:
+            InvalidCommand: The method or key is invalid, or the arguments do not match the signature or cannot be
+                encoded as JSON.
+            ValueError: Too many tasks have been scheduled.
+
+        Example:
+            ```python
+            self.later(60).call(Stock.add, "apples", 3)
+            ```
+        """
+        self._schedule(*encode_call(method, key, args, kwargs))
 
     def run(
         self,
@@ -104,33 +163,77 @@ class TaskBuilder:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> None:
-        """A transaction: `run(place_order, "ann", "apples", 3)`."""
-        self._ask(*run_request(function, args, kwargs))
+        """Schedule a transaction. The transaction takes effect at most once, even if it is retried.
+
+        Args:
+            function: A function decorated with `@quorate.transaction`.
+            *args: Positional arguments for the function, without the `Transaction`.
+            **kwargs: Keyword arguments for the function.
+
+        Raises:
+            InvalidCommand: The function is not a transaction, or the arguments do not match the signature or cannot be
+                encoded as JSON.
+            ValueError: Too many tasks have been scheduled.
+
+        Example:
+            ```python
+            self.later(60).run(place_order, "ann", "apples", 3)
+            ```
+        """
+        self._schedule(*encode_transaction(function, args, kwargs))
 
     def post(self, url: str, body: Any = None, headers: Mapping[str, str] | None = None) -> None:
-        """An HTTP request to the world outside, with `body` as JSON; None: it has no body.
+        """Schedule an HTTP POST request to an external server.
 
-        It is repeated until the answer is neither 5xx nor lost, each time with the same header `idempotency-key`.
+        The request is retried with exponential backoff for about a day if no response arrives or the status is 5xx,
+        408, 425 or 429. The server may therefore receive it more than once. Every attempt has the same
+        `Idempotency-Key` header, so the server can detect duplicates. Redirects are not followed.
+
+        Args:
+            url: A URL that starts with `http://` or `https://`.
+            body: A value to send as JSON. `None` sends an empty body.
+            headers: Additional request headers.
+
+        Raises:
+            ValueError: The URL has another scheme, or too many tasks have been scheduled.
+            TypeError: The body cannot be encoded as JSON.
+
+        Example:
+            ```python
+            self.later().post("https://example.com/hooks/sold-out", {"item": self.key})
+            ```
         """
         if not url.startswith(("http://", "https://")):
-            raise ValueError(f"post({url!r}): must be a URL with http:// or https://")
-        self._ask(
+            raise ValueError(f"post({url!r}): the URL must start with http:// or https://")
+        self._schedule(
             url,
             b"" if body is None else msgspec.json.encode(body),
             tuple((str(name), str(value)) for name, value in (headers or {}).items()),
         )
 
     def cancel(self) -> None:
-        """Cancel the pending task that has this name, if there is one."""
+        """Cancel the pending task with the name that was passed to `later`, if there is one.
+
+        Raises:
+            ValueError: No name was passed to `later`.
+
+        Example:
+            ```python
+            self.later(name="expiry").cancel()
+            ```
+        """
         if not self._name:
             raise ValueError("cancel() needs the name of a task: later(name=...).cancel()")
-        self._ask("", b"")
+        self._schedule("", b"")
 
-    def _ask(self, url: str, body: bytes, headers: tuple[tuple[str, str], ...] = ()) -> None:
-        if len(self._asked) >= MAX_LATER:
+    def _schedule(self, url: str, body: bytes, headers: tuple[tuple[str, str], ...] = ()) -> None:
+        if len(self._tasks) >= MAX_TASKS_PER_COMMIT:
             raise ValueError(
-                f"later: at most {MAX_LATER} things can be asked for at once; have a later call ask for more"
+                f"later: a method or transaction can schedule at most {MAX_TASKS_PER_COMMIT} tasks; let one of them "
+                "schedule the rest"
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
-            text.encode()  # raises ValueError, where the author sees it
-        self._asked.append(Asked(self._delay_s, Asking(0, url, body, headers, self._name, is_timer=self._delay_s > 0)))
+            text.encode()  # raise on invalid Unicode here, so that the traceback points to the user's code
+        self._tasks.append(
+            PendingTask(self._delay_s, TaskSpec(0, url, body, headers, self._name, is_timer=self._delay_s > 0))
+        )

@@ -1,4 +1,4 @@
-"""From what user code raises to what its caller is told."""
+"""Converts exceptions raised by user code into the error responses that callers receive."""
 
 from __future__ import annotations
 
@@ -11,85 +11,88 @@ from typing import Any, Final
 import msgspec
 
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
-from quorate.objects.model.reflection import Function, Misfit, TooLarge
-from quorate.objects.protocol.messages import UNKNOWN, Problem
-from quorate.serialization.type_codecs import Unfit
+from quorate.objects.model.reflection import RemoteFunction, SchemaMismatchError, TooLarge
+from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
+from quorate.serialization.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
 
-_NO_JSON: Final = (TypeError, ValueError, OverflowError, RecursionError)
+_JSON_ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 SEE_LOG: Final = "see the node's log"
 
-_LIBRARIES: Final = (str(Path(os.__file__).parent), str(Path(__file__).parents[2]))
-"""Python's, and ours: an author looks for the line of their own that led there."""
+_LIBRARY_DIRS: Final = (str(Path(os.__file__).parent), str(Path(__file__).parents[2]))
+"""The directories of the standard library and of Quorate, which contain no user code."""
 
 
-def is_own(file: str) -> bool:
-    """The author's."""
-    return not file.startswith(_LIBRARIES) and "site-packages" not in file
+def is_user_file(file: str) -> bool:
+    """Return whether the file is user code, as opposed to the standard library, Quorate or an installed package."""
+    return not file.startswith(_LIBRARY_DIRS) and "site-packages" not in file
 
 
-def problem_of(error: BaseException, what: str) -> Problem:
-    """Return the response for an exception that `what`, such as `Stock.take`, raised.
+def problem_from_exception(error: BaseException, label: str) -> Problem:
+    """Return the response for an exception raised by the function named `label`, such as `Stock.take`.
 
-    Only an ObjectError is meant for callers. The text and the traceback of any other exception may contain secrets, so
-    they belong in the log only.
+    Only an `ObjectError` is meant for callers. The message and traceback of any other exception may contain secrets, so
+    they go to the log only.
     """
     name = type(error).__name__
     if isinstance(error, ObjectError):
         codes = {ObjectNotFound: "not_found", ObjectExists: "exists"}
-        return Problem(codes.get(type(error), "object_error"), name, _text_of(error), _details_of(error))
+        return Problem(codes.get(type(error), "object_error"), name, _safe_str(error), _encode_details(error))
     if isinstance(error, TooLarge):
-        return Problem("too_large", name, f"{what}: {error}")
-    if isinstance(error, Misfit):
+        return Problem("too_large", name, f"{label}: {error}")
+    if isinstance(error, SchemaMismatchError):
         return Problem("failed", name, f"{error.summary}; {SEE_LOG}")
-    if isinstance(error, Unfit):
-        return Problem("failed", name, f"{what} left a state that its declaration does not allow; {SEE_LOG}")
+    if isinstance(error, SerializationError):
+        return Problem("failed", name, f"{label} produced a state that does not match the declared fields; {SEE_LOG}")
     if isinstance(error, MemoryError):
-        return Problem("failed", name, f"{what} wanted more memory than objects.max_memory_bytes allows")
-    return Problem("failed", name, f"{what} raised {name}; {SEE_LOG}")
+        return Problem("failed", name, f"{label} needed more memory than objects.max_memory_bytes allows")
+    return Problem("failed", name, f"{label} raised {name}; {SEE_LOG}")
 
 
-def invalid(error: Exception, what: str, function: Function) -> Problem:
-    """Of arguments that do not fit."""
-    return Problem("invalid", type(error).__name__, f"{what} takes a JSON object with {function.parameters()}: {error}")
+def invalid_arguments(error: Exception, label: str, function: RemoteFunction) -> Problem:
+    """Return the response for arguments that do not match the function's parameters."""
+    return Problem(
+        "invalid", type(error).__name__, f"{label} takes a JSON object with {function.describe_parameters()}: {error}"
+    )
 
 
-def unknown(what: str, known: Any) -> Problem:
-    """`what` is not there, as "Stock has no method tkae"."""
-    return Problem("not_found", UNKNOWN, f"{what}; there are {', '.join(known) or 'none'}")
+def unknown_target(message: str, available: Any) -> Problem:
+    """Return the response for a class, method or transaction that does not exist, with a list of those that do."""
+    return Problem("not_found", UNKNOWN_TARGET, f"{message}; available: {', '.join(available) or 'none'}")
 
 
-def _text_of(said: object) -> str:
-    """Whatever its `__str__` does, and without what UTF-8 has no form for."""
+def _safe_str(value: object) -> str:
+    """Return `str(value)` as valid UTF-8, or a placeholder if `__str__` raises an exception."""
     try:
-        return str(said).encode(errors="replace").decode()
+        return str(value).encode(errors="replace").decode()
     except Exception as error:
-        return f"its text cannot be told, for {type(error).__name__}"
+        return f"the message is unavailable because str() raised {type(error).__name__}"
 
 
-def _details_of(error: ObjectError) -> bytes:
-    own = "" if type(error) is ObjectError else vars(type(error)).get("__doc__") or ""
-    doc = own.strip().partition("\n")[0]
-    details: dict[str, Any] = {"title": doc} if doc else {}
+def _encode_details(error: ObjectError) -> bytes:
+    """Encode the title, arguments and attributes from which a client reconstructs the exception."""
+    docstring = "" if type(error) is ObjectError else vars(type(error)).get("__doc__") or ""
+    title = docstring.strip().partition("\n")[0]
+    details: dict[str, Any] = {"title": title} if title else {}
     try:
         details["arguments"] = msgspec.Raw(msgspec.json.encode(error.args))
-    except _NO_JSON:
-        details["arguments"] = [_text_of(argument) for argument in error.args]
-    if attributes := _attributes_of(error):
+    except _JSON_ENCODE_ERRORS:
+        details["arguments"] = [_safe_str(argument) for argument in error.args]
+    if attributes := _encode_attributes(error):
         details["attributes"] = attributes
     return msgspec.json.encode(details)
 
 
-def _attributes_of(error: ObjectError) -> dict[str, msgspec.Raw]:
-    """Return the instance attributes that have a JSON form, including those in `__slots__`."""
+def _encode_attributes(error: ObjectError) -> dict[str, msgspec.Raw]:
+    """Return the instance attributes that can be encoded as JSON, including those in `__slots__`."""
     members = [(name, member) for base in type(error).__mro__ for name, member in vars(base).items()]
     slots = [name for name, member in members if isinstance(member, MemberDescriptorType)]
     attributes = {}
     for name in [*vars(error), *slots]:
         if not name.startswith("__") and hasattr(error, name):
             try:
-                attributes[_text_of(name)] = msgspec.Raw(msgspec.json.encode(getattr(error, name)))
-            except _NO_JSON as why:
-                _log.warning("%s.%s is not sent to the caller: %s", type(error).__name__, name, why)
+                attributes[_safe_str(name)] = msgspec.Raw(msgspec.json.encode(getattr(error, name)))
+            except _JSON_ENCODE_ERRORS as encode_error:
+                _log.warning("%s.%s is not sent to the caller: %s", type(error).__name__, name, encode_error)
     return attributes

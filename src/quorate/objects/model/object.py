@@ -1,4 +1,4 @@
-"""`quorate.Object`: what users derive their classes from."""
+"""Defines `quorate.Object`, the base class of user-defined replicated objects."""
 
 from __future__ import annotations
 
@@ -7,36 +7,60 @@ import sys
 from types import FunctionType
 from typing import Any, Final, dataclass_transform
 
-from quorate.objects.model.base import OWNER, RESERVED, ObjectBase, PendingRevision, RevisionNotAssigned, put
+from quorate.objects.model.base import (
+    OWNER_ATTR,
+    RESERVED_NAMES,
+    ObjectBase,
+    PendingRevision,
+    RevisionNotAssigned,
+    init_metadata,
+)
 from quorate.objects.model.deferred_calls import TaskBuilder
-from quorate.objects.model.reflection import kind_of
+from quorate.objects.model.reflection import object_type_of
 
 
 @dataclass_transform(kw_only_default=True, eq_default=False)
 class Object(ObjectBase):
-    """Base of a class whose instances are replicated.
+    """Base class for objects whose state is replicated across the cluster.
 
-        class Stock(quorate.Object):
+    Annotated class attributes declare the state, as in a dataclass. Each object is identified by its class and a string
+    key. If every field has a default, an object needs no explicit creation: the first call starts from the defaults.
+    Otherwise, create it with `Transaction.create`. The encoded state is limited to 1 MiB.
+
+    Methods are ordinary synchronous Python with annotated parameters. They run on the leader, one at a time for each
+    object, and the resulting state is replicated. If a method raises an exception, its changes are discarded. Raise a
+    subclass of `quorate.ObjectError` to report an error to the caller.
+
+    A call takes effect once, but the method may run several times, for example after a leader change. It should
+    therefore have no external side effects. Schedule those with `later`. Clients cannot call a method whose name begins
+    with `_`, but it can be scheduled with `later`.
+
+    The class statement accepts these keyword arguments:
+
+    - `version` (default 1): Increase it when stored objects no longer match the fields, and override `upgrade`.
+    - `allow_read`, `allow_list` and `allow_delete`: By default, any caller can read, list and delete objects without
+      calling a method. Pass `False` to forbid an operation. Forbidding reads also forbids listing. Subclasses inherit
+      these three settings.
+
+    Example:
+        ```python
+        import quorate
+
+        class SoldOut(quorate.ObjectError):
+            pass
+
+        class Stock(quorate.Object, allow_delete=False):
             items: int = 0
 
+            def add(self, count: int) -> None:
+                self.items += count
+
             def take(self, count: int) -> int:
+                if count > self.items:
+                    raise SoldOut(self.key)
                 self.items -= count
                 return self.items
-
-    The annotations declare the state.  Methods are ordinary Python.  They run on the leader, and their result is
-    replicated; an exception discards what the method did.  A method takes effect once, and may run several times, so
-    what must happen in the world outside is asked for with `later`.
-
-    Where fields change so that older state does not fit any more, the class gets a higher version, which begins with 1:
-
-        class Stock(quorate.Object, version=2):
-            @classmethod
-            def upgrade(cls, state: dict[str, Any], version: int) -> None:
-                state["items"] = state.pop("count")
-
-    By default, any caller can read, list and delete objects without calling a method. The class arguments
-    `allow_read=False`, `allow_list=False` and `allow_delete=False` disable that, and subclasses inherit them.
-    A method whose name begins with `_` cannot be called by clients, but can be scheduled with `later`.
+        ```
     """
 
     __slots__ = ()
@@ -48,36 +72,45 @@ class Object(ObjectBase):
         allow_read: bool | None = None,
         allow_list: bool | None = None,
         allow_delete: bool | None = None,
-        **settings: Any,
+        **kwargs: Any,
     ) -> None:
-        super().__init_subclass__(**settings)
+        super().__init_subclass__(**kwargs)
         if not isinstance(version, int) or version < 1:
-            raise TypeError(f"{cls.__name__}: version={version!r} must be a whole number from 1")
+            raise TypeError(f"{cls.__name__}: version={version!r} must be an integer of at least 1")
         for name in ("__init__", "__post_init__"):
             if name in vars(cls):
-                raise TypeError(f"{cls.__name__}.{name} would never be called: give the fields their defaults instead")
+                raise TypeError(f"{cls.__name__}.{name} would never be called: give the fields default values instead")
         cls._quorate_version = version
-        cls._quorate_disabled = _disabled(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
+        cls._quorate_disabled = _disabled_operations(
+            cls, {"read": allow_read, "list": allow_list, "delete": allow_delete}
+        )
         for name in dir(cls):
             method = inspect.getattr_static(cls, name)
-            if name.startswith("__") or name in RESERVED or not isinstance(method, FunctionType):
+            if name.startswith("__") or name in RESERVED_NAMES or not isinstance(method, FunctionType):
                 continue
             if name.startswith("_") and name != method.__name__:
                 continue  # a mangled name or an alias: a task could not find the method by its `__name__`
-            # An inherited one is copied, so that `Stock.take` knows that it is Stock's.
-            if name not in vars(cls) or hasattr(method, OWNER):
-                method = _copy(method)
+            # Copy an inherited method, so that `Stock.take` records `Stock` as its owner and not the base class.
+            if name not in vars(cls) or hasattr(method, OWNER_ATTR):
+                method = _copy_function(method)
                 setattr(cls, name, method)
-            setattr(method, OWNER, cls)
+            setattr(method, OWNER_ATTR, cls)
 
     def __init__(self, **fields: Any) -> None:
-        """For tests of the class by itself: without a cluster it is ordinary Python."""
-        put(self, "", 0)
-        vars(self).update(kind_of(type(self)).filled(fields))
+        """Create a local, unreplicated instance, for example to unit test the class without a cluster.
+
+        Args:
+            **fields: Initial field values. Omitted fields get their defaults.
+
+        Raises:
+            TypeError: A field is unknown, a field without a default is missing, or the class definition is invalid.
+        """
+        init_metadata(self, "", 0)
+        vars(self).update(object_type_of(type(self)).with_defaults(fields))
 
     @property
     def key(self) -> str:
-        """By which the object is known among those of its class."""
+        """The key that identifies this object within its class. It is empty for a local instance."""
         return self._key
 
     @property
@@ -94,22 +127,51 @@ class Object(ObjectBase):
         return revision
 
     def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
-        """Ask for something at a time to come: `self.later(60).call(Stock.add, "apples", 3)`.
+        """Return a builder that schedules a method call, a transaction or an HTTP request.
 
-        It is written down together with what the method changes, or not at all, and is carried out at least once.
-        A `name` takes the place of what this object asked for under the same name and is still to come.
+        The task is committed atomically with the method's changes, and is discarded if the method raises an exception.
+        Once committed, it runs at least once unless it is replaced or cancelled.
+
+        Args:
+            delay: Seconds to wait before the task runs. With 0, it runs as soon as possible after the commit.
+            name: An optional name, scoped to this object. A named task replaces the pending task with the same name,
+                and can be cancelled.
+
+        Returns:
+            A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
+
+        Raises:
+            ValueError: `delay` is not a number, or is out of range.
+            TypeError: `name` is not a string.
+
+        Example:
+            ```python
+            self.later(60, name="restock").call(Stock.add, "apples", 3)
+            ```
         """
-        return TaskBuilder(self._asked, delay, name)
+        return TaskBuilder(self._pending_tasks, delay, name)
 
     @classmethod
     def upgrade(cls, state: dict[str, Any], version: int) -> None:
-        """Migrate the fields of an older version of the class by changing `state` in place.
+        """Migrate the fields written by an older version of the class, by changing `state` in place.
+
+        This hook is called when such an object is loaded. The default implementation changes nothing.
 
         Args:
             state: The stored fields as plain values, as in JSON. Dataclasses and all kinds of dict are dicts, tuples
-                are lists, and dates, decimals and UUIDs are strings. Bytes and the keys of dicts are not converted
-                to strings. New values may be plain or have the declared types.
+                are lists, and dates, decimals and UUIDs are strings. Bytes and the keys of dicts are not converted to
+                strings. New values may be plain or have the declared types.
             version: The version of the class that wrote the object.
+
+        Example:
+            ```python
+            class Stock(quorate.Object, version=2):
+                items: int = 0  # named `count` in version 1
+
+                @classmethod
+                def upgrade(cls, state: dict[str, Any], version: int) -> None:
+                    state["items"] = state.pop("count")
+            ```
         """
 
     def __repr__(self) -> str:
@@ -117,7 +179,7 @@ class Object(ObjectBase):
         return f"{type(self).__name__}({self._key!r}{fields})"
 
 
-def _disabled(cls: type[Object], allowed: dict[str, bool | None]) -> frozenset[str]:
+def _disabled_operations(cls: type[Object], allowed: dict[str, bool | None]) -> frozenset[str]:
     """Return the operations that a class or its bases disable. Raises TypeError for invalid class arguments."""
     disabled = {name for base in cls.__bases__ if issubclass(base, Object) for name in base._quorate_disabled}
     for name, is_allowed in allowed.items():
@@ -134,16 +196,16 @@ def _disabled(cls: type[Object], allowed: dict[str, bool | None]) -> frozenset[s
     return frozenset(disabled)
 
 
-_OF_FUNCTIONS: Final = (
+_COPIED_ATTRS: Final = (
     *("__doc__", "__kwdefaults__", "__module__", "__qualname__"),
-    # Newer Pythons look at annotations when somebody asks, and they may name what is defined further down.
+    # Python 3.14 evaluates annotations lazily. Reading them now would fail on forward references.
     "__annotate__" if sys.version_info >= (3, 14) else "__annotations__",
 )
 
 
-def _copy(method: FunctionType) -> FunctionType:
-    copied = FunctionType(method.__code__, method.__globals__, method.__name__, method.__defaults__, method.__closure__)
-    for name in _OF_FUNCTIONS:
-        setattr(copied, name, getattr(method, name))
-    copied.__dict__.update(vars(method))
-    return copied
+def _copy_function(method: FunctionType) -> FunctionType:
+    clone = FunctionType(method.__code__, method.__globals__, method.__name__, method.__defaults__, method.__closure__)
+    for name in _COPIED_ATTRS:
+        setattr(clone, name, getattr(method, name))
+    clone.__dict__.update(vars(method))
+    return clone

@@ -1,4 +1,4 @@
-"""OpenAPI 3.1 of a user's classes and transactions, from their annotations and docstrings."""
+"""Generates an OpenAPI 3.1 document from the annotations and docstrings of user classes and transactions."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from quorate.objects.model.reflection import DICTS, Function, Kind
+from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction
 
 
 class Problem(msgspec.Struct):
-    """RFC 9457.  `code` says what kind of problem it is; `error` is the name of the class that was raised."""
+    """An RFC 9457 error response. `code` is the error category, and `error` is the name of the exception class."""
 
     type: str
     title: str
@@ -23,7 +23,7 @@ class Problem(msgspec.Struct):
 
 
 class Listed(msgspec.Struct):
-    """One object of a list."""
+    """One object in a list response."""
 
     key: str
     revision: int
@@ -31,52 +31,61 @@ class Listed(msgspec.Struct):
 
 
 class Page(msgspec.Struct):
-    """Some objects of a class, by key."""
+    """One page of the objects of a class, in key order."""
 
     objects: list[Listed]
     next: str | None
-    """Path of the next page."""
+    """The path of the next page, or None on the last page."""
 
 
-def describe(title: str, kinds: Mapping[str, Kind[Any]], transactions: Mapping[str, Function]) -> bytes:
-    """Raises TypeError where a type has no JSON form."""
-    states = {name: kind.shape for name, kind in kinds.items()}
-    schemas = _Schemas([Problem, Page, *states.values()])
-    for kind in kinds.values():
-        for method, its in kind.methods.items():
-            schemas.add(its, f"{kind.made.__name__}.{method}")
-    for name, its in transactions.items():
-        schemas.add(its, name)
-    schemas.build(kinds, states)
-    key = {"name": "key", "in": "path", "required": True, "schema": {"type": "string"}}
-    pages = [
-        {"name": "after", "in": "query", "schema": {"type": "string"}, "description": "Only objects behind this key"},
+def build_openapi(
+    title: str, object_types: Mapping[str, ObjectType[Any]], transactions: Mapping[str, RemoteFunction]
+) -> bytes:
+    """Return the OpenAPI document as JSON. Raises `TypeError` if a declared type cannot be represented in JSON."""
+    state_structs = {name: object_type.state_struct for name, object_type in object_types.items()}
+    schemas = _SchemaRegistry([Problem, Page, *state_structs.values()])
+    for object_type in object_types.values():
+        for method, function in object_type.methods.items():
+            schemas.add(function, f"{object_type.cls.__name__}.{method}")
+    for name, function in transactions.items():
+        schemas.add(function, name)
+    schemas.build(object_types, state_structs)
+    key_parameter = {"name": "key", "in": "path", "required": True, "schema": {"type": "string"}}
+    page_parameters = [
+        {
+            "name": "after",
+            "in": "query",
+            "schema": {"type": "string"},
+            "description": "List only objects whose keys sort after this key",
+        },
         {"name": "limit", "in": "query", "schema": {"type": "integer", "minimum": 1, "maximum": 1000, "default": 100}},
     ]
     paths: dict[str, Any] = {}
-    for name, kind in kinds.items():
-        tag = kind.made.__name__
-        if "read" in kind.disabled:
-            # The defaults are the fields of every object that was never written.
-            for field in schemas.resolve(states[name]).get("properties", {}).values():
+    for name, object_type in object_types.items():
+        tag = object_type.cls.__name__
+        if "read" in object_type.disabled:
+            # The defaults would reveal the state of every object that was never written.
+            for field in schemas.resolve(state_structs[name]).get("properties", {}).values():
                 field.pop("default", None)
-        if "list" not in kind.disabled:
-            paths[f"/{name}"] = {"get": {**_operation(tag, f"List {tag}", schemas.of(Page)), "parameters": pages}}
-        operations = {}
-        if "read" not in kind.disabled:
-            operations["get"] = _operation(tag, "Read", schemas.of(states[name]))
-        if "delete" not in kind.disabled:
-            existed = {"type": "boolean", "description": "Whether there was such an object"}
-            operations["delete"] = _operation(tag, "Delete", existed)
-        if operations:
-            paths[f"/{name}/{{key}}"] = {"parameters": [key], **operations}
-        for method, its in kind.methods.items():
-            paths[f"/{name}/{{key}}/{method}"] = {
-                "parameters": [key],
-                "post": _call(tag, method, its, schemas),
+        if "list" not in object_type.disabled:
+            paths[f"/{name}"] = {
+                "get": {**_operation(tag, f"List {tag}", schemas.get(Page)), "parameters": page_parameters}
             }
-    for name, its in transactions.items():
-        paths[f"/{name}"] = {"post": _call("Transactions", name, its, schemas)}
+        operations = {}
+        if "read" not in object_type.disabled:
+            operations["get"] = _operation(tag, "Read", schemas.get(state_structs[name]))
+        if "delete" not in object_type.disabled:
+            existed_schema = {"type": "boolean", "description": "Whether the object existed"}
+            operations["delete"] = _operation(tag, "Delete", existed_schema)
+        if operations:
+            paths[f"/{name}/{{key}}"] = {"parameters": [key_parameter], **operations}
+        for method, function in object_type.methods.items():
+            paths[f"/{name}/{{key}}/{method}"] = {
+                "parameters": [key_parameter],
+                "post": _call_operation(tag, method, function, schemas),
+            }
+    for name, function in transactions.items():
+        paths[f"/{name}"] = {"post": _call_operation("Transactions", name, function, schemas)}
     document = {
         "openapi": "3.1.0",
         "info": {"title": title, "version": "1"},
@@ -86,67 +95,71 @@ def describe(title: str, kinds: Mapping[str, Kind[Any]], transactions: Mapping[s
     return msgspec.json.encode(document)
 
 
-class _Schemas:
+class _SchemaRegistry:
+    """Collects types and generates their JSON schemas in one pass, so that they share components."""
+
     def __init__(self, types: list[Any]) -> None:
         self._types = types
-        self._names: dict[int, str] = {}
+        self._labels: dict[int, str] = {}
         self._schemas: dict[int, dict[str, Any]] = {}
         self.components: dict[str, Any] = {}
 
-    def add(self, function: Function, what: str) -> None:
-        self._types += [function.shape, function.returns]
-        self._names[id(function.returns)] = f"{what}: what it returns"
-        self._names[id(function.shape)] = what
+    def add(self, function: RemoteFunction, label: str) -> None:
+        self._types += [function.arguments_struct, function.return_type]
+        self._labels[id(function.return_type)] = f"the return type of {label}"
+        self._labels[id(function.arguments_struct)] = label
 
-    def build(self, kinds: Mapping[str, Kind[Any]], states: Mapping[str, Any]) -> None:
-        def describe_other(made: type) -> dict[str, Any]:
-            for name, kind in kinds.items():
-                if kind.made is made:
-                    return {"$ref": f"#/components/schemas/{states[name].__name__}"}
-            if made in DICTS:
+    def build(self, object_types: Mapping[str, ObjectType[Any]], state_structs: Mapping[str, Any]) -> None:
+        """Generate the schemas of all added types. Raises `TypeError`, naming the first type that has none."""
+
+        def describe_custom_type(cls: type) -> dict[str, Any]:
+            for name, object_type in object_types.items():
+                if object_type.cls is cls:
+                    return {"$ref": f"#/components/schemas/{state_structs[name].__name__}"}
+            if cls in DICT_SUBCLASSES:
                 return {"type": "object"}
-            raise TypeError(f"{made.__qualname__} is none of its types")
+            raise TypeError(f"{cls.__qualname__} is not a supported type")
 
-        def schemas_of(types: list[Any]) -> Any:
+        def generate(types: list[Any]) -> Any:
             template = "#/components/schemas/{name}"
-            return msgspec.json.schema_components(types, schema_hook=describe_other, ref_template=template)
+            return msgspec.json.schema_components(types, schema_hook=describe_custom_type, ref_template=template)
 
         try:
-            found, self.components = schemas_of(self._types)
+            schemas, self.components = generate(self._types)
         except TypeError:
-            for each in self._types:
+            for hint in self._types:
                 try:
-                    schemas_of([each])
+                    generate([hint])
                 except TypeError as error:
-                    what = self._names.get(id(each), getattr(each, "__name__", str(each)))
-                    raise TypeError(f"{what} has no JSON form: {error}") from error
+                    label = self._labels.get(id(hint), getattr(hint, "__name__", str(hint)))
+                    raise TypeError(f"{label} cannot be represented in JSON: {error}") from error
             raise
-        self._schemas = {id(each): schema for each, schema in zip(self._types, found, strict=True)}
+        self._schemas = {id(hint): schema for hint, schema in zip(self._types, schemas, strict=True)}
 
-    def of(self, each: Any) -> dict[str, Any]:
-        return self._schemas[id(each)]
+    def get(self, hint: Any) -> dict[str, Any]:
+        return self._schemas[id(hint)]
 
-    def resolve(self, each: Any) -> dict[str, Any]:
+    def resolve(self, hint: Any) -> dict[str, Any]:
         """Return the component that the schema of a Struct refers to."""
-        component: dict[str, Any] = self.components[self.of(each)["$ref"].rpartition("/")[2]]
+        component: dict[str, Any] = self.components[self.get(hint)["$ref"].rpartition("/")[2]]
         return component
 
 
-def _call(tag: str, name: str, function: Function, schemas: _Schemas) -> dict[str, Any]:
-    operation = _operation(tag, name, schemas.of(function.returns))
+def _call_operation(tag: str, name: str, function: RemoteFunction, schemas: _SchemaRegistry) -> dict[str, Any]:
+    operation = _operation(tag, name, schemas.get(function.return_type))
     if doc := inspect.getdoc(function.run):
         operation["description"] = doc
-    operation["requestBody"] = {"content": {"application/json": {"schema": schemas.of(function.shape)}}}
+    operation["requestBody"] = {"content": {"application/json": {"schema": schemas.get(function.arguments_struct)}}}
     return operation
 
 
-def _operation(tag: str, summary: str, answer: dict[str, Any]) -> dict[str, Any]:
+def _operation(tag: str, summary: str, response_schema: dict[str, Any]) -> dict[str, Any]:
     problem = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
     return {
         "tags": [tag],
         "summary": summary,
         "responses": {
-            "200": {"description": "Done", "content": {"application/json": {"schema": answer}}},
+            "200": {"description": "Done", "content": {"application/json": {"schema": response_schema}}},
             "default": {"description": "Nothing was changed, unless `code` is `unknown`", "content": problem},
         },
     }

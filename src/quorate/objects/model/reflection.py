@@ -1,4 +1,9 @@
-"""What there is to know of a user's class: its state as bytes, its methods, its version."""
+"""Inspects and validates user classes and functions, and encodes their states, arguments and results.
+
+An `ObjectType` describes one subclass of `quorate.Object`, and a `RemoteFunction` describes one method or transaction.
+Both reject definitions that are valid Python but would lose state or could not be called over HTTP. States are stored
+as deterministic MessagePack together with the class version, and callers see them as JSON.
+"""
 
 from __future__ import annotations
 
@@ -15,27 +20,27 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_o
 
 import msgspec
 
-from quorate.objects.model.base import OWNER, RESERVED, ObjectBase, name_in_urls, public_base, put
-from quorate.serialization.codec import Codec
+from quorate.objects.model.base import OWNER_ATTR, RESERVED_NAMES, ObjectBase, init_metadata, public_base, to_url_name
+from quorate.serialization.codec import AttributesCodec
 from quorate.serialization.plain_values import PlainState
-from quorate.serialization.schema import hints_of
-from quorate.serialization.type_codecs import Unfit
+from quorate.serialization.schema import resolve_hints
+from quorate.serialization.type_codecs import SerializationError
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
 MAX_STATE_BYTES: Final = 1 << 20
-PLAIN: Final = (int, float, str, bytes, list, dict, set, tuple)
-DICTS: Final = (Counter, OrderedDict, defaultdict)
+PLAIN_TYPES: Final = (int, float, str, bytes, list, dict, set, tuple)
+DICT_SUBCLASSES: Final = (Counter, OrderedDict, defaultdict)
 
-_FLOAT: Final = 0xCB
-"""With which a float begins in MessagePack."""
-_NO_NUMBER: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+_FLOAT_MARKER: Final = 0xCB
+"""The byte that starts a 64-bit float in MessagePack."""
+_NON_FINITE_PATTERN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
-_KIND: Final = "_quorate_kind"
+_OBJECT_TYPE_ATTR: Final = "_quorate_kind"
 
 
-class Misfit(Exception):
-    """State that was written by another version of the class.  Says what to do."""
+class SchemaMismatchError(Exception):
+    """Raised when a stored state cannot be decoded by the current version of its class."""
 
     def __init__(self, summary: str, detail: str = "") -> None:
         super().__init__(f"{summary}: {detail}" if detail else summary)
@@ -43,8 +48,8 @@ class Misfit(Exception):
         """The part that callers may see. The detail can contain exception text and stored values."""
 
 
-class _Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored form of an object."""
+class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored form of an object: the class version and the encoded fields."""
 
     version: int
     fields: msgspec.Raw
@@ -52,99 +57,117 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """See `quorate.serialization.plain_values.shared_positions`. Omitted if nothing is shared, and before format 4."""
 
 
-class Function:
-    """A method or a transaction, with what callers give it."""
+class RemoteFunction:
+    """A method or transaction function, with the JSON codecs for its arguments and return value."""
 
-    def __init__(self, function: Callable[..., Any], what: str) -> None:
-        """Raises TypeError that begins with `what`."""
+    def __init__(self, function: Callable[..., Any], label: str) -> None:
+        """Inspect the signature. If it is unsupported, raise a `TypeError` whose message begins with `label`."""
         self.run = function
-        hints = hints_of_call(function, what)
+        hints = function_type_hints(function, label)
         fields: list[Any] = []
-        self._by_place = 0
+        self._positional_count = 0
         parameters = [*inspect.signature(function).parameters.values()]
         if not parameters:
-            raise TypeError(f"{what} needs a first parameter: `self` of a method, `t` of a transaction")
+            raise TypeError(f"{label} needs a first parameter: `self` for a method, or `t` for a transaction")
         for parameter in parameters[1:]:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
-                advice = ": leave out the `/`" if parameter.kind is parameter.POSITIONAL_ONLY else ""
-                raise TypeError(f"{what}: callers name each parameter, so `{parameter}` cannot be one{advice}")
+                advice = ": remove the `/`" if parameter.kind is parameter.POSITIONAL_ONLY else ""
+                raise TypeError(
+                    f"{label}: callers pass arguments by name, so the parameter `{parameter}` is not supported{advice}"
+                )
             if parameter.name not in hints:
-                raise TypeError(f"{what}: the parameter `{parameter.name}` has no type; write `{parameter.name}: ...`")
+                raise TypeError(
+                    f"{label}: the parameter `{parameter.name}` has no type annotation; write `{parameter.name}: ...`"
+                )
             default = parameter.default
             if default is parameter.empty:
                 fields.append((parameter.name, hints[parameter.name]))
             else:
-                fields.append((parameter.name, hints[parameter.name], _default_of(default)))
-            self._by_place += parameter.kind is not parameter.KEYWORD_ONLY
-        returns = hints.get("return", Any)
-        self.returns = Any if returns is object else returns
-        name = "".join(part.capitalize() for part in what.replace(".", "_").split("_"))
-        self.shape = msgspec.defstruct(f"{name}Arguments", fields, kw_only=True, forbid_unknown_fields=True)
-        """As the JSON object that callers send."""
-        self._names = self.shape.__struct_fields__
-        self._decoder = msgspec.json.Decoder(self.shape, dec_hook=read_other)
-        self._exact = self.returns if self.returns in (int, str, bool, type(None)) else None
+                fields.append((parameter.name, hints[parameter.name], _struct_default(default)))
+            self._positional_count += parameter.kind is not parameter.KEYWORD_ONLY
+        return_type = hints.get("return", Any)
+        self.return_type = Any if return_type is object else return_type
+        name = "".join(part.capitalize() for part in label.replace(".", "_").split("_"))
+        self.arguments_struct = msgspec.defstruct(f"{name}Arguments", fields, kw_only=True, forbid_unknown_fields=True)
+        """The type of the JSON object that callers send."""
+        self._parameter_names = self.arguments_struct.__struct_fields__
+        self._decoder = msgspec.json.Decoder(self.arguments_struct, dec_hook=decode_custom_type)
+        self._trusted_return_type = self.return_type if self.return_type in (int, str, bool, type(None)) else None
 
-    def read(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Raises msgspec.DecodeError, of which ValidationError is one, and names the place."""
+    def decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Decode a JSON object into positional and keyword arguments.
+
+        Raises:
+            msgspec.DecodeError: The JSON is malformed or does not match the parameters. The message gives the location.
+        """
         values = msgspec.structs.astuple(self._decoder.decode(arguments or b"{}"))
-        return values[: self._by_place], dict(zip(self._names[self._by_place :], values[self._by_place :], strict=True))
+        return values[: self._positional_count], dict(
+            zip(self._parameter_names[self._positional_count :], values[self._positional_count :], strict=True)
+        )
 
     @cached_property
-    def _answers(self) -> msgspec.json.Decoder[Any]:
-        return msgspec.json.Decoder(self.returns, dec_hook=read_other)
+    def _result_decoder(self) -> msgspec.json.Decoder[Any]:
+        return msgspec.json.Decoder(self.return_type, dec_hook=decode_custom_type)
 
-    def answer(self, value: Any) -> bytes:
-        """What it returned, as JSON.  Raises TypeError where callers could not read that as what is declared."""
-        answer = msgspec.json.encode(value, enc_hook=fields_of)
-        if type(value) is not self._exact and self.returns is not Any:
+    def encode_result(self, value: Any) -> bytes:
+        """Encode a return value as JSON. Raises `TypeError` if callers could not decode it as the declared type."""
+        encoded = msgspec.json.encode(value, enc_hook=encode_custom_type)
+        if type(value) is not self._trusted_return_type and self.return_type is not Any:
             try:
-                self._answers.decode(answer)
+                self._result_decoder.decode(encoded)
             except msgspec.DecodeError as error:
-                raise TypeError(f"what it returned is not what it declares: {error}") from error
-        return answer
+                raise TypeError(f"the return value does not match the declared return type: {error}") from error
+        return encoded
 
-    def parameters(self) -> str:
-        return ", ".join(self._names) or "nothing in it"
+    def describe_parameters(self) -> str:
+        return ", ".join(self._parameter_names) or "no fields"
 
 
-class Kind(Generic[O]):
-    """One class."""
+class ObjectType(Generic[O]):
+    """Describes one subclass of `quorate.Object`, and converts its instances to and from bytes and JSON."""
 
-    def __init__(self, made: type[O]) -> None:
-        """Raises TypeError, which says what to write instead."""
-        self.made = made
-        self.name = name_in_urls(made.__name__)
-        self.version = made._quorate_version
-        self.disabled = made._quorate_disabled
-        if "__init__" in vars(made):
-            raise TypeError(f"{made.__name__} has an `__init__` that would never be called: leave out @dataclass")
-        hints = hints_of(made, made.__name__)
-        own = hints.keys() - inspect.get_annotations(ObjectBase).keys()
-        self.hints = {name: hint for name, hint in hints.items() if name in own and not _is_constant(made, name, hint)}
-        """Of the fields."""
-        _check_names(made, hints)
-        self._codec = Codec(self.hints, f"{made.__name__}.")
-        self.declared = f"{self.version} {self._codec.declared}"
-        self.has_mutable_fields = not self._codec.is_flat
-        if wrong := next(filter(_has_other_keys, types_in(self.hints.values())), None):
-            raise TypeError(f"{made.__name__}: the keys of a dict have to be text, numbers or dates, not as in {wrong}")
-        self.defaults = {name: value for name in self.hints if (value := _in_body(made, name)) is not _MISSING}
+    def __init__(self, cls: type[O]) -> None:
+        """Inspect the class. If it is invalid, raise a `TypeError` that explains how to fix it."""
+        self.cls = cls
+        self.name = to_url_name(cls.__name__)
+        self.version = cls._quorate_version
+        self.disabled = cls._quorate_disabled
+        if "__init__" in vars(cls):
+            raise TypeError(f"{cls.__name__} has an `__init__` that would never be called: remove @dataclass")
+        hints = resolve_hints(cls, cls.__name__)
+        user_names = hints.keys() - inspect.get_annotations(ObjectBase).keys()
+        self.hints = {
+            name: hint for name, hint in hints.items() if name in user_names and not _is_constant(cls, name, hint)
+        }
+        """The type of each state field."""
+        _check_attributes(cls, hints)
+        self._codec = AttributesCodec(self.hints, f"{cls.__name__}.")
+        self.declaration = f"{self.version} {self._codec.schema_text}"
+        self.has_mutable_fields = not self._codec.is_immutable
+        if invalid_hint := next(filter(_has_non_json_keys, walk_types(self.hints.values())), None):
+            raise TypeError(
+                f"{cls.__name__}: dict keys must be strings, numbers or dates, so {invalid_hint} is not supported"
+            )
+        self.defaults = {name: value for name in self.hints if (value := _class_attribute(cls, name)) is not _MISSING}
         self.has_defaults = len(self.defaults) == len(self.hints)
-        """So one that was never written has a state."""
+        """Whether every field has a default. If so, an object that was never written still has a state."""
         for name, value in self.defaults.items():
             try:
-                _check_numbers(Codec({name: self.hints[name]}, "").encode({name: value}))
-            except Unfit as error:
+                _check_finite(AttributesCodec({name: self.hints[name]}, "").encode({name: value}))
+            except SerializationError as error:
                 if type(value).__name__ == "Field":
-                    why = "each object gets a list or dict of its own, so write `= []` or `= {}`, without field()"
-                    raise TypeError(f"{made.__name__}.{name}: {why}") from error
-                raise TypeError(f"{made.__name__}: the default of a field does not fit it: {error}") from error
-        self.methods = {name: Function(method, f"{made.__name__}.{name}") for name, method in _methods_of(made).items()}
-        self._stored = msgspec.msgpack.Decoder(_Stored)
-        self._private: dict[str, Function] = {}
+                    advice = "each object gets its own copy of a default, so write `= []` or `= {}` instead of field()"
+                    raise TypeError(f"{cls.__name__}.{name}: {advice}") from error
+                raise TypeError(
+                    f"{cls.__name__}: a default value does not match the type of its field: {error}"
+                ) from error
+        self.methods = {
+            name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
+        }
+        self._stored_decoder = msgspec.msgpack.Decoder(_StoredObject)
+        self._private_methods: dict[str, RemoteFunction] = {}
 
-    def private_method(self, name: str) -> Function:
+    def private_method(self, name: str) -> RemoteFunction:
         """Return a method whose name begins with `_`. Only tasks may call it.
 
         It is checked on first use, because helper methods need no annotations.
@@ -152,262 +175,295 @@ class Kind(Generic[O]):
         Raises:
             TypeError: There is no such method, or it cannot be the target of a task.
         """
-        if name not in self._private:
-            what, method = f"{self.made.__name__}.{name}", getattr(self.made, name, None)
-            if not name.startswith("_") or not isinstance(method, FunctionType) or not hasattr(method, OWNER):
-                raise TypeError(f"{what} is not a private method")
-            _check_synchronous(method, what)
-            self._private[name] = Function(method, what)
-        return self._private[name]
+        if name not in self._private_methods:
+            label, method = f"{self.cls.__name__}.{name}", getattr(self.cls, name, None)
+            if not name.startswith("_") or not isinstance(method, FunctionType) or not hasattr(method, OWNER_ATTR):
+                raise TypeError(f"{label} is not a private method")
+            _check_synchronous(method, label)
+            self._private_methods[name] = RemoteFunction(method, label)
+        return self._private_methods[name]
 
     # --- instances ---------------------------------------------------------------------------
 
-    def filled(self, fields: Mapping[str, Any]) -> dict[str, Any]:
-        """All fields: those given, and defaults of the others.  Raises TypeError."""
+    def with_defaults(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return `fields`, completed with defaults. Raises `TypeError` if a field is unknown or missing."""
         if fields.keys() == self.hints.keys():
             return {**fields}
-        name = self.made.__name__
+        name = self.cls.__name__
         if unknown := fields.keys() - self.hints.keys():
-            raise TypeError(f"{name} has no field `{min(unknown)}`; it has {', '.join(self.hints) or 'none'}")
+            raise TypeError(f"{name} has no field `{min(unknown)}`; its fields are: {', '.join(self.hints) or 'none'}")
         if missing := [field for field in self.hints if field not in fields and field not in self.defaults]:
-            raise TypeError(f"{name} needs {', '.join(missing)}")
-        # A list in the class body is a new one for each object.
+            raise TypeError(f"{name} is missing required fields: {', '.join(missing)}")
+        # Copy the defaults, so that objects do not share a list or dict from the class body.
         return {name: fields[name] if name in fields else copy.deepcopy(self.defaults[name]) for name in self.hints}
 
     def create(self, key: str, fields: Mapping[str, Any]) -> O:
-        """Raises TypeError where a field is missing or unknown."""
-        return self._made(key, 0, self.filled(fields))
+        """Return a new instance with revision 0. Raises `TypeError` if a field is unknown or missing."""
+        return self._instantiate(key, 0, self.with_defaults(fields))
 
-    def blank(self, key: str) -> O:
-        """As one is that was never written.  There must be a default for every field."""
+    def create_default(self, key: str) -> O:
+        """Return an instance for an object that was never written. Every field must have a default."""
         return self.create(key, {})
 
-    def _made(self, key: str, revision: int, fields: dict[str, Any]) -> O:
-        found = self.made.__new__(self.made)
-        put(found, key, revision)
-        vars(found).update(fields)
-        return found
+    def _instantiate(self, key: str, revision: int, fields: dict[str, Any]) -> O:
+        instance = self.cls.__new__(self.cls)
+        init_metadata(instance, key, revision)
+        vars(instance).update(fields)
+        return instance
 
     # --- state -------------------------------------------------------------------------------
 
-    def write(self, target: O) -> bytes:
-        """Equal states give equal bytes.  Raises Unfit."""
-        values = vars(target)
+    def encode_state(self, instance: O) -> bytes:
+        """Encode the instance for storage. Equal states produce equal bytes.
+
+        Raises:
+            `SerializationError`: A field is undeclared, or its value does not match its type.
+            TooLarge: The result exceeds `MAX_STATE_BYTES`.
+        """
+        values = vars(instance)
         if len(values) > len(self.hints) and (undeclared := values.keys() - self.hints.keys()):
             name = min(undeclared)
-            raise Unfit(f"`{name}` is not declared, so it would be lost: write `{name}: ...` in the class body")
-        state, shared = self._codec.encode_to_migrate(values)
-        if _FLOAT in state:
-            _check_numbers(state)
+            raise SerializationError(
+                f"`{name}` is not declared, so it would be lost: write `{name}: ...` in the class body"
+            )
+        state, shared = self._codec.encode_for_migration(values)
+        if _FLOAT_MARKER in state:
+            _check_finite(state)
         raw = msgspec.Raw(state)
         data = msgspec.msgpack.encode((self.version, raw, shared) if shared else (self.version, raw))
         if len(data) > MAX_STATE_BYTES:
             raise TooLarge(len(data))
         return data
 
-    def read(self, key: str, revision: int, data: bytes) -> O:
-        """Raises Misfit."""
-        stored = self._stored.decode(data)
+    def decode_state(self, key: str, revision: int, data: bytes) -> O:
+        """Decode a stored state into an instance, and upgrade it if an older version of the class wrote it.
+
+        Raises:
+            SchemaMismatchError: The state was written by a newer version, or does not match the fields.
+        """
+        stored = self._stored_decoder.decode(data)
         version = stored.version
-        name = self.made.__name__
+        name = self.cls.__name__
         if version > self.version:
-            raise Misfit(
+            raise SchemaMismatchError(
                 f"{name} {key} was written by version {version} of the class, and this node has version "
-                f"{self.version}: start it with the newer code"
+                f"{self.version}: restart the node with the newer code"
             )
         try:
             raw = bytes(stored.fields)
-            fields = self._codec.decode(raw) if version == self.version else self._upgraded(key, stored)
-            return self._made(key, revision, self.filled(fields))
-        except (Unfit, TypeError) as error:
-            upgrade = f"upgrade() from version {version}"
+            fields = self._codec.decode(raw) if version == self.version else self._upgrade_fields(key, stored)
+            return self._instantiate(key, revision, self.with_defaults(fields))
+        except (SerializationError, TypeError) as error:
+            advice = f"upgrade() from version {version}"
             if version == self.version:
-                upgrade = f"write `class {name}(quorate.Object, version={version + 1})`, whose upgrade()"
-            summary = f"{name} {key} was written with other fields"
-            raise Misfit(summary, f"{error}; {upgrade} has to make them fit") from error
+                advice = f"write `class {name}(quorate.Object, version={version + 1})`, whose upgrade()"
+            summary = f"{name} {key} was stored with different fields"
+            raise SchemaMismatchError(summary, f"{error}; {advice} must convert them") from error
 
-    def _upgraded(self, key: str, stored: _Stored) -> dict[str, Any]:
-        """Run `upgrade()` on the plain fields of an older version. Raises Misfit and Unfit."""
-        summary = f"{self.made.__name__} {key} could not be upgraded from version {stored.version}"
+    def _upgrade_fields(self, key: str, stored: _StoredObject) -> dict[str, Any]:
+        """Run `advice()` on the plain fields of an older version. Raises `SchemaMismatchError` or
+        `SerializationError`.
+        """
+        summary = f"{self.cls.__name__} {key} could not be upgraded from version {stored.version}"
         try:
             state = PlainState(bytes(stored.fields), stored.shared)
-            returned = cast(Any, self.made).upgrade(state.fields, stored.version)
+            returned = cast(Any, self.cls).upgrade(state.fields, stored.version)
             if isinstance(returned, dict) and returned is not state.fields:
                 raise TypeError("upgrade() returned a new dict, which would be ignored: change `state` in place")
         except BaseException as error:  # user code may raise anything
-            raise Misfit(summary, f"{type(error).__name__}: {error}") from error
+            raise SchemaMismatchError(summary, f"{type(error).__name__}: {error}") from error
         return self._codec.decode_migrated(state)
 
     # --- JSON --------------------------------------------------------------------------------
 
     @cached_property
-    def shape(self) -> type[msgspec.Struct]:
-        """The fields, as the JSON object that callers see."""
-        defaults = {name: _default_of(value) for name, value in self.defaults.items()}
+    def state_struct(self) -> type[msgspec.Struct]:
+        """The type of the JSON object that callers see when they read the fields."""
+        defaults = {name: _struct_default(value) for name, value in self.defaults.items()}
         fields = [(name, hint, *([defaults[name]] if name in defaults else [])) for name, hint in self.hints.items()]
-        shape = msgspec.defstruct(self.made.__name__, cast(Any, fields), kw_only=True)
-        shape.__doc__ = vars(self.made).get("__doc__")
-        return shape
+        struct = msgspec.defstruct(self.cls.__name__, cast(Any, fields), kw_only=True)
+        struct.__doc__ = vars(self.cls).get("__doc__")
+        return struct
 
-    def as_json(self, target: O) -> bytes:
-        return msgspec.json.encode(vars(target))
+    def to_json(self, instance: O) -> bytes:
+        return msgspec.json.encode(vars(instance))
 
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
-        """Raises msgspec.DecodeError."""
-        return self._made(
-            key, revision, msgspec.structs.asdict(msgspec.json.decode(data, type=self.shape, dec_hook=read_other))
+        """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
+        return self._instantiate(
+            key,
+            revision,
+            msgspec.structs.asdict(msgspec.json.decode(data, type=self.state_struct, dec_hook=decode_custom_type)),
         )
 
     def from_plain(self, key: str, value: Any) -> O:
-        """Of JSON that was read already.  Raises msgspec.ValidationError."""
-        return self._made(key, 0, msgspec.structs.asdict(msgspec.convert(value, self.shape, dec_hook=read_other)))
+        """Build an instance from parsed JSON. Raises `msgspec.ValidationError` if the value does not match the
+        fields.
+        """
+        return self._instantiate(
+            key, 0, msgspec.structs.asdict(msgspec.convert(value, self.state_struct, dec_hook=decode_custom_type))
+        )
 
 
 class TooLarge(Exception):
-    """A state."""
+    """Raised when an object's encoded state exceeds `MAX_STATE_BYTES`. Clients see this class name in responses."""
 
     def __init__(self, size: int) -> None:
-        super().__init__(f"the state would have {size} bytes; an object has at most {MAX_STATE_BYTES}: use several")
+        super().__init__(
+            f"the state would be {size} bytes, but the limit is {MAX_STATE_BYTES}: split it across several objects"
+        )
 
 
-def kind_of(made: type[O]) -> Kind[O]:
-    """Raises TypeError where the class is not one that can be served."""
-    known = vars(made).get(_KIND) if isinstance(made, type) else None
-    if known is None:
-        if not isinstance(made, type) or not issubclass(made, ObjectBase) or made is public_base(made):
-            raise TypeError(f"{made!r} is not derived from quorate.Object")
-        known = Kind(made)
-        setattr(made, _KIND, known)
-    return cast("Kind[O]", known)
+def object_type_of(cls: type[O]) -> ObjectType[O]:
+    """Return the cached `ObjectType` of a class. Raises `TypeError` if the class cannot be served."""
+    object_type = vars(cls).get(_OBJECT_TYPE_ATTR) if isinstance(cls, type) else None
+    if object_type is None:
+        if not isinstance(cls, type) or not issubclass(cls, ObjectBase) or cls is public_base(cls):
+            raise TypeError(f"{cls!r} is not a subclass of quorate.Object")
+        object_type = ObjectType(cls)
+        setattr(cls, _OBJECT_TYPE_ATTR, object_type)
+    return cast("ObjectType[O]", object_type)
 
 
-def hints_of_call(function: Callable[..., Any], what: str) -> dict[str, Any]:
-    """`hints_of` a method or transaction."""
-    owner = getattr(function, OWNER, None)
-    found = {name: inspect.getattr_static(owner, name) for name in dir(owner) if not name.startswith("__")}
-    return hints_of(function, what, {name: each for name, each in found.items() if isinstance(each, type)})
+def function_type_hints(function: Callable[..., Any], label: str) -> dict[str, Any]:
+    """Return the type hints of a method or transaction. They may refer to classes nested in the method's class."""
+    owner = getattr(function, OWNER_ATTR, None)
+    attributes = {name: inspect.getattr_static(owner, name) for name in dir(owner) if not name.startswith("__")}
+    return resolve_hints(
+        function, label, {name: value for name, value in attributes.items() if isinstance(value, type)}
+    )
 
 
-def read_other(hint: Any, value: Any) -> Any:
-    """`dec_hook` of msgspec, for types that it does not know: objects, and the kinds of dict that `collections` has."""
-    kind, inner = get_origin(hint) or hint, get_args(hint)
-    if kind in DICTS:
-        if inner:
-            keys, items = inner[0], int if kind is Counter else inner[1]
-            value = msgspec.convert(value, dict[keys, items], str_keys=True, strict=False, dec_hook=read_other)  # type: ignore[valid-type]
-        return defaultdict(get_origin(inner[1]) or inner[1], value) if kind is defaultdict and inner else kind(value)
-    return kind_of(kind).from_plain("", value)
+def decode_custom_type(hint: Any, value: Any) -> Any:
+    """Decode the types that msgspec does not support: objects and the dicts from `collections`. This is a
+    `dec_hook`.
+    """
+    origin, type_args = get_origin(hint) or hint, get_args(hint)
+    if origin in DICT_SUBCLASSES:
+        if type_args:
+            key_type, value_type = type_args[0], int if origin is Counter else type_args[1]
+            dict_type = dict[key_type, value_type]  # type: ignore[valid-type]
+            value = msgspec.convert(value, dict_type, str_keys=True, strict=False, dec_hook=decode_custom_type)
+        return (
+            defaultdict(get_origin(type_args[1]) or type_args[1], value)
+            if origin is defaultdict and type_args
+            else origin(value)
+        )
+    return object_type_of(origin).from_plain("", value)
 
 
-def fields_of(value: Any) -> dict[str, Any]:
-    """`enc_hook` of msgspec: an object is told by its fields."""
+def encode_custom_type(value: Any) -> dict[str, Any]:
+    """Encode an object as a dict of its fields. This is an `enc_hook` for msgspec."""
     if isinstance(value, ObjectBase):
         return vars(value)
-    raise TypeError(f"it returned a {type(value).__name__}, which has no JSON form")
+    raise TypeError(f"the return value contains a {type(value).__name__}, which cannot be encoded as JSON")
 
 
 class _Missing:
-    pass
+    """The type of the sentinel for a class attribute that does not exist."""
 
 
 _MISSING: Final = _Missing()
 
 
-def _in_body(made: type, name: str) -> Any:
-    return inspect.getattr_static(made, name, _MISSING)
+def _class_attribute(cls: type, name: str) -> Any:
+    return inspect.getattr_static(cls, name, _MISSING)
 
 
-def types_in(hints: Iterable[Any]) -> Iterator[Any]:
-    """These, and all that are in them and in the fields of their dataclasses."""
-    left, seen = [*hints], set()
-    while left:
-        hint = left.pop()
+def walk_types(hints: Iterable[Any]) -> Iterator[Any]:
+    """Yield each hint once, including nested type arguments and the field types of dataclasses and similar classes."""
+    stack, seen = [*hints], set()
+    while stack:
+        hint = stack.pop()
         if hint in seen:
             continue
         seen.add(hint)
         yield hint
-        left += get_args(hint)
-        kind = get_origin(hint) or hint
-        if isinstance(kind, type) and _has_fields(kind):
-            left += hints_of(kind, kind.__qualname__).values()
+        stack += get_args(hint)
+        origin = get_origin(hint) or hint
+        if isinstance(origin, type) and _has_fields(origin):
+            stack += resolve_hints(origin, origin.__qualname__).values()
 
 
-def _has_fields(kind: type) -> bool:
-    return dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct) or hasattr(kind, "_fields")
+def _has_fields(cls: type) -> bool:
+    return dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or hasattr(cls, "_fields")
 
 
-def _has_other_keys(hint: Any) -> bool:
-    """Than JSON has a form for."""
-    kind, inner = get_origin(hint), get_args(hint)
-    if not isinstance(kind, type) or not issubclass(kind, Mapping):
+def _has_non_json_keys(hint: Any) -> bool:
+    """Return whether the hint is a mapping whose keys cannot be the keys of a JSON object."""
+    origin, type_args = get_origin(hint), get_args(hint)
+    if not isinstance(origin, type) or not issubclass(origin, Mapping):
         return False
-    keys = [get_origin(key) or key for key in types_in(inner[:1])]
+    keys = [get_origin(key) or key for key in walk_types(type_args[:1])]
     return any(isinstance(key, type) and (issubclass(key, bool | tuple | NoneType) or _has_fields(key)) for key in keys)
 
 
-def _check_numbers(state: bytes) -> None:
-    """JSON has neither infinity nor NaN, so nobody could read such an object or a list with it.  Raises Unfit."""
-    if _NO_NUMBER.search(state):  # or text that looks like it
+def _check_finite(state: bytes) -> None:
+    """Raise `SerializationError` if the state contains infinity or NaN.
+
+    JSON cannot represent these values, so callers could read neither the object nor a list that contains it.
+    """
+    if _NON_FINITE_PATTERN.search(state):  # the pattern can also match other data, so decode to be sure
         for name, value in msgspec.msgpack.decode(state).items():
-            if _has_no_number(value):
-                raise Unfit(f"`{name}` is infinite or no number, which JSON does not have: use None")
+            if _has_non_finite(value):
+                raise SerializationError(f"`{name}` is infinite or NaN, which JSON cannot represent: use None")
 
 
-def _has_no_number(value: Any) -> bool:
+def _has_non_finite(value: Any) -> bool:
     if isinstance(value, dict):
-        return any(map(_has_no_number, [*value, *value.values()]))
+        return any(map(_has_non_finite, [*value, *value.values()]))
     return (
-        any(map(_has_no_number, value)) if isinstance(value, list | tuple) else value != value or value in (inf, -inf)
+        any(map(_has_non_finite, value)) if isinstance(value, list | tuple) else value != value or value in (inf, -inf)
     )
 
 
-def _is_constant(made: type, name: str, hint: Any) -> bool:
-    """Of the class, and no state."""
-    kind = get_origin(hint) or hint
-    return kind is ClassVar or (kind is Final and _in_body(made, name) is not _MISSING)
+def _is_constant(cls: type, name: str, hint: Any) -> bool:
+    """Return whether the annotation declares a class constant instead of a state field."""
+    origin = get_origin(hint) or hint
+    return origin is ClassVar or (origin is Final and _class_attribute(cls, name) is not _MISSING)
 
 
-def _check_names(made: type[ObjectBase], hints: Mapping[str, Any]) -> None:
-    """Python would take all of this, and objects would lose their state.  Raises TypeError."""
-    for name in [name for name in dir(made) if not name.startswith("_")]:
-        found, what = inspect.getattr_static(made, name), f"{made.__name__}.{name}"
-        if name in RESERVED:
-            is_upgrade = name == "upgrade" and isinstance(found, classmethod)
-            if name in hints or not (is_upgrade or found is vars(public_base(made))[name]):
-                raise TypeError(f"{what}: every object has a `{name}` already; choose another name")
+def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
+    """Raise `TypeError` for class attributes that Python accepts, but that would cause lost or stale state."""
+    for name in [name for name in dir(cls) if not name.startswith("_")]:
+        attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
+        if name in RESERVED_NAMES:
+            is_upgrade = name == "upgrade" and isinstance(attribute, classmethod)
+            if name in hints or not (is_upgrade or attribute is vars(public_base(cls))[name]):
+                raise TypeError(f"{label}: the name `{name}` is reserved by quorate.Object; choose another name")
         elif name in hints:
-            if inspect.ismemberdescriptor(found):
-                raise TypeError(f"{what} is in `__slots__`: leave them out")
-        elif isinstance(found, cached_property) or hasattr(found, "cache_clear"):
-            raise TypeError(f"{what} would go on with its old answer when the object has changed: leave out the cache")
-        elif isinstance(found, PLAIN) and not name.isupper():
+            if inspect.ismemberdescriptor(attribute):
+                raise TypeError(f"{label} is in `__slots__`, which objects do not support: remove `__slots__`")
+        elif isinstance(attribute, cached_property) or hasattr(attribute, "cache_clear"):
+            raise TypeError(f"{label} would return a stale result after the object changes: remove the cache")
+        elif isinstance(attribute, PLAIN_TYPES) and not name.isupper():
             raise TypeError(
-                f"{what} has no type, so it would be no state: write `{name}: {type(found).__name__} = ...`, "
-                f"or `{name}: ClassVar = ...` for what is the same for all"
+                f"{label} has no type annotation, so it would not be stored: write `{name}: "
+                f"{type(attribute).__name__} = ...`, or `{name}: ClassVar = ...` for a class constant"
             )
 
 
-def _default_of(value: Any) -> Any:
-    unchanging = isinstance(value, int | float | str | bytes | tuple | frozenset) or value is None
-    return value if unchanging else msgspec.field(default_factory=lambda: copy.deepcopy(value))
+def _struct_default(value: Any) -> Any:
+    is_immutable = isinstance(value, int | float | str | bytes | tuple | frozenset) or value is None
+    return value if is_immutable else msgspec.field(default_factory=lambda: copy.deepcopy(value))
 
 
-def _methods_of(made: type) -> dict[str, Callable[..., Any]]:
-    found: dict[str, Callable[..., Any]] = {}
-    for name in dir(made):
-        method = getattr(made, name)
-        if name.startswith("_") or name in RESERVED or not isinstance(method, FunctionType):
+def _public_methods(cls: type) -> dict[str, Callable[..., Any]]:
+    methods: dict[str, Callable[..., Any]] = {}
+    for name in dir(cls):
+        method = getattr(cls, name)
+        if name.startswith("_") or name in RESERVED_NAMES or not isinstance(method, FunctionType):
             continue
-        if isinstance(inspect.getattr_static(made, name), staticmethod):
+        if isinstance(inspect.getattr_static(cls, name), staticmethod):
             continue
-        _check_synchronous(method, f"{made.__name__}.{name}")
-        found[name] = method
-    return found
+        _check_synchronous(method, f"{cls.__name__}.{name}")
+        methods[name] = method
+    return methods
 
 
-def _check_synchronous(method: FunctionType, what: str) -> None:
+def _check_synchronous(method: FunctionType, label: str) -> None:
     if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
         raise TypeError(
-            f"{what} must be done when it returns, so no `async` and no `yield`; "
-            "what waits for others is a function with @quorate.transaction"
+            f"{label} must be synchronous, so it cannot use `async` or `yield`; to access other objects, write a "
+            "function with @quorate.transaction"
         )

@@ -1,4 +1,4 @@
-"""What a file offers, and whether the objects of its last version still fit."""
+"""Records the schema of a user's file, and detects changes that could make stored objects unreadable."""
 
 from __future__ import annotations
 
@@ -11,155 +11,169 @@ from typing import Any, Final, get_origin
 
 import msgspec
 
-from quorate.objects.model.deferred_calls import path_of
-from quorate.objects.model.loader import Code
+from quorate.objects.model.deferred_calls import build_path
+from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import types_in
-from quorate.serialization.schema import hints_of
+from quorate.objects.model.reflection import walk_types
+from quorate.serialization.schema import resolve_hints
 from quorate.serialization.struct_codecs import fields_of
 
-_SAMPLES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
+_SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
 
 
-class Shape(msgspec.Struct, frozen=True):
-    """Of a class's state."""
+class StateSchema(msgspec.Struct, frozen=True):
+    """The version and the field types of one object class."""
 
     name: str
     version: int
     fields: dict[str, str]
-    """Name -> type; also of what is in them, as `Stay.nights`."""
+    """Maps each field name to its type. Fields of nested classes have qualified names, such as `Stay.nights`."""
     with_default: tuple[str, ...] = msgspec.field(default=(), name="with_default")
     has_upgrade: bool = False
 
 
-class Offer(msgspec.Struct, frozen=True):
-    """Its classes, by their names in URLs, and transactions."""
+class Schema(msgspec.Struct, frozen=True):
+    """The schema of a user's file: its object classes, keyed by their names in URLs, and its transactions."""
 
     digest: str
-    classes: dict[str, Shape]
+    classes: dict[str, StateSchema]
     transactions: tuple[str, ...]
     example: tuple[str, str] | None = None
-    """(path, JSON) of a call that works."""
+    """The path and JSON body of a valid sample call, if one can be generated."""
 
-    def after(self, before: Offer) -> Offer:
-        """With the classes of before that are gone: their objects are still there, and the classes may come back."""
-        return msgspec.structs.replace(self, classes={**before.classes, **self.classes})
+    def with_removed_classes(self, old: Schema) -> Schema:
+        """Return this schema plus the classes that only `old` has.
 
-    def as_text(self) -> str:
+        The objects of a removed class remain in the store, and the class may be added again later.
+        """
+        return msgspec.structs.replace(self, classes={**old.classes, **self.classes})
+
+    def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
 
 
-def read_offer(text: str) -> Offer:
-    """Raises ValueError."""
-    return msgspec.json.decode(text, type=Offer)
+def parse_schema(text: str) -> Schema:
+    """Parse the output of `Schema.to_json`. Raises `ValueError` if the text is invalid."""
+    return msgspec.json.decode(text, type=Schema)
 
 
-def offer_of(code: Code) -> Offer:
+def schema_of(code: UserCode) -> Schema:
     classes = {}
-    for name, kind in code.kinds.items():
-        types, with_default = {field: _text_of(hint) for field, hint in kind.hints.items()}, [*kind.defaults]
-        for part in _parts(kind.hints.values()):
-            for field, type_, has_default in part:
+    for name, object_type in code.object_types.items():
+        types, with_default = (
+            {field: _format_type(hint) for field, hint in object_type.hints.items()},
+            [*object_type.defaults],
+        )
+        for nested_fields in _nested_fields(object_type.hints.values()):
+            for field, type_, has_default in nested_fields:
                 types[field] = type_
                 with_default += [field] * has_default
-        classes[name] = Shape(
-            kind.made.__name__, kind.version, types, tuple(with_default), "upgrade" in _own_names(kind.made)
+        classes[name] = StateSchema(
+            object_type.cls.__name__,
+            object_type.version,
+            types,
+            tuple(with_default),
+            "upgrade" in _user_defined_names(object_type.cls),
         )
-    return Offer(code.catalogue.digest, classes, code.catalogue.transactions, next(_examples(code), None))
+    return Schema(code.catalogue.digest, classes, code.catalogue.transactions, next(_example_calls(code), None))
 
 
-def _own_names(made: type) -> set[str]:
-    """What it has that not every object has."""
-    return {name for base in made.__mro__ if base not in Object.__mro__ for name in vars(base)}
+def _user_defined_names(cls: type) -> set[str]:
+    """Return the attribute names that the class and its bases define, excluding those of `Object` itself."""
+    return {name for base in cls.__mro__ if base not in Object.__mro__ for name in vars(base)}
 
 
-def _text_of(hint: Any) -> str:
+def _format_type(hint: Any) -> str:
     return hint.__name__ if isinstance(hint, type) else str(hint)
 
 
-def _parts(hints: Iterable[Any]) -> Iterator[list[tuple[str, str, bool]]]:
-    """(`Stay.nights`, type, whether it has a default) of the dataclasses and enumerations in these types."""
-    for kind in {get_origin(hint) or hint: None for hint in types_in(hints)}:
-        if not isinstance(kind, type):
+def _nested_fields(hints: Iterable[Any]) -> Iterator[list[tuple[str, str, bool]]]:
+    """Yield the fields of each dataclass, Struct and enum in these types, as (qualified name, type, has default)."""
+    for cls in {get_origin(hint) or hint: None for hint in walk_types(hints)}:
+        if not isinstance(cls, type):
             continue
-        name = kind.__qualname__
-        if issubclass(kind, enum.Enum):
-            yield [(f"{name}.{member.name}", repr(member.value), True) for member in kind]
-        elif dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct):
-            own = hints_of(kind, name)
+        name = cls.__qualname__
+        if issubclass(cls, enum.Enum):
+            yield [(f"{name}.{member.name}", repr(member.value), True) for member in cls]
+        elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct):
+            field_hints = resolve_hints(cls, name)
             missing = (dataclasses.MISSING, msgspec.NODEFAULT)
             yield [
                 (
                     f"{name}.{field.name}",
-                    _text_of(own[field.name]),
+                    _format_type(field_hints[field.name]),
                     field.default not in missing or field.default_factory not in missing,
                 )
-                for field in fields_of(kind)
+                for field in fields_of(cls)
             ]
 
 
-def _examples(code: Code) -> Iterator[tuple[str, str]]:
-    """Of methods whose parameters are plain."""
-    for name, kind in code.kinds.items():
-        for method, function in kind.methods.items():
-            needed = [field for field in msgspec.structs.fields(function.shape) if field.required]
-            if kind.has_defaults and all(field.type in _SAMPLES for field in needed):
-                arguments = {field.name: _SAMPLES[field.type] for field in needed}
-                yield path_of(name, "first", method), json.dumps(arguments)
+def _example_calls(code: UserCode) -> Iterator[tuple[str, str]]:
+    """Yield a sample path and JSON body for each method whose required parameters have simple types."""
+    for name, object_type in code.object_types.items():
+        for method, function in object_type.methods.items():
+            required = [field for field in msgspec.structs.fields(function.arguments_struct) if field.required]
+            if object_type.has_defaults and all(field.type in _SAMPLE_VALUES for field in required):
+                arguments = {field.name: _SAMPLE_VALUES[field.type] for field in required}
+                yield build_path(name, "first", method), json.dumps(arguments)
 
 
-def changes(before: Offer, now: Offer) -> Iterator[tuple[str, str]]:
-    """Yield each class whose earlier objects may not fit now, with a paragraph that says why and what to do."""
-    for kind, shape in now.classes.items():
-        was = before.classes.get(kind)
-        if was is None or (shape.version > was.version and shape.has_upgrade):
+def incompatible_changes(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
+    """Yield each class whose stored objects may not match the new schema, with a message that explains the fix."""
+    for type_name, current in new.classes.items():
+        previous = old.classes.get(type_name)
+        if previous is None or (current.version > previous.version and current.has_upgrade):
             continue
-        if shape.version < was.version:
+        if current.version < previous.version:
             yield (
-                kind,
+                type_name,
                 (
-                    f"\n  {shape.name} has version {shape.version} here, and had {was.version} already: newer code has "
-                    "written its objects. Serve that code."
+                    f"\n  {current.name} has version {current.version} in this file, but version {previous.version} "
+                    "has already been served and may have written objects. Serve the newer code."
                 ),
             )
-        elif differences := [*_differences(was, shape)]:
+        elif differences := [*_differences(previous, current)]:
             yield (
-                kind,
+                type_name,
                 "\n".join(
                     [
-                        f"\n  The fields of {shape.name} have changed, and "
-                        + ("it has no upgrade():" if shape.version > was.version else "its version has not:"),
+                        f"\n  The fields of {current.name} have changed, and "
+                        + ("it has no upgrade():" if current.version > previous.version else "its version has not:"),
                         *(f"    {difference}" for difference in differences),
-                        "  Say how older objects become new ones:",
-                        f"    class {shape.name}(quorate.Object, version={max(shape.version, was.version + 1)}):",
+                        "  Define how to convert the stored objects:",
+                        f"    class {current.name}(quorate.Object, "
+                        f"version={max(current.version, previous.version + 1)}):",
                         "        @classmethod",
                         "        def upgrade(cls, state: dict[str, object], version: int) -> None:",
-                        f"            ...  # change `state`, the fields of version {was.version}\n",
+                        f"            ...  # change `state`, the fields of version {previous.version}\n",
                     ]
                 ),
             )
 
 
-def changes_types(before: Shape, now: Shape) -> bool:
+def has_type_changes(old: StateSchema, new: StateSchema) -> bool:
     """Return whether a field or an enum member has another type or value within the same version.
 
     Stored objects could then decode to other values. A rollback never does this, because the release was checked too.
     """
-    return before.version == now.version and any(
-        now.fields.get(name, was) != was for name, was in before.fields.items()
+    return old.version == new.version and any(
+        new.fields.get(name, old_type) != old_type for name, old_type in old.fields.items()
     )
 
 
-def _differences(before: Shape, now: Shape) -> Iterator[str]:
-    """Whoever has raised the version knows of other types: an `int` may well become a `float`."""
-    was = before.fields
-    for name, type_ in was.items():
-        if name not in now.fields:
-            yield f"{name}: {type_} is gone"
-        elif now.fields[name] != type_ and now.version == before.version:
-            yield f"{name} was {type_}, and is {now.fields[name]}"
-    known = {"", *(name.rpartition(".")[0] for name in was)}
-    for name, type_ in now.fields.items():
-        # A class that nothing had as its type before has no older objects.
-        if name not in was and name not in now.with_default and name.rpartition(".")[0] in known:
-            yield f"{name}: {type_} is new, and has no default"
+def _differences(old: StateSchema, new: StateSchema) -> Iterator[str]:
+    """Yield a description of each incompatible field change.
+
+    A type change is accepted if the version was increased, because it may be harmless, such as `int` to `float`.
+    """
+    old_fields = old.fields
+    for name, type_ in old_fields.items():
+        if name not in new.fields:
+            yield f"{name}: {type_} was removed"
+        elif new.fields[name] != type_ and new.version == old.version:
+            yield f"{name} changed from {type_} to {new.fields[name]}"
+    known_classes = {"", *(name.rpartition(".")[0] for name in old_fields)}
+    for name, type_ in new.fields.items():
+        # A nested class that the old schema did not use has no stored instances.
+        if name not in old_fields and name not in new.with_default and name.rpartition(".")[0] in known_classes:
+            yield f"{name}: {type_} is new and has no default"

@@ -1,4 +1,4 @@
-"""`quorate.transaction`: functions that change several objects together, or none."""
+"""Defines `quorate.transaction` and `quorate.Transaction`, which change several objects atomically."""
 
 from __future__ import annotations
 
@@ -9,132 +9,258 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 import msgspec
 
 from quorate.errors import ObjectExists, ObjectNotFound
-from quorate.objects.model.base import TRANSACTION_MARK, Asked, PendingRevision, asked_by
-from quorate.objects.model.deferred_calls import TaskBuilder, checked_key
+from quorate.objects.model.base import TRANSACTION_ATTR, PendingRevision, PendingTask, take_pending_tasks
+from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import Kind, kind_of
-from quorate.objects.protocol.messages import ObjectName, State, Write
+from quorate.objects.model.reflection import ObjectType, object_type_of
+from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
 
 P = ParamSpec("P")
 R = TypeVar("R")
 O = TypeVar("O", bound=Object)  # noqa: E741
 
 
-class Reader(Protocol):
-    """Where a transaction gets its objects."""
+class ObjectReader(Protocol):
+    """A callback that fetches an object's state for a running transaction."""
 
-    async def __call__(self, target: ObjectName, /) -> State: ...
+    async def __call__(self, target: ObjectName, /) -> ObjectState: ...
 
 
 def transaction(
     function: Callable[Concatenate[Transaction, P], Awaitable[R]],
 ) -> Callable[Concatenate[Transaction, P], Awaitable[R]]:
-    """Mark an `async def` whose changes of objects take effect together, or not at all.
+    """Mark an async function as a transaction, whose changes to objects take effect together or not at all.
 
-    It runs again where others have changed one of its objects meanwhile.
+    The function receives a `Transaction` as its first argument. Callers supply the other arguments by name as JSON, so
+    those need type annotations. The changes are committed when the function returns, and discarded if it raises an
+    exception.
+
+    Transactions are serializable and use optimistic concurrency control. If an object that the function has read
+    changes before the commit, the function runs again. It should therefore have no external side effects. Schedule
+    those with `Transaction.later`. One transaction can read up to 1,000 objects and write up to 4 MiB.
+
+    Args:
+        function: An `async def` function. It is served at `POST /<function name>`.
+
+    Returns:
+        The same function.
+
+    Raises:
+        TypeError: The function is not defined with `async def`.
+
+    Example:
+        ```python
+        @quorate.transaction
+        async def move(t: quorate.Transaction, source: str, target: str, count: int) -> None:
+            (await t.get(Stock, source)).take(count)
+            (await t.get(Stock, target)).add(count)
+        ```
     """
     if not inspect.iscoroutinefunction(function):
-        raise TypeError(f"{getattr(function, '__qualname__', function)}: a transaction begins with `async def`")
-    setattr(function, TRANSACTION_MARK, True)
+        raise TypeError(
+            f"{getattr(function, '__qualname__', function)}: a transaction must be defined with `async def`"
+        )
+    setattr(function, TRANSACTION_ATTR, True)
     return function
 
 
 class Transaction:
-    """The objects that one run of a transaction has seen.  What it changes of them is committed when it returns."""
+    """Gives a transaction function access to objects, and records its changes for an atomic commit.
 
-    def __init__(self, read: Reader, new_key: Callable[[], str], pending: PendingRevision) -> None:
-        self._pending = pending
+    Quorate creates an instance for each attempt and passes it to the function decorated with `@quorate.transaction`.
+    Change the returned objects by assigning to their fields or calling their methods. No explicit save is needed.
+
+    Example:
+        ```python
+        @quorate.transaction
+        async def place_order(t: quorate.Transaction, item: str, count: int) -> str:
+            stock = await t.get(Stock, item)
+            stock.take(count)
+            order = await t.create(Order, item=item, count=count)
+            t.later().post("https://example.com/orders", {"order": order.key})
+            return order.key
+        ```
+    """
+
+    def __init__(self, read: ObjectReader, new_key: Callable[[], str], pending_revision: PendingRevision) -> None:
+        self._pending_revision = pending_revision
         self._read = read
         self._new_key = new_key
-        self._seen: dict[ObjectName, _Seen] = {}
-        self._asked: list[Asked] = []
+        self._tracked: dict[ObjectName, _TrackedObject] = {}
+        self._pending_tasks: list[PendingTask] = []
 
     async def get(self, cls: type[O], key: str) -> O:
-        """The object; every time the same one.  One that was never written has the defaults of its class.
+        """Return the object with the given class and key.
 
-        Raises ObjectNotFound where a field has none.
+        If the object does not exist and all of its fields have defaults, the result is an instance with those defaults.
+        It is stored only if the transaction changes it.
+
+        Args:
+            cls: A subclass of `quorate.Object`.
+            key: The object's key, 1 to 1,024 bytes long in UTF-8.
+
+        Returns:
+            The object. Repeated calls within one transaction return the same instance.
+
+        Raises:
+            ObjectNotFound: The object does not exist, and a field has no default.
+            InvalidCommand: The key is invalid.
+
+        Example:
+            ```python
+            stock = await t.get(Stock, "apples")
+            stock.items += 10
+            ```
         """
-        seen = await self._look(cls, key)
-        if seen.now is None:
-            if not seen.kind.has_defaults:
+        tracked = await self._load(cls, key)
+        if tracked.instance is None:
+            if not tracked.object_type.has_defaults:
                 raise ObjectNotFound(f"{cls.__name__} {key}")
-            seen.now = seen.kind.blank(key)
-            seen.blank = seen.kind.write(seen.now)
-        return cast("O", seen.now)
+            tracked.instance = tracked.object_type.create_default(key)
+            tracked.default_state = tracked.object_type.encode_state(tracked.instance)
+        return cast("O", tracked.instance)
 
     async def create(self, cls: type[O], /, key: str = "", **fields: Any) -> O:
-        """A new object, by default with a key of its own that grows with time.  Raises ObjectExists."""
-        seen = await self._look(cls, key or self._new_key())
-        if seen.is_there:
+        """Create an object and return it.
+
+        Args:
+            cls: A subclass of `quorate.Object`.
+            key: The key of the new object. If it is empty, a unique key is generated. Generated keys sort by creation
+                time.
+            **fields: Initial field values. Omitted fields get their defaults.
+
+        Returns:
+            The new object. Further changes to it are part of the same commit.
+
+        Raises:
+            ObjectExists: An object with this class and key already exists.
+            InvalidCommand: The key is invalid.
+            TypeError: A field is unknown, or a field without a default is missing.
+
+        Example:
+            ```python
+            order = await t.create(Order, item="apples", count=3)
+            ```
+        """
+        tracked = await self._load(cls, key or self._new_key())
+        if tracked.exists:
             raise ObjectExists(f"{cls.__name__} {key}")
-        seen.now, seen.is_there, seen.blank = seen.kind.create(seen.name.key, fields), True, None
-        seen.unchanged = seen.written
-        return cast("O", seen.now)
+        tracked.instance, tracked.exists, tracked.default_state = (
+            tracked.object_type.create(tracked.name.key, fields),
+            True,
+            None,
+        )
+        tracked.baseline_state = tracked.stored_state
+        return cast("O", tracked.instance)
 
     def delete(self, target: Object) -> None:
-        """Delete an object that `get` or `create` returned, and cancel its scheduled calls."""
-        seen = next((seen for seen in self._seen.values() if seen.now is target), None)
-        if seen is None:
-            raise ValueError(f"{target!r} is not of this transaction: get() it first")
-        self._asked += seen.asked()
-        # The store cancels the tasks that it has. These are not committed yet. Each `TaskBuilder` shares the list.
-        for one in self._asked:
-            if one.what.owner(one.what.origin) == seen.name:
-                one.what = msgspec.structs.replace(one.what, url="", body=b"", headers=())
-        self._asked[:] = [one for one in self._asked if one.what.url or one.what.name]
-        seen.now, seen.is_there, seen.was_deleted = None, False, True
-        seen.unchanged = seen.written
+        """Delete an object, and cancel the tasks that belong to it.
+
+        These are the tasks that it scheduled with a delay, its calls to itself, and the calls to it that a transaction
+        scheduled. Its other tasks, such as an HTTP request without a delay, still run.
+
+        Args:
+            target: An object returned by `get` or `create` of this transaction.
+
+        Raises:
+            ValueError: The object does not belong to this transaction, or is already deleted.
+
+        Example:
+            ```python
+            t.delete(await t.get(Order, order_key))
+            ```
+        """
+        tracked = next((tracked for tracked in self._tracked.values() if tracked.instance is target), None)
+        if tracked is None:
+            raise ValueError(f"{target!r} does not belong to this transaction: load it with get() first")
+        self._pending_tasks += tracked.take_tasks()
+        # The store cancels committed tasks, but not these. Change the list in place, because each `TaskBuilder` shares
+        # it.
+        for task in self._pending_tasks:
+            if task.spec.owner(task.spec.origin) == tracked.name:
+                task.spec = msgspec.structs.replace(task.spec, url="", body=b"", headers=())
+        self._pending_tasks[:] = [task for task in self._pending_tasks if task.spec.url or task.spec.name]
+        tracked.instance, tracked.exists, tracked.was_deleted = None, False, True
+        tracked.baseline_state = tracked.stored_state
 
     def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
-        """As `Object.later`, but all transactions share their names: `name=f"remind-{customer}"`, say."""
-        return TaskBuilder(self._asked, delay, name)
+        """Return a builder that schedules a task as part of this transaction. See also `Object.later`.
 
-    async def _look(self, kind: type[Object], key: str) -> _Seen:
-        found = kind_of(kind)
-        name = ObjectName(found.name, checked_key(kind, key))
-        if name not in self._seen:
+        Args:
+            delay: Seconds to wait before the task runs. With 0, it runs as soon as possible after the commit.
+            name: An optional name. A named task replaces the pending task with the same name, and can be cancelled. All
+                transactions share one namespace, so include a key in the name.
+
+        Returns:
+            A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
+
+        Raises:
+            ValueError: `delay` is not a number, or is out of range.
+            TypeError: `name` is not a string.
+
+        Example:
+            ```python
+            t.later(86_400, name=f"remind-{customer}").run(send_reminder, customer)
+            ```
+        """
+        return TaskBuilder(self._pending_tasks, delay, name)
+
+    async def _load(self, cls: type[Object], key: str) -> _TrackedObject:
+        object_type = object_type_of(cls)
+        name = ObjectName(object_type.name, validate_key(cls, key))
+        if name not in self._tracked:
             state = await self._read(name)
-            # Another task of the transaction may have asked for the same one.
-            self._seen.setdefault(name, _Seen(found, name, state, self._pending))
-        return self._seen[name]
+            # Another asyncio task of this transaction may have loaded the same object in the meantime.
+            self._tracked.setdefault(name, _TrackedObject(object_type, name, state, self._pending_revision))
+        return self._tracked[name]
 
-    def collect_writes(self) -> tuple[Write, ...]:
-        """Of all objects that are not as they were.  Raises Unfit where a state cannot be written."""
+    def collect_writes(self) -> tuple[ObjectWrite, ...]:
+        """Return a write for each object that was changed, created or deleted. The worker calls this, not user code.
+
+        Raises:
+            `SerializationError`: A state does not match the declared fields.
+        """
         writes = []
-        for seen in self._seen.values():
-            data = None if seen.now is None else seen.kind.write(seen.now)
-            if data == seen.blank:
+        for tracked in self._tracked.values():
+            data = None if tracked.instance is None else tracked.object_type.encode_state(tracked.instance)
+            if data == tracked.default_state:
                 data = None
-            if data != seen.unchanged or seen.was_deleted:
-                writes.append(Write(seen.name, data, seen.was_deleted))
+            if data != tracked.baseline_state or tracked.was_deleted:
+                writes.append(ObjectWrite(tracked.name, data, tracked.was_deleted))
         return tuple(writes)
 
     def has_read(self, name: ObjectName) -> bool:
-        return name in self._seen
+        return name in self._tracked
 
-    def collect_tasks(self) -> list[Asked]:
-        """What it and its objects ask for at a later time."""
-        return self._asked + [asked for seen in self._seen.values() for asked in seen.asked()]
+    def collect_tasks(self) -> list[PendingTask]:
+        """Return the tasks that the transaction and its objects scheduled. The worker calls this, not user code."""
+        return self._pending_tasks + [task for tracked in self._tracked.values() for task in tracked.take_tasks()]
 
 
-class _Seen:
-    """One object."""
+class _TrackedObject:
+    """An object that a transaction has accessed, with the original state that is needed to detect changes."""
 
-    def __init__(self, kind: Kind[Any], name: ObjectName, state: State, pending: PendingRevision) -> None:
-        self.kind = kind
+    def __init__(
+        self, object_type: ObjectType[Any], name: ObjectName, state: ObjectState, pending_revision: PendingRevision
+    ) -> None:
+        self.object_type = object_type
         self.name = name
-        self.written = state.state
-        self.is_there = state.state is not None
+        self.stored_state = state.state
+        self.exists = state.state is not None
         self.was_deleted = False
-        self.now = None if state.state is None else kind.read(name.key, state.revision or 0, state.state)
-        if self.now is not None and state.revision is None:
-            self.now._revision = pending
-        self.unchanged = None if self.now is None else kind.write(self.now)
-        """Only another state than this is written.  What an older version of the class wrote differs, and is none."""
-        self.blank: bytes | None = None
-        """The defaults that were shown, as there is no such object: only to look at them makes none."""
+        self.instance = (
+            None if state.state is None else object_type.decode_state(name.key, state.revision or 0, state.state)
+        )
+        if self.instance is not None and state.revision is None:
+            self.instance._revision = pending_revision
+        self.baseline_state = None if self.instance is None else object_type.encode_state(self.instance)
+        """The object is written only if its state differs from this. It is re-encoded, so that an upgrade alone is not
+        a change.
+        """
+        self.default_state: bytes | None = None
+        """The encoded defaults that `get` returned for a missing object. Reading them does not create the object."""
 
-    def asked(self) -> list[Asked]:
-        """What it asks for at a later time, in its own name."""
-        asked = [] if self.now is None else asked_by(self.now)
-        return [Asked(one.after_s, msgspec.structs.replace(one.what, origin=self.name)) for one in asked]
+    def take_tasks(self) -> list[PendingTask]:
+        """Remove and return the tasks that the instance has scheduled, with this object as their origin."""
+        tasks = [] if self.instance is None else take_pending_tasks(self.instance)
+        return [PendingTask(task.delay_s, msgspec.structs.replace(task.spec, origin=self.name)) for task in tasks]

@@ -1,1 +1,1 @@
-"""The protocol between a node and its worker processes."""
+"""The protocol between a node and its worker processes. Start with `messages`."""

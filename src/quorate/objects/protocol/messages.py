@@ -1,19 +1,20 @@
-"""What a node and its worker say to one another: msgpack frames over a pipe.
+"""The MessagePack messages that a node exchanges with its worker process.
 
-    node                                    worker
-                                      <-    Catalogue                      once, when the code is loaded
-    Calls(work=1, object, state)      ->                                   calls of one object, in order
-                                      <-    CallsDone(work=1, state)
-    Run(work=2, transaction)          ->                                   a function over several objects
-                                      <-    Read(work=2, object)
-    State(work=2, revision, state)    ->
-                                      <-    RunDone(work=2, writes)
-    Stop(work=2)                      ->                                   nobody waits any more
-    Send(work=3, url, body)           ->                                   an HTTP request to the world outside
-                                      <-    Sent(work=3, status)
+    node                                      worker
+                                        <-    Catalogue                     once the code is loaded
+    CallBatch(work_id=1, state)         ->                                  calls to one object, in order
+                                        <-    BatchResult(work_id=1, state)
+    RunTransaction(work_id=2)           ->                                  a function over several objects
+                                        <-    ReadObject(work_id=2, target)
+    ObjectState(work_id=2, state)       ->
+                                        <-    TransactionResult(work_id=2, writes)
+    CancelWork(work_id=2)               ->                                  the result is no longer needed
+    OutboundRequest(work_id=3, url)     ->                                  an HTTP request to another server
+                                        <-    OutboundResult(work_id=3, status)
 
-Arguments and answers are JSON, as clients send and get them: only the worker knows the types.  States are opaque to the
-node.  An exception that a method raises discards what the method did.
+The node assigns a `work_id` to each work item, and every later message about that item repeats it. Arguments and return
+values stay in the JSON that clients send and receive, because only the worker knows their types. Object states are
+opaque to the node. If a method raises an exception, its changes are discarded.
 """
 
 from __future__ import annotations
@@ -25,26 +26,28 @@ import msgspec
 
 
 class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
-    """Class and key of an object.  The class as in URLs: `stock`, `gift_card`."""
+    """Identifies an object by its class and key. The class name has the form used in URLs, such as `gift_card`."""
 
-    kind: str
+    type_name: str
     key: str
 
 
-UNKNOWN: Final = "Unknown"
-"""Name of the problem where there is no such class, method or transaction."""
+UNKNOWN_TARGET: Final = "Unknown"
+"""The `Problem.name` for a class, method or transaction that does not exist."""
 
 
 class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a call has no answer."""
+    """Describes why a call or transaction failed."""
 
     code: str
-    """For programs: "object_error" (the class raised an ObjectError), "not_found", "invalid", "failed", "too_long"."""
+    """A machine-readable category, such as "object_error" (user code raised an `ObjectError`), "not_found", "invalid",
+    "failed" or "too_long".
+    """
     name: str
-    """Of the exception's class."""
+    """The name of the exception class."""
     message: str
     details: bytes = b"{}"
-    """JSON: what else is to be told."""
+    """A JSON object with additional fields for the error response."""
 
 
 def without_shared_positions(state: bytes) -> bytes:
@@ -54,21 +57,22 @@ def without_shared_positions(state: bytes) -> bytes:
     return msgspec.msgpack.encode(msgspec.msgpack.decode(state, type=list[msgspec.Raw])[:2])
 
 
-class Later(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a method asked for at a time to come: a call, or an HTTP request to the world outside."""
+class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Describes a scheduled task: a method call, a transaction or an outbound HTTP request."""
 
-    at_ms: int
-    """Unix time."""
+    due_ms: int
+    """The Unix time at which the task becomes due."""
     url: str
-    """`/stock/apples/add` for a call, `https://...` for a request."""
+    """A path such as `/stock/apples/add` for a call or transaction, or a full URL for an outbound request."""
     body: bytes
-    """JSON."""
+    """The arguments or the request body, as JSON."""
     headers: tuple[tuple[str, str], ...] = ()
     name: str = ""
-    """Takes the place of what the same object asked for under this name and is still to come.  Without a `url`, nothing
-    does: that is taken back."""
+    """If set, this task replaces the pending task with the same name and origin. With an empty `url`, it only cancels
+    that task.
+    """
     origin: ObjectName | None = None
-    """The object that asked, in a transaction; None: the transaction itself did."""
+    """Within a transaction, the object that scheduled the task, or None if the transaction function itself did."""
     is_timer: bool = False
     """Whether the task was scheduled with a delay."""
 
@@ -88,92 +92,95 @@ class Later(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One method."""
+    """A method call with its arguments. An empty method name reads the object's fields."""
 
     method: str
     arguments: bytes
-    """A JSON object."""
-    request: str = ""
-    """The request's id."""
+    """A JSON object that maps parameter names to values."""
+    request_id: str = ""
+    """The request id, which is the same for all retries."""
     task_name: str = ""
     """Set if this call is a task that the target object scheduled under a name, which lets the object cancel it."""
 
 
-class Calls(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls"):
-    """To be carried out in order, each on what the one before it left."""
+class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls"):
+    """Asks the worker to run calls on one object in order, each on the state that the previous call produced."""
 
-    work: int
+    work_id: int
     target: ObjectName
     revision: int
-    """Of the state; 0 where the object was never written."""
+    """The revision of the state, or 0 if the object does not exist."""
     state: bytes | None
     """None if the worker should use its cached state (`cache_tag`), or if the object does not exist (`revision` 0)."""
     calls: tuple[Call, ...]
     cache_tag: int = 0
-    """The `CallsDone.cache_tag` of the execution that produced the state to use."""
+    """The `BatchResult.cache_tag` of the execution that produced the state to use."""
 
 
-class Called(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What came of one call."""
+class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The result of one call in a batch."""
 
-    answer: bytes = b""
-    """JSON."""
+    value: bytes = b""
+    """The return value, as JSON."""
     problem: Problem | None = None
     has_changed: bool = False
-    """The state is another one than before this call."""
-    later: tuple[Later, ...] = ()
+    """Whether this call changed the object's state."""
+    tasks: tuple[TaskSpec, ...] = ()
 
 
-class CallsDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls_done"):
-    """The results of a batch of calls."""
+class BatchResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls_done"):
+    """The worker's response to a `CallBatch`: one result per call, and the object's new state."""
 
-    work: int
-    results: tuple[Called, ...]
-    """In the order of the calls.  The worker stops before a call that needs the earlier ones to be committed first, so
-    there may be fewer results than calls.  The node sends the remaining calls again after the commit."""
+    work_id: int
+    results: tuple[CallResult, ...]
+    """The results, in call order. The worker stops before a call that needs the earlier ones to be committed first, so
+    there may be fewer results than calls. The node sends the remaining calls again after the commit.
+    """
     state: bytes | None = None
-    """After the last of them; None where nothing has changed."""
+    """The state after the last call, or None if no call changed it."""
     needs_state: bool = False
-    """Nothing was done: the worker does not have the state any more."""
+    """True if no call ran because the worker no longer has the state in its cache."""
     problem: Problem | None = None
-    """Nothing was done: one of the calls took too long, or too much memory, and the process was ended.  The node has
-    each of them run alone then, so that only the culprit's caller is told."""
-    took_s: float = 0.0
+    """Set if the whole batch failed because a call timed out or ended the worker process. The node then runs the calls
+    one at a time, so that only the offending call fails.
+    """
+    duration_s: float = 0.0
     cache_tag: int = 0
-    """Identifies the state that this execution left in the worker's cache; 0 if it left none.  One work item can be
-    executed more than once, with different results, so the work number cannot identify that state."""
+    """Identifies the state that this execution left in the worker's cache, or is 0 if it left none. One work item can
+    be executed more than once, with different results, so the work id cannot identify that state.
+    """
 
 
-class Read(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="read"):
-    """The transaction wants an object."""
+class ReadObject(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="read"):
+    """Asks the node for the state of an object that a running transaction needs."""
 
-    work: int
+    work_id: int
     target: ObjectName
 
 
-class State(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="state"):
-    """Here it is.  `revision` 0 and None: it was never written, or deleted."""
+class ObjectState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="state"):
+    """Supplies an object's state to a transaction. A missing object has revision 0 and the state None."""
 
-    work: int
+    work_id: int
     target: ObjectName
     revision: int | None
     """None if the commit that wrote this state is still in flight, so that its revision is not assigned yet."""
     state: bytes | None
 
 
-class Run(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run"):
-    """A transaction."""
+class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run"):
+    """Asks the worker to run a transaction function."""
 
-    work: int
+    work_id: int
     transaction: str
     arguments: bytes
-    request: str = ""
-    states: tuple[State, ...] = ()
-    """What it will probably read: it need not ask for these."""
+    request_id: str = ""
+    prefetched: tuple[ObjectState, ...] = ()
+    """States that the transaction will probably read. Each of them saves a `ReadObject` round trip."""
 
 
-class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An object's new state; None deletes it."""
+class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A transaction's write to one object. A state of None deletes the object."""
 
     target: ObjectName
     state: bytes | None
@@ -181,55 +188,55 @@ class Write(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the transaction deleted the object, even if it created it again afterwards."""
 
 
-class RunDone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run_done"):
-    """All that is to be committed together, if every object that was read still has its revision."""
+class TransactionResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run_done"):
+    """The result of a transaction, to be committed atomically if none of the objects that it read has changed."""
 
-    work: int
-    answer: bytes = b""
+    work_id: int
+    value: bytes = b""
     problem: Problem | None = None
-    writes: tuple[Write, ...] = ()
-    later: tuple[Later, ...] = ()
-    unread: tuple[ObjectName, ...] = ()
-    """It was given these states, and had no use for them."""
+    writes: tuple[ObjectWrite, ...] = ()
+    tasks: tuple[TaskSpec, ...] = ()
+    unused_prefetches: tuple[ObjectName, ...] = ()
+    """The prefetched objects that the transaction did not read."""
     needs_revision: bool = False
-    """The transaction was abandoned because it read a revision that is not assigned yet (`State.revision`)."""
+    """The transaction was abandoned because it read a revision that is not assigned yet (`ObjectState.revision`)."""
 
 
-class Stop(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="stop"):
-    """Nobody waits for this work any more."""
+class CancelWork(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="stop"):
+    """Tells the worker to abandon a work item whose result is no longer needed."""
 
-    work: int
+    work_id: int
 
 
-class Send(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="send"):
-    """A request that a method asked for (`Later`), to be made now.  The worker makes it, not the node."""
+class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="send"):
+    """Asks the worker to send the HTTP request of a task that is due. The node never sends these itself."""
 
-    work: int
+    work_id: int
     url: str
     body: bytes
     headers: tuple[tuple[str, str], ...] = ()
 
 
-class Sent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="sent"):
-    """What came of it."""
+class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="sent"):
+    """The worker's response to an `OutboundRequest`."""
 
-    work: int
+    work_id: int
     status: int = 0
-    """The answer's; 0 where none came."""
+    """The HTTP status of the response, or 0 if none arrived."""
 
 
 class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="catalogue"):
-    """What the code offers."""
+    """Lists the classes and transactions that a worker has loaded. It is the worker's first message."""
 
     digest: str
-    """Of classes, versions and declared types: nodes of one cluster should have the same."""
-    kinds: tuple[str, ...]
+    """A hash of the source, the class versions and the declared types. It should be equal on all nodes of a cluster."""
+    type_names: tuple[str, ...]
     transactions: tuple[str, ...]
-    schema: bytes
-    """OpenAPI 3.1, as JSON."""
+    openapi: bytes
+    """The OpenAPI 3.1 document, as JSON."""
     disabled: tuple[tuple[str, str], ...] = ()
     """The (class, operation) pairs that callers may not use. The operations are "read", "list" and "delete"."""
 
 
-ToWorker: TypeAlias = Calls | Run | State | Stop | Send
-FromWorker: TypeAlias = Catalogue | CallsDone | Read | RunDone | Sent
+ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | OutboundRequest
+FromWorker: TypeAlias = Catalogue | BatchResult | ReadObject | TransactionResult | OutboundResult

@@ -1,4 +1,7 @@
-"""Messages between two processes: those of one turn of the loop are one list, behind its length, in one write."""
+"""Sends messages between two processes in length-prefixed MessagePack batches.
+
+The messages of one event loop iteration are normally sent as one array, in one write.
+"""
 
 from __future__ import annotations
 
@@ -9,68 +12,68 @@ from typing import Any, Final, cast
 import msgspec
 
 LENGTH_BYTES: Final = 4
-HEAD_BYTES: Final = LENGTH_BYTES + 5
-"""With that of the list, whose length is written when it is known."""
-ARRAY_32: Final = b"\xdd"
-"""In MessagePack, a list whose length has four bytes."""
-FULL: Final = 32
-FULL_BYTES: Final = 1 << 14
-"""So many messages, or so much, does not wait for the end of the turn: the other end can begin."""
+HEADER_BYTES: Final = LENGTH_BYTES + 5
+"""The length prefix plus the array header. Both are filled in when the batch is flushed."""
+ARRAY32_MARKER: Final = b"\xdd"
+"""The MessagePack marker for an array with a four-byte length."""
+FLUSH_MESSAGES: Final = 32
+FLUSH_BYTES: Final = 1 << 14
+"""A batch that reaches either limit is flushed immediately, so that the other process can start working on it."""
 
 
 class Pipe(asyncio.Protocol):
-    """One end."""
+    """One end of the connection between a node and a worker, which batches and frames messages."""
 
-    def __init__(self, shape: Any, heard: Callable[[Any], None], lost: Callable[[], None]) -> None:
-        """`shape`: the type of what comes in."""
-        self._decode: Callable[[bytes], list[Any]] = msgspec.msgpack.Decoder(list[shape]).decode
+    def __init__(self, message_type: Any, on_message: Callable[[Any], None], on_closed: Callable[[], None]) -> None:
+        """Create a pipe that decodes incoming messages as `message_type`."""
+        self._decode: Callable[[bytes], list[Any]] = msgspec.msgpack.Decoder(list[message_type]).decode
         self._encode_into = msgspec.msgpack.Encoder().encode_into
-        self._heard = heard
-        self._lost = lost
+        self._on_message = on_message
+        self._on_closed = on_closed
         self._transport: asyncio.Transport | None = None
-        self._in = bytearray()
-        self._out = bytearray()
-        self._count = 0
+        self._receive_buffer = bytearray()
+        self._send_buffer = bytearray()
+        self._buffered_count = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._lost()
+        self._on_closed()
 
     def data_received(self, data: bytes) -> None:
-        received = self._in
-        received += data
-        begin, end = 0, len(received)
-        while begin + LENGTH_BYTES <= end:
-            next_ = begin + LENGTH_BYTES + int.from_bytes(received[begin : begin + LENGTH_BYTES], "little")
-            if next_ > end:
+        buffer = self._receive_buffer
+        buffer += data
+        offset, end = 0, len(buffer)
+        while offset + LENGTH_BYTES <= end:
+            frame_end = offset + LENGTH_BYTES + int.from_bytes(buffer[offset : offset + LENGTH_BYTES], "little")
+            if frame_end > end:
                 break
-            messages = self._decode(bytes(received[begin + LENGTH_BYTES : next_]))
-            begin = next_
+            messages = self._decode(bytes(buffer[offset + LENGTH_BYTES : frame_end]))
+            offset = frame_end
             for message in messages:
-                self._heard(message)
-        del received[:begin]
+                self._on_message(message)
+        del buffer[:offset]
 
     def send(self, message: Any) -> None:
-        """Without effect where the other end is gone."""
-        out = self._out
-        if not out:
-            out += bytes(HEAD_BYTES)
+        """Add a message to the current batch. It is dropped if the connection is closed."""
+        buffer = self._send_buffer
+        if not buffer:
+            buffer += bytes(HEADER_BYTES)
             asyncio.get_running_loop().call_soon(self._flush)
-        self._encode_into(message, out, len(out))
-        self._count += 1
-        if self._count >= FULL or len(out) >= FULL_BYTES:
+        self._encode_into(message, buffer, len(buffer))
+        self._buffered_count += 1
+        if self._buffered_count >= FLUSH_MESSAGES or len(buffer) >= FLUSH_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        out, self._out = self._out, bytearray()
-        count, self._count = self._count, 0
+        buffer, self._send_buffer = self._send_buffer, bytearray()
+        count, self._buffered_count = self._buffered_count, 0
         if count and self._transport is not None:
-            length = len(out) - LENGTH_BYTES
-            out[:HEAD_BYTES] = length.to_bytes(LENGTH_BYTES, "little") + ARRAY_32 + count.to_bytes(4, "big")
-            self._transport.write(out)
+            length = len(buffer) - LENGTH_BYTES
+            buffer[:HEADER_BYTES] = length.to_bytes(LENGTH_BYTES, "little") + ARRAY32_MARKER + count.to_bytes(4, "big")
+            self._transport.write(buffer)
 
     def close(self) -> None:
         if self._transport is not None:

@@ -1,4 +1,4 @@
-"""What a process with user code is at, where its node can read it even if the code never lets go."""
+"""Lets a node see which call its worker is running, even if user code blocks or crashes the worker."""
 
 from __future__ import annotations
 
@@ -6,36 +6,36 @@ import mmap
 import struct
 from typing import Final
 
-EXIT_ANEW: Final = 75
-"""The process ended without any fault of the work that it was at: it only has to start again."""
+EXIT_RESTART: Final = 75
+"""The exit code with which a worker asks for a restart. The work in progress is not at fault."""
 
-_CONTENT: Final = struct.Struct("<QQQ")
+_LAYOUT: Final = struct.Struct("<QQQ")
 
 
-class Mark:
-    """Some bytes of memory that two processes share."""
+class ProgressMarker:
+    """A shared memory region in which a worker publishes its heartbeat count and its current work item."""
 
-    def __init__(self, file: int) -> None:
-        """`file`: a descriptor of a file of `Mark.SIZE` bytes."""
-        self._memory = mmap.mmap(file, self.SIZE)
-        self._beats = 0
-        self._work = 0
-        self._call = 0
+    def __init__(self, fd: int) -> None:
+        """Map the file descriptor `fd`, which must refer to a file of `SIZE` bytes."""
+        self._memory = mmap.mmap(fd, self.SIZE)
+        self._heartbeats = 0
+        self._work_id = 0
+        self._call_index = 0
 
-    SIZE: Final = _CONTENT.size
+    SIZE: Final = _LAYOUT.size
 
-    def at_work(self, work: int, call: int = 0) -> None:
-        """User code runs for this piece of work now, for the call of that number in it; 0: it does not."""
-        self._work = work
-        self._call = call
-        self.beat()
+    def set_current_work(self, work_id: int, call_index: int = 0) -> None:
+        """Record the work item, and the call within it, for which user code is running. A work id of 0 means none."""
+        self._work_id = work_id
+        self._call_index = call_index
+        self.heartbeat()
 
-    def beat(self) -> None:
-        """The process goes on."""
-        self._beats += 1
-        _CONTENT.pack_into(self._memory, 0, self._beats, self._work, self._call)
+    def heartbeat(self) -> None:
+        """Increment the heartbeat count to show that the process is making progress."""
+        self._heartbeats += 1
+        _LAYOUT.pack_into(self._memory, 0, self._heartbeats, self._work_id, self._call_index)
 
     def read(self) -> tuple[int, int, int]:
-        """(number that grows while the process goes on, work, which of its calls)"""
-        beats, work, call = _CONTENT.unpack_from(self._memory, 0)
-        return beats, work, call
+        """Return the heartbeat count, the current work id and the index of the current call."""
+        heartbeats, work_id, call_index = _LAYOUT.unpack_from(self._memory, 0)
+        return heartbeats, work_id, call_index

@@ -1,6 +1,6 @@
-"""Request ids, which HTTP clients send as `Idempotency-Key` and repeat when they retry.
+"""Creates and parses request ids, which HTTP clients send as `Idempotency-Key` and repeat when they retry.
 
-A *timestamped* id says when it was created, so a node can refuse an old one without remembering it:
+A *timestamped* id contains its creation time, so a node can reject an old one without remembering it:
 
     1734800000000-f3a9c1...       13 digits of Unix time in milliseconds, "-", and 8 to 64 random characters
 
@@ -25,18 +25,18 @@ def make_request_id(now_ms: int, random_bits: int) -> str:
     return f"{now_ms:013}-{random_bits:016x}"
 
 
-def born_ms(request: str) -> int | None:
+def request_timestamp_ms(request_id: str) -> int | None:
     """Return the timestamp of a request id, or None if the id is opaque.
 
     Raises:
         ValueError: The text cannot be a request id.
     """
-    match = _TIMESTAMPED.fullmatch(request)
+    match = _TIMESTAMPED.fullmatch(request_id)
     if match is not None:
         return int(match[1])
-    if not (0 < len(request) <= MAX_ID_LENGTH and request.isascii() and request.isprintable()):
+    if not (0 < len(request_id) <= MAX_ID_LENGTH and request_id.isascii() and request_id.isprintable()):
         raise ValueError(
-            f"{request[:80]!r} is not a valid request id: use 1 to {MAX_ID_LENGTH} printable ASCII characters, "
+            f"{request_id[:80]!r} is not a valid request id: use 1 to {MAX_ID_LENGTH} printable ASCII characters, "
             "such as a UUID"
         )
     return None

@@ -1,4 +1,4 @@
-"""What a node's door expects of the worker beside it: a pair of processes, or `InlineWorker` in tests."""
+"""The interface through which a node uses its worker, implemented by `WorkerPair` and, for tests, `InlineWorker`."""
 
 from __future__ import annotations
 
@@ -9,21 +9,27 @@ from quorate.objects.protocol.messages import FromWorker, ToWorker
 
 
 class Worker(Protocol):
-    """Runs user code for one node."""
+    """Runs user code on behalf of one node, and communicates with it through messages."""
 
-    async def start(self, heard: Callable[[FromWorker], None]) -> None:
-        """Start to run.  `heard` is called on the loop's thread, never from inside `send`.
+    async def start(self, on_message: Callable[[FromWorker], None]) -> None:
+        """Start the worker.
 
-        The first message is a `Catalogue`.  Another one means that the worker was started again: whatever was sent
-        before and has no answer is lost, and the node sends it again.  Where work took too long, its answer, with a
-        problem, comes before that.
+        The first message from the worker is a `Catalogue`. A later `Catalogue` means that the worker has restarted: all
+        unanswered work is lost, and the node must send it again. If a work item caused the restart, for example by
+        timing out, its error result arrives before that `Catalogue`.
+
+        Args:
+            on_message: Receives the worker's messages. It is called on the event loop's thread, and never from inside
+                `send`.
         """
         ...
 
     def send(self, message: ToWorker) -> None:
-        """Messages are worked on in their order, except that a transaction may wait for its `State`."""
+        """Send a message to the worker. Messages are processed in order, but a transaction may wait for an
+        `ObjectState`.
+        """
         ...
 
     async def stop(self) -> None:
-        """End the process, whatever it does."""
+        """Stop the worker, even if it is running user code."""
         ...

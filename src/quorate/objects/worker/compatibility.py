@@ -1,4 +1,4 @@
-"""Checks, in a process of its own, whether a file's classes can read stored objects.
+"""Checks in a separate process whether the classes in a file can decode the stored objects.
 
 `python -m quorate.objects.worker.compatibility FILE` reads the output of `write_objects` from standard input. It prints
 a JSON object that maps each class with an unreadable object to the reason.
@@ -14,8 +14,8 @@ from typing import IO, Final
 
 import msgspec
 
-from quorate.objects.model.loader import Code, load
-from quorate.objects.model.reflection import Misfit
+from quorate.objects.model.loader import UserCode, load
+from quorate.objects.model.reflection import SchemaMismatchError
 from quorate.objects.protocol.messages import ObjectName
 
 _LENGTH_BYTES: Final = 4
@@ -23,8 +23,8 @@ _LENGTH_BYTES: Final = 4
 
 def write_objects(objects: Iterable[tuple[ObjectName, bytes]], output: IO[bytes]) -> None:
     """Write names and states as length-prefixed frames."""
-    for each in objects:
-        frame = msgspec.msgpack.encode(each)
+    for entry in objects:
+        frame = msgspec.msgpack.encode(entry)
         output.write(len(frame).to_bytes(_LENGTH_BYTES, "big") + frame)
 
 
@@ -34,15 +34,15 @@ def _read_objects(source: IO[bytes]) -> Iterator[tuple[ObjectName, bytes]]:
         yield decode(source.read(int.from_bytes(length, "big")))
 
 
-def unreadable(code: Code, objects: Iterable[tuple[ObjectName, bytes]]) -> dict[str, str]:
-    """Return, by class name in URLs, why the first unreadable object of that class cannot be read."""
+def find_unreadable(code: UserCode, objects: Iterable[tuple[ObjectName, bytes]]) -> dict[str, str]:
+    """Map the URL name of each class that has an unreadable object to the error for the first such object."""
     reasons: dict[str, str] = {}
     for name, state in objects:
-        if name.kind not in reasons:
+        if name.type_name not in reasons:
             try:
-                code.kinds[name.kind].read(name.key, 0, state)
-            except Misfit as error:
-                reasons[name.kind] = str(error)
+                code.object_types[name.type_name].decode_state(name.key, 0, state)
+            except SchemaMismatchError as error:
+                reasons[name.type_name] = str(error)
     return reasons
 
 
@@ -51,8 +51,8 @@ def main() -> None:
     with open(os.dup(0), "rb") as source, open(os.dup(1), "wb") as output:
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(2, 1)
-        output.write(msgspec.json.encode(unreadable(load(Path(sys.argv[1])), _read_objects(source))))
-    os._exit(0)  # without waiting for threads that the file has started
+        output.write(msgspec.json.encode(find_unreadable(load(Path(sys.argv[1])), _read_objects(source))))
+    os._exit(0)  # do not wait for threads that user code has started
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The real world around user code: time, chance, and requests to other servers."""
+"""Provides the worker's production environment: the system clock, secure randomness and outbound HTTP."""
 
 from __future__ import annotations
 
@@ -13,42 +13,43 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from quorate.objects.protocol.messages import Send
-from quorate.objects.worker.executor import World
+from quorate.objects.protocol.messages import OutboundRequest
+from quorate.objects.worker.executor import Environment
 
-POST_LIMIT_S: Final = 30.0
-MAX_POSTS: Final = 32
-"""At a time.  Those to a server that does not answer are never more than a few of them
-(`services.objects.execution.task_scheduler`)."""
+POST_TIMEOUT_S: Final = 30.0
+MAX_CONCURRENT_POSTS: Final = 32
+"""An unresponsive server occupies only a few of these threads, because `TaskScheduler` limits the requests per
+server.
+"""
 
 
-def real_world(at_work: Callable[[int, int], None] = lambda work, call: None) -> World:
-    threads = ThreadPoolExecutor(MAX_POSTS)
+def real_environment(on_progress: Callable[[int, int], None] = lambda work_id, call_index: None) -> Environment:
+    thread_pool = ThreadPoolExecutor(MAX_CONCURRENT_POSTS)
 
-    async def post(send: Send) -> int:
-        # urllib heeds the environment's proxies and certificates.
-        return await asyncio.get_running_loop().run_in_executor(threads, _request, send)
+    async def post(outbound: OutboundRequest) -> int:
+        # urllib honors the proxy and certificate settings in the environment variables.
+        return await asyncio.get_running_loop().run_in_executor(thread_pool, _send_request, outbound)
 
-    return World(lambda: time.time_ns() // 1_000_000, secrets.randbits, post, at_work)
+    return Environment(lambda: time.time_ns() // 1_000_000, secrets.randbits, post, on_progress)
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """urllib would make a GET of the request, which does nothing, and the answer would be taken for its success."""
+    """Disables redirects, because urllib would follow them with a GET and report its success for the POST."""
 
     def redirect_request(self, *redirect: object) -> None:
         return None
 
 
-def _request(send: Send) -> int:
+def _send_request(outbound: OutboundRequest) -> int:
     """Send an outbound request and return its status, or 0 if no response arrived."""
-    headers = {"content-type": "application/json", **dict(send.headers)}
+    headers = {"content-type": "application/json", **dict(outbound.headers)}
     try:
-        request = urllib.request.Request(send.url, send.body, headers, method="POST")
-        with urllib.request.build_opener(_NoRedirects).open(request, timeout=POST_LIMIT_S) as answer:
-            return int(answer.status)
+        request = urllib.request.Request(outbound.url, outbound.body, headers, method="POST")
+        with urllib.request.build_opener(_NoRedirects).open(request, timeout=POST_TIMEOUT_S) as response:
+            return int(response.status)
     except urllib.error.HTTPError as error:
         error.close()
         return error.code
     except (OSError, ValueError, http.client.HTTPException) as error:
-        print(f"{send.url}: {error}", file=sys.stderr)
+        print(f"{outbound.url}: {error}", file=sys.stderr)
         return 0

@@ -1,4 +1,12 @@
-"""Carries out what a node asks for: one call after another, and transactions that wait for their objects."""
+"""Runs user code inside a worker: batches of method calls, transactions and outbound HTTP requests.
+
+Method calls run synchronously, one after another. Each transaction is an asyncio task that is suspended while the node
+fetches an object for it. The executor commits nothing. It returns new states to the node, which may discard them and
+request the same work again.
+
+Recently used instances are cached, so the node need not send an object's state with every batch. After a failed call,
+the instance is decoded again from its last good state, which discards the call's changes.
+"""
 
 from __future__ import annotations
 
@@ -16,344 +24,379 @@ from typing import Any, Final
 import msgspec
 
 from quorate.errors import ObjectError, ObjectNotFound
-from quorate.objects.model.base import Asked, PendingRevision, RevisionNotAssigned, asked_by
-from quorate.objects.model.errors import SEE_LOG, invalid, problem_of, unknown
-from quorate.objects.model.loader import Code
+from quorate.objects.model.base import PendingRevision, PendingTask, RevisionNotAssigned, take_pending_tasks
+from quorate.objects.model.errors import SEE_LOG, invalid_arguments, problem_from_exception, unknown_target
+from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import Function, Kind, Misfit, TooLarge
+from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.messages import (
+    BatchResult,
     Call,
-    Called,
-    Calls,
-    CallsDone,
+    CallBatch,
+    CallResult,
+    CancelWork,
     FromWorker,
-    Later,
     ObjectName,
+    ObjectState,
+    OutboundRequest,
+    OutboundResult,
     Problem,
-    Read,
-    Run,
-    RunDone,
-    Send,
-    Sent,
-    State,
-    Stop,
+    ReadObject,
+    RunTransaction,
+    TaskSpec,
     ToWorker,
+    TransactionResult,
 )
-from quorate.serialization.type_codecs import Unfit
+from quorate.serialization.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
 
-MAX_HELD: Final = 10_000
-"""Instances that are kept for the next call."""
-MAX_HELD_BYTES: Final = 8 << 20
-"""Of their states.  Many small dicts take fifty times as much in Python's memory."""
+MAX_CACHED_OBJECTS: Final = 10_000
+"""The maximum number of decoded instances that are cached between calls."""
+MAX_CACHED_BYTES: Final = 8 << 20
+"""The maximum total size of their encoded states. Many small dicts take fifty times as much memory once decoded."""
 
-_DIGITS: Final = "0123456789abcdefghjkmnpqrstvwxyz"
+_BASE32_DIGITS: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 
 
 @dataclass(frozen=True, slots=True)
-class World:
-    """What is around the code: the real one, or a simulated one."""
+class Environment:
+    """The clocks, randomness and HTTP client that an `Executor` uses, either real or simulated."""
 
     now_ms: Callable[[], int]
     random_bits: Callable[[int], int]
-    post: Callable[[Send], Awaitable[int]]
-    """Makes an HTTP request; gives the answer's status, 0 where none came."""
-    at_work: Callable[[int, int], None] = lambda work, call: None
-    """Told of each piece of work, and which of its calls it is, before user code runs for it, and 0 after that."""
+    post: Callable[[OutboundRequest], Awaitable[int]]
+    """Sends an HTTP request and returns the response status, or 0 if no response arrived."""
+    on_progress: Callable[[int, int], None] = lambda work_id, call: None
+    """Called with the work id and the call index before user code runs, and with zeros afterwards."""
     clock_s: Callable[[], float] = time.perf_counter
     """A monotonic clock that measures how long calls take."""
 
 
-class _Held:
-    """An instance, and its state as it is written."""
+class _CachedObject:
+    """A decoded object instance together with its encoded state."""
 
-    __slots__ = ("cache_tag", "data", "now")
+    __slots__ = ("cache_tag", "instance", "state")
 
-    def __init__(self, now: Object, data: bytes) -> None:
-        self.now = now
-        self.data = data
+    def __init__(self, instance: Object, state: bytes) -> None:
+        self.instance = instance
+        self.state = state
         self.cache_tag = 0
 
-    def is_unchanged(self, kind: Kind[Any]) -> bool:
-        """Return whether the instance still equals `data`.
+    def is_unchanged(self, object_type: ObjectType[Any]) -> bool:
+        """Return whether the instance still matches `state`.
 
         A field may hold a list that a global or another object also holds, so other calls can change it.
         """
         try:
-            return kind.write(self.now) == self.data
-        except (TooLarge, Unfit):
+            return object_type.encode_state(self.instance) == self.state
+        except (TooLarge, SerializationError):
             return False
 
 
-class Runner:
-    """Runs in an event loop, which it holds up while a method runs."""
+class Executor:
+    """Executes a node's requests against user code. It blocks the event loop while a method runs."""
 
-    def __init__(self, code: Code, world: World, tell: Callable[[FromWorker], None]) -> None:
+    def __init__(self, code: UserCode, environment: Environment, send: Callable[[FromWorker], None]) -> None:
         self._code = code
-        self._world = world
-        self._tell = tell
-        self._held: dict[ObjectName, _Held] = {}
-        self._held_bytes = 0
-        self._last_cache_tag = world.random_bits(62)
+        self._environment = environment
+        self._send_to_node = send
+        self._cache: dict[ObjectName, _CachedObject] = {}
+        self._cache_bytes = 0
+        self._last_cache_tag = environment.random_bits(62)
         """Starts at a random value, so that the tags of different worker processes do not collide."""
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._reading: dict[tuple[int, ObjectName], asyncio.Future[State]] = {}
-        self.was_short_of_memory = False
-        """User code wanted more than there was.  It may still hold what it got."""
+        self._pending_reads: dict[tuple[int, ObjectName], asyncio.Future[ObjectState]] = {}
+        self.had_memory_error = False
+        """Whether user code has raised `MemoryError`. It may still hold the memory that it allocated."""
 
-    def take(self, message: ToWorker) -> None:
-        """Answers follow through `tell`, now or later."""
-        if isinstance(message, Calls):
-            self._tell(self._call_all(message))
-            # Not where something was raised.  Then the process ends, and its node sees that this work did it.
-            self._world.at_work(0, 0)
-        elif isinstance(message, Run):
-            self._begin(message.work, _Watched(self._run(message), self._world.at_work, message.work))
-        elif isinstance(message, State):
-            future = self._reading.pop((message.work, message.target), None)
+    def handle(self, message: ToWorker) -> None:
+        """Process a message from the node. Responses go to the `send` callback, either immediately or later."""
+        if isinstance(message, CallBatch):
+            self._send_to_node(self._execute_batch(message))
+            # This is deliberately not in a `finally`. An exception ends the process, and the node must see which work
+            # caused it.
+            self._environment.on_progress(0, 0)
+        elif isinstance(message, RunTransaction):
+            self._start_task(
+                message.work_id,
+                _TrackedCoroutine(self._run_transaction(message), self._environment.on_progress, message.work_id),
+            )
+        elif isinstance(message, ObjectState):
+            future = self._pending_reads.pop((message.work_id, message.target), None)
             if future is not None and not future.done():
                 future.set_result(message)
-        elif isinstance(message, Send):
-            self._begin(message.work, self._send(message))
-        elif message.work in self._running:
-            assert isinstance(message, Stop)
-            self._running.pop(message.work).cancel()
+        elif isinstance(message, OutboundRequest):
+            self._start_task(message.work_id, self._send_outbound(message))
+        elif message.work_id in self._running:
+            assert isinstance(message, CancelWork)
+            self._running.pop(message.work_id).cancel()
 
-    def _begin(self, work: int, coroutine: Coroutine[Any, Any, None]) -> None:
-        task = self._running[work] = asyncio.get_running_loop().create_task(coroutine)
-        task.add_done_callback(partial(self._ended, work))
+    def _start_task(self, work_id: int, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = self._running[work_id] = asyncio.get_running_loop().create_task(coroutine)
+        task.add_done_callback(partial(self._on_task_done, work_id))
 
-    def _ended(self, work: int, task: asyncio.Task[None]) -> None:
-        # It may have been stopped, and asked for again since.
-        if self._running.get(work) is task:
-            del self._running[work]
+    def _on_task_done(self, work_id: int, task: asyncio.Task[None]) -> None:
+        # The work may have been cancelled and started again under the same id.
+        if self._running.get(work_id) is task:
+            del self._running[work_id]
 
-    async def _send(self, send: Send) -> None:
+    async def _send_outbound(self, request: OutboundRequest) -> None:
         try:
-            status = await self._world.post(send)
+            status = await self._environment.post(request)
         except (MemoryError, RuntimeError) as error:
-            # The code has left no memory for another thread.
-            _log.error("%s: no request can be made: %s", send.url, error)
+            # User code has left no memory for another thread.
+            _log.error("%s: cannot send the request: %s", request.url, error)
             status = 0
-        self._tell(Sent(send.work, status))
+        self._send_to_node(OutboundResult(request.work_id, status))
 
-    # --- calls of one object -----------------------------------------------------------------
+    # --- method calls ----------------------------------------------------------------------------------
 
-    def _call_all(self, calls: Calls) -> CallsDone:
-        kind = self._code.kinds.get(calls.target.kind)
-        if kind is None:
-            return _refused(calls, unknown(f"there is no class {calls.target.kind}", self._code.kinds))
-        began_s = self._world.clock_s()
+    def _execute_batch(self, batch: CallBatch) -> BatchResult:
+        object_type = self._code.object_types.get(batch.target.type_name)
+        if object_type is None:
+            return _fail_batch(
+                batch, unknown_target(f"there is no class {batch.target.type_name}", self._code.object_types)
+            )
+        start_s = self._environment.clock_s()
         try:
-            self._world.at_work(calls.work, 0)
-            held = self._find(kind, calls)
-            if held is None:
-                return CallsDone(calls.work, (), needs_state=True)
-            results = self._run_batch(kind, calls, held)
-        except (Misfit, ObjectError, TooLarge, Unfit) as error:
-            self._show(error, f"loading {kind.made.__name__} {calls.target.key!r}")
-            return _refused(calls, problem_of(error, kind.made.__name__))
-        held.cache_tag = self._last_cache_tag = self._last_cache_tag + 1
-        self._keep(calls.target, held)
-        state = held.data if any(result.has_changed for result in results) else None
-        took_s = self._world.clock_s() - began_s
-        return CallsDone(calls.work, tuple(results), state, took_s=took_s, cache_tag=held.cache_tag)
+            self._environment.on_progress(batch.work_id, 0)
+            cached = self._load_object(object_type, batch)
+            if cached is None:
+                return BatchResult(batch.work_id, (), needs_state=True)
+            results = self._run_batch(object_type, batch, cached)
+        except (SchemaMismatchError, ObjectError, TooLarge, SerializationError) as error:
+            self._report_error(error, f"loading {object_type.cls.__name__} {batch.target.key!r}")
+            return _fail_batch(batch, problem_from_exception(error, object_type.cls.__name__))
+        cached.cache_tag = self._last_cache_tag = self._last_cache_tag + 1
+        self._add_to_cache(batch.target, cached)
+        state = cached.state if any(result.has_changed for result in results) else None
+        duration_s = self._environment.clock_s() - start_s
+        return BatchResult(batch.work_id, tuple(results), state, duration_s=duration_s, cache_tag=cached.cache_tag)
 
-    def _run_batch(self, kind: Kind[Any], calls: Calls, held: _Held) -> list[Called]:
+    def _run_batch(self, object_type: ObjectType[Any], batch: CallBatch, cached: _CachedObject) -> list[CallResult]:
         """Run the longest prefix of the batch that behaves as if each call were committed before the next one.
 
         A call can observe two effects of a commit besides the state: the new revision, and the cancellation of its own
         task.  The batch ends before such a call.  The first call always runs.
         """
-        results: list[Called] = []
-        revision: int | PendingRevision = calls.revision
+        results: list[CallResult] = []
+        revision: int | PendingRevision = batch.revision
         replaced_tasks: set[str] = set()
-        for number, call in enumerate(calls.calls):
+        for index, call in enumerate(batch.calls):
             if call.task_name and call.task_name in replaced_tasks:
                 break
-            self._world.at_work(calls.work, number)  # each has the whole limit
-            called = self._call(kind, calls.target, held, call, revision)
-            if called is None:
+            self._environment.on_progress(batch.work_id, index)  # restarts the time limit for each call
+            result = self._run_call(object_type, batch.target, cached, call, revision)
+            if result is None:
                 break
-            results.append(called)
-            if called.has_changed and isinstance(revision, int):
+            results.append(result)
+            if result.has_changed and isinstance(revision, int):
                 revision = PendingRevision()
-            if called.later:
-                replaced_tasks.update([later.name for later in called.later])
+            if result.tasks:
+                replaced_tasks.update([task.name for task in result.tasks])
         return results
 
-    def _find(self, kind: Kind[Any], calls: Calls) -> _Held | None:
-        """None where the node has to send the state.  Raises Misfit and ObjectNotFound."""
-        held = self._held.pop(calls.target, None)
-        if held is not None:
-            self._held_bytes -= len(held.data)
-        if calls.state is None and calls.revision:
-            if held is None or held.cache_tag != calls.cache_tag:
+    def _load_object(self, object_type: ObjectType[Any], batch: CallBatch) -> _CachedObject | None:
+        """Return the batch's object, removed from the cache or newly decoded, or None if the node must send its state.
+
+        Raises:
+            SchemaMismatchError: The stored state does not match the class.
+            ObjectNotFound: The object does not exist, and a field has no default.
+        """
+        cached = self._cache.pop(batch.target, None)
+        if cached is not None:
+            self._cache_bytes -= len(cached.state)
+        if batch.state is None and batch.revision:
+            if cached is None or cached.cache_tag != batch.cache_tag:
                 return None
-            if kind.has_mutable_fields and not held.is_unchanged(kind):
-                held.now = kind.read(calls.target.key, calls.revision, held.data)
-            return held
-        if calls.state is not None:
-            now = kind.read(calls.target.key, calls.revision, calls.state)
-        elif kind.has_defaults:
-            now = kind.blank(calls.target.key)
+            if object_type.has_mutable_fields and not cached.is_unchanged(object_type):
+                cached.instance = object_type.decode_state(batch.target.key, batch.revision, cached.state)
+            return cached
+        if batch.state is not None:
+            instance = object_type.decode_state(batch.target.key, batch.revision, batch.state)
+        elif object_type.has_defaults:
+            instance = object_type.create_default(batch.target.key)
         else:
-            raise ObjectNotFound(f"{kind.made.__name__} {calls.target.key}")
-        return _Held(now, kind.write(now))
+            raise ObjectNotFound(f"{object_type.cls.__name__} {batch.target.key}")
+        return _CachedObject(instance, object_type.encode_state(instance))
 
-    def _keep(self, target: ObjectName, held: _Held) -> None:
-        self._held[target] = held
-        self._held_bytes += len(held.data)
-        while len(self._held) > MAX_HELD or self._held_bytes > MAX_HELD_BYTES:
-            oldest = next(iter(self._held))
-            self._held_bytes -= len(self._held.pop(oldest).data)
+    def _add_to_cache(self, target: ObjectName, cached: _CachedObject) -> None:
+        self._cache[target] = cached
+        self._cache_bytes += len(cached.state)
+        while len(self._cache) > MAX_CACHED_OBJECTS or self._cache_bytes > MAX_CACHED_BYTES:
+            oldest = next(iter(self._cache))
+            self._cache_bytes -= len(self._cache.pop(oldest).state)
 
-    def _call(
-        self, kind: Kind[Any], target: ObjectName, held: _Held, call: Call, revision: int | PendingRevision
-    ) -> Called | None:
+    def _run_call(
+        self,
+        object_type: ObjectType[Any],
+        target: ObjectName,
+        cached: _CachedObject,
+        call: Call,
+        revision: int | PendingRevision,
+    ) -> CallResult | None:
         """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
         if not call.method:
             try:
-                return Called(kind.as_json(held.now))
+                return CallResult(object_type.to_json(cached.instance))
             except (TypeError, ValueError, RecursionError) as error:
-                self._show(error, f"reading {kind.made.__name__} {target.key!r}")
-                why = f"{kind.made.__name__} {target.key} has no JSON form; {SEE_LOG}"
-                return Called(problem=Problem("failed", type(error).__name__, why))
-        what = f"{kind.made.__name__}.{call.method}"
-        method = kind.methods.get(call.method)
+                self._report_error(error, f"reading {object_type.cls.__name__} {target.key!r}")
+                message = f"{object_type.cls.__name__} {target.key} cannot be encoded as JSON; {SEE_LOG}"
+                return CallResult(problem=Problem("failed", type(error).__name__, message))
+        label = f"{object_type.cls.__name__}.{call.method}"
+        method = object_type.methods.get(call.method)
         if method is None:
             try:
-                method = kind.private_method(call.method)  # from a task: the frontend refuses these names
+                # Only tasks get here: the frontend rejects these names.
+                method = object_type.private_method(call.method)
             except TypeError:
-                return Called(problem=unknown(f"{kind.made.__name__} has no method {call.method}", kind.methods))
+                return CallResult(
+                    problem=unknown_target(
+                        f"{object_type.cls.__name__} has no method {call.method}", object_type.methods
+                    )
+                )
         try:
-            args, kwargs = method.read(call.arguments)
+            args, kwargs = method.decode_arguments(call.arguments)
         except BaseException as error:
-            return Called(problem=self._argument_problem(error, what, method))
-        held.now._revision = revision
-        threads, references = threading.active_count(), sys.getrefcount(held.now)
+            return CallResult(problem=self._argument_problem(error, label, method))
+        cached.instance._revision = revision
+        thread_count, reference_count = threading.active_count(), sys.getrefcount(cached.instance)
         try:
-            answer = method.answer(method.run(held.now, *args, **kwargs))
-            data = kind.write(held.now)
-            asked = asked_by(held.now)
+            value = method.encode_result(method.run(cached.instance, *args, **kwargs))
+            state = object_type.encode_state(cached.instance)
+            tasks = take_pending_tasks(cached.instance)
             if isinstance(revision, PendingRevision) and revision.was_read:
-                raise RevisionNotAssigned  # the method caught the first one
-        except BaseException as error:  # of the user's code, which may even say sys.exit()
+                raise RevisionNotAssigned  # the method caught the original exception
+        except BaseException as error:  # user code may raise anything, including SystemExit
             if isinstance(revision, PendingRevision) and revision.was_read:
-                held.now = kind.read(target.key, 0, held.data)
+                cached.instance = object_type.decode_state(target.key, 0, cached.state)
                 return None
-            is_crowded = isinstance(error, MemoryError) and bool(self._held)
-            if not is_crowded:
-                self._show(error, f"{what} of {target.key!r}")
-            held.now = kind.read(target.key, 0, held.data)
-            if is_crowded:
-                # What is kept of other objects may have been in the way.
+            can_free_memory = isinstance(error, MemoryError) and bool(self._cache)
+            if not can_free_memory:
+                self._report_error(error, f"{label} of {target.key!r}")
+            cached.instance = object_type.decode_state(target.key, 0, cached.state)
+            if can_free_memory:
+                # The cached instances of other objects may have used up the memory, so drop them and retry.
                 traceback.clear_frames(error.__traceback__)
-                self._held, self._held_bytes = {}, 0
-                return self._call(kind, target, held, call, revision)
-            return Called(problem=problem_of(error, what))
-        has_changed = data != held.data
-        held.data = data
-        if threading.active_count() > threads or sys.getrefcount(held.now) > references:
-            # A thread that the method has left may change its object any time, as may who finds it in a global dict.
-            # Nobody shall see that.
-            held.now = kind.read(target.key, 0, data)
-        return Called(answer, None, has_changed, self._dated(asked) if asked else ())
+                self._cache, self._cache_bytes = {}, 0
+                return self._run_call(object_type, target, cached, call, revision)
+            return CallResult(problem=problem_from_exception(error, label))
+        has_changed = state != cached.state
+        cached.state = state
+        if threading.active_count() > thread_count or sys.getrefcount(cached.instance) > reference_count:
+            # The method started a thread or kept a reference to its object, for example in a global. The instance could
+            # now change at any time, so later calls get a fresh one.
+            cached.instance = object_type.decode_state(target.key, 0, state)
+        return CallResult(value, None, has_changed, self._assign_due_times(tasks) if tasks else ())
 
-    def _argument_problem(self, error: BaseException, what: str, function: Function) -> Problem:
+    def _argument_problem(self, error: BaseException, label: str, function: RemoteFunction) -> Problem:
         """Return the response for arguments that did not decode.  Decoding runs user code, such as `__post_init__`."""
         if isinstance(error, msgspec.DecodeError | UnicodeDecodeError | RecursionError):
-            return invalid(error, what, function)
-        self._show(error, f"decoding the arguments of {what}")
-        return problem_of(error, what)
+            return invalid_arguments(error, label, function)
+        self._report_error(error, f"decoding the arguments of {label}")
+        return problem_from_exception(error, label)
 
-    def _dated(self, asked: list[Asked]) -> tuple[Later, ...]:
-        now_ms = self._world.now_ms()
-        return tuple(msgspec.structs.replace(one.what, at_ms=now_ms + int(one.after_s * 1000)) for one in asked)
+    def _assign_due_times(self, tasks: list[PendingTask]) -> tuple[TaskSpec, ...]:
+        now_ms = self._environment.now_ms()
+        return tuple(msgspec.structs.replace(task.spec, due_ms=now_ms + int(task.delay_s * 1000)) for task in tasks)
 
     # --- transactions ------------------------------------------------------------------------
 
-    async def _run(self, run: Run) -> None:
-        function = self._code.transactions.get(run.transaction)
+    async def _run_transaction(self, request: RunTransaction) -> None:
+        function = self._code.transactions.get(request.transaction)
         if function is None:
-            problem = unknown(f"there is no transaction {run.transaction}", self._code.transactions)
-            self._tell(RunDone(run.work, problem=problem))
+            problem = unknown_target(f"there is no transaction {request.transaction}", self._code.transactions)
+            self._send_to_node(TransactionResult(request.work_id, problem=problem))
             return
         try:
-            args, kwargs = function.read(run.arguments)
+            args, kwargs = function.decode_arguments(request.arguments)
         except BaseException as error:
-            self._tell(RunDone(run.work, problem=self._argument_problem(error, run.transaction, function)))
+            self._send_to_node(
+                TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))
+            )
             return
-        known = {state.target: state for state in run.states}
-        pending = PendingRevision()
-        transaction = Transaction(partial(self._read, run.work, known), self._new_key, pending)
+        prefetched = {state.target: state for state in request.prefetched}
+        pending_revision = PendingRevision()
+        transaction = Transaction(
+            partial(self._read_object, request.work_id, prefetched), self._new_key, pending_revision
+        )
         try:
-            answer = function.answer(await function.run(transaction, *args, **kwargs))
-            done = RunDone(
-                run.work, answer, None, transaction.collect_writes(), self._dated(transaction.collect_tasks())
+            value = function.encode_result(await function.run(transaction, *args, **kwargs))
+            result = TransactionResult(
+                request.work_id,
+                value,
+                None,
+                transaction.collect_writes(),
+                self._assign_due_times(transaction.collect_tasks()),
             )
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
-        except BaseException as error:  # as above
-            if isinstance(error, asyncio.CancelledError) and self._running.get(run.work) is not asyncio.current_task():
-                raise  # nobody waits for it
-            if not pending.was_read:
-                self._show(error, run.transaction)
-            done = RunDone(run.work, problem=problem_of(error, run.transaction))
-        if pending.was_read:
-            done = RunDone(run.work, needs_revision=True)
-        unread = tuple([state.target for state in run.states if not transaction.has_read(state.target)])
-        self._tell(msgspec.structs.replace(done, unread=unread) if unread else done)
+        except BaseException as error:  # user code may raise anything
+            if (
+                isinstance(error, asyncio.CancelledError)
+                and self._running.get(request.work_id) is not asyncio.current_task()
+            ):
+                raise  # the node cancelled this work
+            if not pending_revision.was_read:
+                self._report_error(error, request.transaction)
+            result = TransactionResult(request.work_id, problem=problem_from_exception(error, request.transaction))
+        if pending_revision.was_read:
+            result = TransactionResult(request.work_id, needs_revision=True)
+        unused = tuple([state.target for state in request.prefetched if not transaction.has_read(state.target)])
+        self._send_to_node(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)
 
-    async def _read(self, work: int, known: dict[ObjectName, State], target: ObjectName) -> State:
-        if target in known:
-            return known[target]
-        place = (work, target)
-        if place not in self._reading:
-            self._reading[place] = asyncio.get_running_loop().create_future()
-            self._tell(Read(work, target))
+    async def _read_object(
+        self, work_id: int, prefetched: dict[ObjectName, ObjectState], target: ObjectName
+    ) -> ObjectState:
+        if target in prefetched:
+            return prefetched[target]
+        read_key = (work_id, target)
+        if read_key not in self._pending_reads:
+            self._pending_reads[read_key] = asyncio.get_running_loop().create_future()
+            self._send_to_node(ReadObject(work_id, target))
         try:
-            return await self._reading[place]
+            return await self._pending_reads[read_key]
         finally:
-            self._reading.pop(place, None)
+            self._pending_reads.pop(read_key, None)
 
-    def _show(self, error: BaseException, what: str) -> None:
-        """In the node's log, for the author of the code."""
+    def _report_error(self, error: BaseException, label: str) -> None:
+        """Log an exception from user code, unless it is an `ObjectError`, and record whether memory ran out."""
         if isinstance(error, MemoryError):
-            self.was_short_of_memory = True
-            traceback.clear_frames(error.__traceback__)  # they hold what the code has got, and we need some
+            self.had_memory_error = True
+            # Free the frames' local variables, because logging needs memory.
+            traceback.clear_frames(error.__traceback__)
         if not isinstance(error, ObjectError):
-            _log.error("%s failed", what, exc_info=error)
+            _log.error("%s failed", label, exc_info=error)
 
     def _new_key(self) -> str:
-        """Grows with time, so a list of objects is in the order in which they were made."""
-        number = self._world.now_ms() << 35 | self._world.random_bits(35)
-        return "".join(_DIGITS[number >> shift & 31] for shift in range(75, -1, -5))
+        """Generate an object key that starts with a timestamp, so that objects are listed in creation order."""
+        number = self._environment.now_ms() << 35 | self._environment.random_bits(35)
+        return "".join(_BASE32_DIGITS[number >> shift & 31] for shift in range(75, -1, -5))
 
 
-class _Watched(Coroutine[Any, Any, None]):
-    """Tells before each step and after it: a transaction that waits holds nobody up."""
+class _TrackedCoroutine(Coroutine[Any, Any, None]):
+    """Wraps a coroutine to report progress around each step, so that time spent suspended is not counted."""
 
-    def __init__(self, inner: Coroutine[Any, Any, None], at_work: Callable[[int, int], None], work: int) -> None:
+    def __init__(self, inner: Coroutine[Any, Any, None], on_progress: Callable[[int, int], None], work_id: int) -> None:
         self._inner = inner
-        self._at_work = at_work
-        self._work = work
+        self._on_progress = on_progress
+        self._work_id = work_id
 
     def send(self, value: Any) -> Any:
-        self._at_work(self._work, 0)
+        self._on_progress(self._work_id, 0)
         try:
             return self._inner.send(value)
         finally:
-            self._at_work(0, 0)
+            self._on_progress(0, 0)
 
     def throw(self, *error: Any) -> Any:
-        self._at_work(self._work, 0)
+        self._on_progress(self._work_id, 0)
         try:
             return self._inner.throw(*error)
         finally:
-            self._at_work(0, 0)
+            self._on_progress(0, 0)
 
     def close(self) -> None:
         self._inner.close()
@@ -362,5 +405,6 @@ class _Watched(Coroutine[Any, Any, None]):
         return self._inner.__await__()
 
 
-def _refused(calls: Calls, problem: Problem) -> CallsDone:
-    return CallsDone(calls.work, (Called(problem=problem),) * len(calls.calls))
+def _fail_batch(batch: CallBatch, problem: Problem) -> BatchResult:
+    """Return a result in which every call of the batch fails with `problem`."""
+    return BatchResult(batch.work_id, (CallResult(problem=problem),) * len(batch.calls))

@@ -1,35 +1,35 @@
-"""A worker without a process: for tests of applications, whose methods end."""
+"""Runs user code inside the node's process, for application tests. No time or memory limit is enforced."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
-from quorate.objects.model.loader import Code
+from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import FromWorker, ToWorker
-from quorate.objects.worker.executor import Runner, World
+from quorate.objects.worker.executor import Environment, Executor
 
 
 class InlineWorker:
-    """`quorate.objects.protocol.worker_api.Worker` in the node's own loop."""
+    """A `Worker` that runs user code in the node's own event loop instead of a separate process."""
 
-    def __init__(self, code: Code, world: World) -> None:
+    def __init__(self, code: UserCode, environment: Environment) -> None:
         self._code = code
-        self._world = world
-        self._runner: Runner | None = None
+        self._environment = environment
+        self._executor: Executor | None = None
 
-    async def start(self, heard: Callable[[FromWorker], None]) -> None:
+    async def start(self, on_message: Callable[[FromWorker], None]) -> None:
         loop = asyncio.get_running_loop()
 
-        def tell(message: FromWorker) -> None:
-            loop.call_soon(heard, message)
+        def deliver(message: FromWorker) -> None:
+            loop.call_soon(on_message, message)
 
-        self._runner = Runner(self._code, self._world, tell)
-        loop.call_soon(heard, self._code.catalogue)
+        self._executor = Executor(self._code, self._environment, deliver)
+        loop.call_soon(on_message, self._code.catalogue)
 
     def send(self, message: ToWorker) -> None:
-        if self._runner is not None:
-            self._runner.take(message)
+        if self._executor is not None:
+            self._executor.handle(message)
 
     async def stop(self) -> None:
-        self._runner = None
+        self._executor = None

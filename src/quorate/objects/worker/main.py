@@ -1,9 +1,10 @@
-"""The process beside a node in which the user's code runs.
+"""The entry point of the worker process, which runs user code on behalf of a node.
 
-python -m quorate.objects.worker.main FILE SOCKET MARK LIMIT_S MEMORY_BYTES LOG_LEVEL LOG_FORMAT NODE
-    is started by the node; input: what FILE has
-python -m quorate.objects.worker.main FILE
-    says what the file offers, as JSON
+A node starts a worker with this command, and passes the content of FILE on standard input:
+
+    python -m quorate.objects.worker.main FILE SOCKET_FD MARKER_FD LIMIT_S MEMORY_BYTES LOG_LEVEL LOG_FORMAT NODE
+
+With FILE as its only argument, the process prints the file's `Schema` as JSON and exits.
 """
 
 from __future__ import annotations
@@ -21,67 +22,70 @@ import traceback
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
-from quorate.objects.model.loader import CannotLoad, Code, load
-from quorate.objects.model.schema import offer_of
+from quorate.objects.model.loader import LoadError, UserCode, load
+from quorate.objects.model.schema import schema_of
 from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import Pipe
-from quorate.objects.protocol.progress_marker import EXIT_ANEW, Mark
-from quorate.objects.worker.environment import real_world
-from quorate.objects.worker.executor import Runner, World
-from quorate.runtime.log_config import LogConfig, set_up_logging
+from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
+from quorate.objects.worker.environment import real_environment
+from quorate.objects.worker.executor import Environment, Executor
+from quorate.runtime.log_config import LogConfig, configure_logging
 
 _log = logging.getLogger(__name__)
 
 EXIT_CANNOT_LOAD: Final = 78
-BEATS_IN_LIMIT: Final = 8
+HEARTBEATS_PER_TIME_LIMIT: Final = 8
 
 
 def main() -> None:
-    file, *more = sys.argv[1:]
-    # What the user's code prints is no message of ours.
-    said = os.dup(1)
+    file, *args = sys.argv[1:]
+    # Redirect stdout to stderr, so that prints in user code do not mix with our output.
+    stdout_fd = os.dup(1)
     os.dup2(2, 1)
-    if more:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the node, which ends this process
-        descriptor, mark, limit_s, memory_bytes = int(more[0]), int(more[1]), float(more[2]), int(more[3])
-        set_up_logging(LogConfig(more[4], more[5]), int(more[6]))
-        threading.Thread(target=_end_with, args=(descriptor,), name="node-watch", daemon=True).start()
-        _, most = resource.getrlimit(resource.RLIMIT_DATA)
-        if most == resource.RLIM_INFINITY or most > memory_bytes:
+    if args:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
+        socket_fd, marker_fd, time_limit_s, memory_bytes = int(args[0]), int(args[1]), float(args[2]), int(args[3])
+        configure_logging(LogConfig(args[4], args[5]), int(args[6]))
+        threading.Thread(target=_exit_on_disconnect, args=(socket_fd,), name="node-watch", daemon=True).start()
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+        if hard_limit == resource.RLIM_INFINITY or hard_limit > memory_bytes:
             resource.setrlimit(resource.RLIMIT_DATA, (memory_bytes, memory_bytes))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     try:
-        code = load(Path(file), sys.stdin.buffer.read() if more else None)
-    except CannotLoad as error:
-        if more:
+        code = load(Path(file), sys.stdin.buffer.read() if args else None)
+    except LoadError as error:
+        if args:
             _log.error("%s", error, exc_info=error.__cause__)
         else:
             print(error, file=sys.stderr)
-        _end(EXIT_CANNOT_LOAD)
-    if not more:
-        with open(said, "wb") as output:
-            output.write(offer_of(code).as_text().encode())
-        _end(0)
+        _exit_now(EXIT_CANNOT_LOAD)
+    if not args:
+        with open(stdout_fd, "wb") as output:
+            output.write(schema_of(code).to_json().encode())
+        _exit_now(0)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         try:
-            shared = Mark(mark)
-            runner.run(serve(code, real_world(shared.at_work), shared, limit_s, _RealSystem(descriptor)))
+            marker = ProgressMarker(marker_fd)
+            runner.run(
+                serve(code, real_environment(marker.set_current_work), marker, time_limit_s, _RealSystem(socket_fd))
+            )
         finally:
-            # A task of the user's has ended the loop.  The runner would cancel all transactions, as if they had failed.
-            _fail()
+            # A task started by user code has stopped the loop. Exit before `asyncio.Executor` cancels all transactions,
+            # which would report them as failed.
+            _crash()
 
 
-def _end(code: int) -> NoReturn:
-    """Without waiting for threads that the file has started."""
+def _exit_now(code: int) -> NoReturn:
+    """Exit without waiting for threads that user code has started."""
     sys.stderr.flush()
     os._exit(code)
 
 
-def _end_with(descriptor: int) -> None:
-    """The node has gone, or wants this process to end, whatever the code is doing, and what the code has started."""
-    watch = select.poll()
-    watch.register(descriptor, 0)  # an end of the connection is told without being asked for
-    watch.poll()
+def _exit_on_disconnect(socket_fd: int) -> None:
+    """Wait until the node closes the socket or dies, then kill this process and every process that it started."""
+    poller = select.poll()
+    poller.register(socket_fd, 0)  # poll reports a hang-up even with an empty event mask
+    poller.poll()
     os.killpg(0, signal.SIGKILL)
 
 
@@ -106,7 +110,7 @@ class System(Protocol):
         ...
 
     def fail(self, error: BaseException) -> None:
-        """Report an exception that escaped from the runner, and end the process."""
+        """Report an exception that escaped from the executor, and end the process."""
         ...
 
     def exit_if_forked(self) -> None:
@@ -119,18 +123,20 @@ class System(Protocol):
 
 
 class _RealSystem:
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+    """Implements `System` with the real operating system."""
+
+    def __init__(self, socket_fd: int) -> None:
+        self._socket_fd = socket_fd
         self._process_id = os.getpid()
 
     async def connect(self, pipe: Pipe) -> None:
-        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=socket.socket(fileno=self._descriptor))
+        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=socket.socket(fileno=self._socket_fd))
 
     def exit(self, code: int) -> None:
         os._exit(code)
 
     def fail(self, error: BaseException) -> None:
-        _fail()
+        _crash()
 
     def exit_if_forked(self) -> None:
         if os.getpid() != self._process_id:
@@ -138,40 +144,42 @@ class _RealSystem:
 
     def has_memory(self) -> bool:
         try:
-            bytes(resource.getrlimit(resource.RLIMIT_DATA)[0] // 4)  # none of its pages is touched
+            bytes(resource.getrlimit(resource.RLIMIT_DATA)[0] // 4)  # cheap, because the pages are never touched
         except MemoryError:
             return False
         return True
 
 
-async def serve(code: Code, world: World, mark: Mark, limit_s: float, system: System) -> None:
-    """Run the main loop of a worker process: execute the node's requests, and write heartbeats to the mark."""
+async def serve(
+    code: UserCode, environment: Environment, marker: ProgressMarker, time_limit_s: float, system: System
+) -> None:
+    """Run the main loop of a worker process: execute the node's requests, and write heartbeats to the marker."""
 
-    def take(message: ToWorker) -> None:
+    def on_message(message: ToWorker) -> None:
         try:
-            runner.take(message)
+            executor.handle(message)
         except BaseException as error:
-            system.fail(error)  # rather than leave the node without an answer
+            system.fail(error)  # exit, or the node would wait for a response forever
 
-    pipe = Pipe(ToWorker, take, lambda: system.exit(EXIT_ANEW))
+    pipe = Pipe(ToWorker, on_message, lambda: system.exit(EXIT_RESTART))
 
-    def tell(message: FromWorker) -> None:
+    def send(message: FromWorker) -> None:
         system.exit_if_forked()
         pipe.send(message)
 
-    runner = Runner(code, world, tell)
+    executor = Executor(code, environment, send)
     await system.connect(pipe)
-    tell(code.catalogue)
+    send(code.catalogue)
     while True:
-        mark.beat()
-        if runner.was_short_of_memory and not system.has_memory():
-            pipe.close()  # once all answers are told, this process ends
-        runner.was_short_of_memory = False
-        await asyncio.sleep(limit_s / BEATS_IN_LIMIT)
+        marker.heartbeat()
+        if executor.had_memory_error and not system.has_memory():
+            pipe.close()  # the process exits once the buffered responses are sent
+        executor.had_memory_error = False
+        await asyncio.sleep(time_limit_s / HEARTBEATS_PER_TIME_LIMIT)
 
 
-def _fail() -> NoReturn:
-    """The node sees what this process was at."""
+def _crash() -> NoReturn:
+    """Print the current exception and exit. The progress marker tells the node which work was running."""
     try:
         traceback.print_exc()
     finally:

@@ -1,9 +1,10 @@
-"""What a service shows people of its data, for the console.
+"""The interface and JSON types through which the web console browses a service's data.
 
-Names and values are bytes, and JSON has only text.  So they are text with one character, from U+0000 to U+00FF, for
-each byte (`as_text`, `as_bytes`); the page makes of it what people can read.
+Keys and values are bytes, but JSON only has text. Each byte is therefore sent as one character from U+0000 to U+00FF
+(see `as_text` and `as_bytes`), and the console decodes the result for display.
 
-Everything is read from this node's store as it is, perhaps a moment old, and in pieces: nobody waits for a page.
+All reads use this node's store, so they may be slightly stale. They run incrementally, so that browsing does not delay
+client requests.
 """
 
 from __future__ import annotations
@@ -12,133 +13,146 @@ from typing import Final, Protocol
 
 import msgspec
 
-PAGE: Final = 100
-"""Entries at a time."""
+PAGE_SIZE: Final = 100
+"""Maximum number of entries in one page of a listing."""
 MAX_VALUE_BYTES: Final = 64 << 10
-"""Of a value that is shown, and ..."""
-MAX_FORMER_BYTES: Final = 4 << 10
-"""... of one that it was."""
-MAX_LINES: Final = 500
-MAX_PLACES: Final = 50
+"""A current value is truncated to this size."""
+MAX_PAST_VALUE_BYTES: Final = 4 << 10
+"""The value of a past version is truncated to this size."""
+MAX_WAIT_QUEUES: Final = 500
+MAX_CLAIMS_PER_QUEUE: Final = 50
 MAX_SESSIONS: Final = 200
-MAX_KEYS: Final = 20
-"""Of a session."""
+MAX_KEYS_PER_SESSION: Final = 20
+"""Maximum number of keys that are listed for one session."""
 
 HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
 
 
 class Entry(msgspec.Struct, omit_defaults=True):
-    """A key, or a folder: what keys have in common up to a slash."""
+    """One row of a listing: a key, or a directory (a key prefix that ends at a slash)."""
 
     name: str
     path: str
     descendants: int = 0
-    """Keys in it."""
+    """Number of keys in the directory."""
     has_value: bool = True
 
 
-class Entries(msgspec.Struct):
+class EntryPage(msgspec.Struct):
+    """One page of a directory listing or of search results."""
+
     entries: list[Entry]
     next: str = ""
-    """Where the next ones begin; empty if these were the last."""
+    """The `start` argument for the next page, or empty if this is the last page."""
 
 
-class Former(msgspec.Struct):
-    """What a key was."""
+class PastVersion(msgspec.Struct):
+    """One version in the history of a key."""
 
     revision: int
     at_ms: int
-    """Unix time; 0 if this node does not know it."""
+    """Unix time of the change, or 0 if this node does not know it."""
     size_bytes: int
     value: str | None
 
 
-class Item(msgspec.Struct):
-    """A key with its value."""
+class KeyDetails(msgspec.Struct):
+    """A key with its value, metadata and history."""
 
     path: str
     size_bytes: int
     value: str | None
-    """Its beginning, if it is long.  None: whoever asks may not see it."""
+    """The value, truncated if it is long. `None` if the caller is not allowed to see it."""
     metadata: dict[str, int | str]
-    """Times end with `_ms`."""
-    history: list[Former] = []
-    """The newest first, with the present one."""
+    """The names of time fields end in `_format_ms`."""
+    history: list[PastVersion] = []
+    """The versions of the key, newest first, including the current one."""
 
 
-class Place(msgspec.Struct):
-    """Somebody in a line."""
+class Claim(msgspec.Struct):
+    """A client's entry in the wait queue of a lock or another recipe, as a holder or as a waiter."""
 
     owner: str
-    """What he says of himself."""
+    """The description that the client gave of itself."""
     path: str
     token: int
     session: str
     since_ms: int = 0
 
 
-class Line(msgspec.Struct):
-    """A lock, election, semaphore, queue, ...: who has it, and who waits."""
+class WaitQueue(msgspec.Struct):
+    """The holders and waiters of a lock, election, semaphore, queue or similar recipe."""
 
     kind: str
-    """lock, election, rwlock, semaphore, barrier, service, queue"""
+    """One of lock, election, rwlock, semaphore, barrier, service or queue."""
     name: str
     path: str
-    claims: list[Place]
-    """The first ones, the oldest first."""
+    claims: list[Claim]
+    """The oldest claims, oldest first."""
     holders: int
-    """So many of them have it."""
+    """How many claims, counted from the front, are holders."""
     length: int
-    """Of the whole line."""
+    """Total number of claims, including those that are not listed."""
     counts: dict[str, int] = {}
-    """Of a queue: waiting, later, taken, dead."""
+    """For a queue, the number of items in each state: waiting, later, taken and dead."""
 
 
 class Session(msgspec.Struct):
-    """Somebody who is heard from, and what ends with him."""
+    """A client session or lease, with the keys that are deleted when it ends."""
 
     session: str
     timeout_ms: int
     keys: list[str]
-    """The first ones."""
+    """Up to `MAX_KEYS_PER_SESSION` of the session's keys."""
     count: int
-    """Of all."""
+    """Total number of the session's keys."""
     node: int | None = None
-    """To which the client is connected, where that is known."""
+    """The node that the client is connected to, if known."""
 
 
 class Watch(msgspec.Struct):
-    """What clients of this node are told of."""
+    """A watched key or range, and the number of this node's clients that watch it."""
 
     path: str
     is_range: bool
     clients: int
 
 
-class Sessions(msgspec.Struct):
+class SessionOverview(msgspec.Struct):
+    """A listing of a service's sessions and of the watches on this node."""
+
     sessions: list[Session]
     count: int
-    """Of all."""
+    """Total number of sessions, including those that are not listed."""
     watches: list[Watch]
 
 
-class Showcase(Protocol):
-    """One service's, on one node."""
+class DataBrowser(Protocol):
+    """Lets the web console inspect a service's keys, locks and sessions on one node, and delete keys or release
+    locks.
+    """
 
-    async def entries(self, folder: bytes, start: bytes, search: bytes) -> Entries:
-        """What is directly in a folder, or with `search` all keys below it whose names contain that."""
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+        """Return one page of the direct children of `directory`, beginning at `start`.
+
+        If `search` is not empty, return the keys at any depth whose names contain it instead.
+        """
         ...
 
-    async def item(self, path: bytes, with_value: bool) -> Item | None:
-        """None where there is no such key."""
+    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+        """Return the details of the key at `path`, or `None` if it does not exist."""
         ...
 
-    async def lines(self) -> list[Line]: ...
+    async def wait_queues(self) -> list[WaitQueue]: ...
 
-    async def sessions(self) -> Sessions: ...
+    async def sessions(self) -> SessionOverview: ...
 
     async def delete(self, path: bytes) -> str | None:
-        """One key.  Why not, if it was not deleted."""
+        """Delete one key.
+
+        Returns:
+            None on success, otherwise the reason.
+        """
         ...
 
     async def unlock(self, path: bytes, token: int) -> str | None:
@@ -151,9 +165,10 @@ class Showcase(Protocol):
 
 
 def as_text(data: bytes) -> str:
+    """Return `data` as a string with one character per byte."""
     return data.decode("latin-1")
 
 
 def as_bytes(text: str) -> bytes:
-    """What is no such text is nobody's name."""
+    """Reverse `as_text`. Characters above U+00FF, which no key can produce, become `?`."""
     return text.encode("latin-1", "replace")

@@ -1,19 +1,17 @@
-"""When ids run out of time: the leader's book of deadlines, with the time passed in.
+"""Tracks the deadlines of sessions or leases on the leader and reports those that have expired.
 
-An *id* is a session's or a lease's.  Only the door beside the leader keeps a clock.  A deadline
-is local and soft: an id ends when an expiry command is applied from the log, never because this
-clock says so.  What the clock guarantees is the other direction: it never names an id as due
-before the full timeout has passed since its last touch, and from the moment it has named one it
-refuses further touches (`touch` is False), so that no keep-alive is confirmed for an id whose
-expiry may already be on its way (DESIGN.md section 7).
+An *id* identifies a session or a lease. Only the leader's frontend has a queue, and the caller passes in the time.
+Deadlines are local and advisory: an id ends when an expiry command is applied from the log, never because of this queue
+alone. The queue makes two guarantees. It never reports an id before a full timeout has passed since the last
+keep-alive. After it has reported an id, `renew` rejects further keep-alives, so that none is confirmed while an expiry
+command may be in flight (docs/internals/design.md, section 7).
 
-A touch only writes the new deadline.  The heap holds, for each id, one valid entry with
-a deadline that was true once; an entry that comes up too early goes back with the current
-deadline.  So a touch costs one dictionary write, and an id passes through the heap
-about once per timeout, however often it is touched.
+A keep-alive only stores the new deadline. The heap has one valid entry per id, whose deadline may be out of date. An
+entry that is popped too early is pushed again with the current deadline. A keep-alive therefore costs one dictionary
+write, and an id passes through the heap about once per timeout, however often it is renewed.
 
-A process that stood still heard nobody, and `excuse` moves all deadlines.  It turns the clock
-back instead of touching each: inside, times are those of the caller less all that was excused.
+A stalled process cannot receive keep-alives, so `extend_all` postpones every deadline after a stall. It does so in
+constant time by setting the clock back: internal times are the caller's times minus the total duration of all stalls.
 """
 
 from __future__ import annotations
@@ -22,35 +20,38 @@ import heapq
 from collections.abc import Iterable
 from typing import Final
 
-MAX_LOOKS: Final = 5_000
-"""At ids that are due, or have been touched since they were queued: some 10 ms."""
-_LONG_AGO_MS: Final = -(1 << 62)
+MAX_POPS_PER_CALL: Final = 5_000
+"""Limits the heap entries that one call of `pop_expired` examines. This many take about 10 ms."""
+_DISTANT_PAST_MS: Final = -(1 << 62)
 
 
-class KeepAliveClock:
-    """Deadlines of all ids.  Times in milliseconds of one monotonic clock."""
+class ExpiryQueue:
+    """A priority queue of session or lease deadlines, which keep-alives extend.
 
-    __slots__ = ("_deadline_ms", "_excused_ms", "_heap", "_queued_ms", "_timeout_ms")
+    All times are in milliseconds and come from the same monotonic clock.
+    """
+
+    __slots__ = ("_deadline_ms", "_heap", "_paused_ms", "_queued_ms", "_timeout_ms")
 
     def __init__(self) -> None:
         self._timeout_ms: dict[int, int] = {}
         self._deadline_ms: dict[int, int] = {}
-        """Ids that may be touched; one whose expiry was proposed is in `_timeout_ms` alone."""
+        """Deadlines of the ids that can be renewed. An id that is expiring appears only in `_timeout_ms`."""
         self._heap: list[tuple[int, int]] = []
         self._queued_ms: dict[int, int] = {}
-        """Time of each id's one valid heap entry; entries of other times are leftovers."""
-        self._excused_ms = 0
+        """The time of each id's valid heap entry. Entries with any other time are stale."""
+        self._paused_ms = 0
 
     def __len__(self) -> int:
         return len(self._timeout_ms)
 
-    def start(self, timeouts_ms: Iterable[tuple[int, int]], now_ms: int, grace_ms: int) -> None:
-        """Forget everything; every (id, timeout) gets its whole timeout from now, and the grace on top.
+    def reset(self, timeouts_ms: Iterable[tuple[int, int]], now_ms: int, grace_ms: int) -> None:
+        """Replace the contents with the given (id, timeout) pairs. Each id gets its full timeout plus `grace_ms`.
 
-        The grace is what a former leader may have granted in keep-alives after its last
-        contact with a quorum.
+        The grace period covers keep-alives that a previous leader may have confirmed after its last contact with a
+        quorum.
         """
-        self._excused_ms = 0
+        self._paused_ms = 0
         self._timeout_ms = dict(timeouts_ms)
         self._deadline_ms = {id_: now_ms + timeout_ms + grace_ms for id_, timeout_ms in self._timeout_ms.items()}
         self._queued_ms = dict(self._deadline_ms)
@@ -58,35 +59,37 @@ class KeepAliveClock:
         heapq.heapify(self._heap)
 
     def add(self, id_: int, timeout_ms: int, now_ms: int) -> None:
-        """An id is new, or has a new owner: its timeout begins now."""
-        deadline_ms = now_ms - self._excused_ms + timeout_ms
+        """Start the timeout of an id that is new or has a new owner."""
+        deadline_ms = now_ms - self._paused_ms + timeout_ms
         self._timeout_ms[id_] = timeout_ms
         self._deadline_ms[id_] = deadline_ms
         if self._queued_ms.get(id_, deadline_ms + 1) > deadline_ms:
-            self._queue(id_, deadline_ms)
+            self._push(id_, deadline_ms)
 
-    def touch(self, id_: int, now_ms: int) -> bool:
-        """Its client was heard from.  False where it is unknown or its expiry was proposed."""
+    def renew(self, id_: int, now_ms: int) -> bool:
+        """Record a keep-alive and restart the timeout. Return False if the id is unknown or already expiring."""
         if id_ not in self._deadline_ms:
             return False
-        self._deadline_ms[id_] = now_ms - self._excused_ms + self._timeout_ms[id_]
+        self._deadline_ms[id_] = now_ms - self._paused_ms + self._timeout_ms[id_]
         return True
 
     def remove(self, id_: int) -> None:
-        """It has ended; no error where it is unknown."""
+        """Remove an id that has ended. An unknown id is ignored."""
         self._timeout_ms.pop(id_, None)
         self._deadline_ms.pop(id_, None)
         self._queued_ms.pop(id_, None)
 
-    def due(self, now_ms: int) -> list[int]:
-        """Ids whose time is over, earliest first.  Each is named once and cannot be touched any more.
+    def pop_expired(self, now_ms: int) -> list[int]:
+        """Return the ids whose deadlines have passed, earliest first. Each is returned once and can no longer be
+        renewed.
 
-        Where it takes too many looks the others are named by the next call, and may be touched until then.
+        One call examines at most `MAX_POPS_PER_CALL` heap entries. The remaining ids are returned by later calls, and
+        can be renewed until then.
         """
-        now_ms -= self._excused_ms
+        now_ms -= self._paused_ms
         heap = self._heap
-        named: list[int] = []
-        for _ in range(MAX_LOOKS):
+        expired: list[int] = []
+        for _ in range(MAX_POPS_PER_CALL):
             if not heap or heap[0][0] > now_ms:
                 break
             at_ms, id_ = heapq.heappop(heap)
@@ -94,46 +97,46 @@ class KeepAliveClock:
                 continue
             deadline_ms = self._deadline_ms.get(id_)
             if deadline_ms is not None and deadline_ms > now_ms:
-                self._queue(id_, deadline_ms)
+                self._push(id_, deadline_ms)
             else:
                 del self._queued_ms[id_]
                 self._deadline_ms.pop(id_, None)
-                named.append(id_)
-        return named
+                expired.append(id_)
+        return expired
 
-    def propose_again(self, id_: int, at_ms: int) -> None:
-        """The proposal to expire it came to nothing, or nobody knows: name it again at `at_ms`.
+    def retry_expiry(self, id_: int, at_ms: int) -> None:
+        """Report an expiring id again at `at_ms`, because its expiry proposal failed or has an unknown outcome.
 
-        It cannot be touched meanwhile: the first proposal may still be on its way.
+        The id cannot be renewed in the meantime, because the first proposal may still be in flight.
         """
-        if self.is_ending(id_):
-            self._queue(id_, at_ms - self._excused_ms)
+        if self.is_expiring(id_):
+            self._push(id_, at_ms - self._paused_ms)
 
-    def end(self, ids: Iterable[int]) -> None:
-        """The time of these is over: `due` names them next.  No error where one is unknown or ending already."""
+    def expire_now(self, ids: Iterable[int]) -> None:
+        """Make the next call of `pop_expired` return these ids. Unknown and already expiring ids are ignored."""
         for id_ in ids:
             if id_ in self._deadline_ms:
-                self._deadline_ms[id_] = _LONG_AGO_MS
-                self._queue(id_, _LONG_AGO_MS)
+                self._deadline_ms[id_] = _DISTANT_PAST_MS
+                self._push(id_, _DISTANT_PAST_MS)
 
-    def excuse(self, pause_ms: int) -> None:
-        """Nobody could be heard for the last `pause_ms`, through no fault of theirs: all deadlines move by it.
+    def extend_all(self, pause_ms: int) -> None:
+        """Postpone all deadlines by `pause_ms`, the duration of a stall in which no keep-alive could be received.
 
-        An id that was touched in that time after all may be named so much too late, never too early.
+        An id that was renewed during that time may expire up to `pause_ms` late, but never early.
         """
-        self._excused_ms += pause_ms
+        self._paused_ms += pause_ms
 
     def remaining_ms(self, id_: int, now_ms: int) -> int | None:
-        """Until it is due: 0 where its expiry was proposed, None where it is unknown."""
+        """Return the time until the id's deadline, 0 if it is expiring, or `None` if it is unknown."""
         if id_ not in self._timeout_ms:
             return None
         deadline_ms = self._deadline_ms.get(id_)
-        return 0 if deadline_ms is None else max(0, deadline_ms - (now_ms - self._excused_ms))
+        return 0 if deadline_ms is None else max(0, deadline_ms - (now_ms - self._paused_ms))
 
-    def is_ending(self, id_: int) -> bool:
-        """True from when `due` named it until it is removed or added anew."""
+    def is_expiring(self, id_: int) -> bool:
+        """Return whether `pop_expired` has reported the id, and it has not been removed or added again since."""
         return id_ in self._timeout_ms and id_ not in self._deadline_ms
 
-    def _queue(self, id_: int, at_ms: int) -> None:
+    def _push(self, id_: int, at_ms: int) -> None:
         self._queued_ms[id_] = at_ms
         heapq.heappush(self._heap, (at_ms, id_))

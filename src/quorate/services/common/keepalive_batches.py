@@ -1,15 +1,16 @@
-"""Which ids a node has heard from, and the two notes by which doors tell each other.
+"""Batches the keep-alives of a node's sessions or leases into reports, which the leader confirms.
 
-An *id* is a session's or a lease's.  Only the leader's clock decides when one ends, so every
-other door reports the ids it heard from: a *touch note*, at once when a client pings and else
-with the next tick.  The leader's door answers with a *confirmation*.  A ping waits for the
-confirmation of a note that was sent after it came: a confirmation of an earlier note would
-promise less time than the client believes it has.  Notes may be lost, so whatever waits goes
-into the next note again.
+An *id* identifies a session or a lease. Only the leader decides when an id expires, so every other frontend sends it a
+*report* of the ids that were active. The report is sent immediately after a ping, and otherwise on the next tick. The
+leader responds with a *confirmation*.
 
-Layout of both notes, big-endian: kind (1 byte), number (8 bytes), then ids of 8 bytes each.
-A touch note lists the ids heard from; a confirmation carries the touch note's number and
-lists those that it does *not* confirm.
+A ping is answered only when the leader confirms a report that was sent after the ping arrived. Confirming an earlier
+report would guarantee less time than the client assumes. Messages can be lost, so ids with unanswered pings are
+repeated in every report.
+
+Both messages have the same big-endian layout: the kind (1 byte), a sequence number (8 bytes), and ids (8 bytes each). A
+report lists the active ids. A confirmation has the sequence number of the report and lists the ids that are *not*
+confirmed.
 """
 
 from __future__ import annotations
@@ -17,106 +18,118 @@ from __future__ import annotations
 import struct
 from collections.abc import Collection, Iterable, Sequence
 
-_HEAD = struct.Struct(">BQ")
-_TOUCHED = 1
-_CONFIRMED = 2
+_HEADER = struct.Struct(">BQ")
+_REPORT = 1
+_CONFIRMATION = 2
 
 
-class Touched(tuple[int, tuple[int, ...]]):
-    """(number, ids heard from)"""
-
-    __slots__ = ()
-
-
-class Confirmed(tuple[int, tuple[int, ...]]):
-    """(number of the touch note, ids in it that are not confirmed)"""
+class KeepAliveReport(tuple[int, tuple[int, ...]]):
+    """A follower's message to the leader: a sequence number and the ids of the sessions or leases that were active."""
 
     __slots__ = ()
 
 
-def encode_touched(number: int, ids: Collection[int]) -> bytes:
-    return _encode(_TOUCHED, number, ids)
+class KeepAliveConfirmation(tuple[int, tuple[int, ...]]):
+    """The leader's response to a keep-alive report: its sequence number and the ids that the leader rejected."""
+
+    __slots__ = ()
 
 
-def encode_confirmed(number: int, refused: Collection[int]) -> bytes:
-    return _encode(_CONFIRMED, number, refused)
+def encode_report(sequence: int, ids: Collection[int]) -> bytes:
+    return _encode(_REPORT, sequence, ids)
 
 
-def decode(note: bytes) -> Touched | Confirmed:
-    """Raises ValueError where `note` is neither."""
-    if len(note) < _HEAD.size or (len(note) - _HEAD.size) % 8:
-        raise ValueError(f"touch note: expected {_HEAD.size} bytes and a multiple of 8 more, found {len(note)} bytes")
-    kind, number = _HEAD.unpack_from(note)
-    ids: Sequence[int] = struct.unpack_from(f">{(len(note) - _HEAD.size) // 8}q", note, _HEAD.size)
-    if kind == _TOUCHED:
-        return Touched((number, tuple(ids)))
-    if kind == _CONFIRMED:
-        return Confirmed((number, tuple(ids)))
-    raise ValueError(f"touch note: expected kind {_TOUCHED} or {_CONFIRMED}, found {kind}")
+def encode_confirmation(sequence: int, rejected: Collection[int]) -> bytes:
+    return _encode(_CONFIRMATION, sequence, rejected)
 
 
-def _encode(kind: int, number: int, ids: Collection[int]) -> bytes:
-    return _HEAD.pack(kind, number) + struct.pack(f">{len(ids)}q", *ids)
+def decode(message: bytes) -> KeepAliveReport | KeepAliveConfirmation:
+    """Decode a report or a confirmation. Raise ValueError if `message` is neither."""
+    if len(message) < _HEADER.size or (len(message) - _HEADER.size) % 8:
+        raise ValueError(
+            f"keep-alive message: expected {_HEADER.size} bytes plus a multiple of 8, found {len(message)} bytes"
+        )
+    kind, sequence = _HEADER.unpack_from(message)
+    ids: Sequence[int] = struct.unpack_from(f">{(len(message) - _HEADER.size) // 8}q", message, _HEADER.size)
+    if kind == _REPORT:
+        return KeepAliveReport((sequence, tuple(ids)))
+    if kind == _CONFIRMATION:
+        return KeepAliveConfirmation((sequence, tuple(ids)))
+    raise ValueError(f"keep-alive message: expected kind {_REPORT} or {_CONFIRMATION}, found {kind}")
 
 
-class Touches:
-    """One door's list of ids heard from and of pings that wait for the leader's word."""
+def _encode(kind: int, sequence: int, ids: Collection[int]) -> bytes:
+    return _HEADER.pack(kind, sequence) + struct.pack(f">{len(ids)}q", *ids)
 
-    __slots__ = ("_number", "_waiting", "heard", "urgent")
+
+class KeepAliveBatcher:
+    """Collects a frontend's active sessions or leases for the leader, and tracks the pings that await confirmation."""
+
+    __slots__ = ("_pending_pings", "_sequence", "active", "is_urgent")
 
     def __init__(self) -> None:
-        self.heard: dict[int, None] = {}
-        """Ids heard from since they were last reported; the door writes straight into it."""
-        self.urgent = False
-        """A ping came since the last report: it should not wait for the tick."""
-        self._waiting: dict[int, int] = {}
-        """Id with an unanswered ping -> number of the first note that reported it, 0 before any did."""
-        self._number = 0
+        self.active: dict[int, None] = {}
+        """Ids that were active since the last report. The frontend inserts them directly."""
+        self.is_urgent = False
+        """Whether a ping arrived since the last report. If so, the next report should not wait for the tick."""
+        self._pending_pings: dict[int, int] = {}
+        """Maps each id with an unanswered ping to the sequence number of its first report, or to 0 if not reported
+        yet.
+        """
+        self._sequence = 0
 
-    def ping(self, id_: int) -> None:
-        """Its client pinged.  A second ping before the first was answered waits for a later note."""
-        self._waiting[id_] = 0
-        self.urgent = True
+    def record_ping(self, id_: int) -> None:
+        """Record a ping. If an earlier ping is still unanswered, both now wait for the next report to be confirmed."""
+        self._pending_pings[id_] = 0
+        self.is_urgent = True
 
-    def forget(self, id_: int) -> None:
-        """Nobody waits for it any more.  That it was heard from stays true."""
-        self._waiting.pop(id_, None)
+    def cancel_ping(self, id_: int) -> None:
+        """Stop waiting for a confirmation of this id. If it is in `active`, it is still reported."""
+        self._pending_pings.pop(id_, None)
 
-    def has_any(self) -> bool:
-        """Whether there is anything to report."""
-        return bool(self.heard or self._waiting)
+    def has_pending(self) -> bool:
+        """Return whether there is anything to report."""
+        return bool(self.active or self._pending_pings)
 
-    def take(self) -> dict[int, None]:
-        """All ids to report: those heard from, and those whose pings wait."""
-        heard = self.heard
-        heard.update(dict.fromkeys(self._waiting))
-        self.heard = {}
-        self.urgent = False
-        return heard
+    def take_ids(self) -> dict[int, None]:
+        """Return the ids that were active or have unanswered pings, and start a new batch."""
+        active = self.active
+        active.update(dict.fromkeys(self._pending_pings))
+        self.active = {}
+        self.is_urgent = False
+        return active
 
-    def note(self) -> tuple[int, bytes] | None:
-        """(number, touch note) for the leader's door; None where there is nothing to report."""
-        ids = self.take()
+    def build_report(self) -> tuple[int, bytes] | None:
+        """Return the sequence number and the encoded bytes of the next report, or `None` if there is nothing to
+        report.
+        """
+        ids = self.take_ids()
         if not ids:
             return None
-        self._number += 1
-        for id_, number in self._waiting.items():
-            if number == 0:
-                self._waiting[id_] = self._number
-        return self._number, encode_touched(self._number, ids)
+        self._sequence += 1
+        for id_, sequence in self._pending_pings.items():
+            if sequence == 0:
+                self._pending_pings[id_] = self._sequence
+        return self._sequence, encode_report(self._sequence, ids)
 
-    def confirm(self, confirmed: Confirmed) -> list[int]:
-        """Ids whose pings may now be answered."""
-        number, ids = confirmed
-        refused = frozenset(ids)
-        return self._release(id_ for id_, since in self._waiting.items() if 0 < since <= number and id_ not in refused)
+    def confirm(self, confirmation: KeepAliveConfirmation) -> list[int]:
+        """Process the leader's confirmation, and return the ids whose pings can now be answered."""
+        sequence, ids = confirmation
+        rejected = frozenset(ids)
+        return self._release(
+            id_
+            for id_, first_sequence in self._pending_pings.items()
+            if 0 < first_sequence <= sequence and id_ not in rejected
+        )
 
-    def confirm_here(self, touched: Iterable[int]) -> list[int]:
-        """The same on the leader itself, where no note is needed: `touched` are the ids its clock took."""
-        return self._release(id_ for id_ in touched if id_ in self._waiting)
+    def confirm_locally(self, renewed: Iterable[int]) -> list[int]:
+        """Return the ids whose pings can be answered on the leader itself, given the ids that its expiry queue
+        renewed.
+        """
+        return self._release(id_ for id_ in renewed if id_ in self._pending_pings)
 
     def _release(self, ids: Iterable[int]) -> list[int]:
         released = list(ids)
         for id_ in released:
-            del self._waiting[id_]
+            del self._pending_pings[id_]
         return released

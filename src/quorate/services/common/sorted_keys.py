@@ -1,4 +1,7 @@
-"""Keys in their order, in chunks: so no insertion moves more than a chunk, and a range is counted by whole chunks."""
+"""A sorted set of byte-string keys with range queries, stored as a list of sorted chunks.
+
+An insertion moves the keys of at most one chunk, and a range is counted by adding up the lengths of its chunks.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +10,28 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-_MAX_CHUNK: Final = 1024
-_SMALL_CHUNK: Final = _MAX_CHUNK // 4
-"""One that gets smaller than this goes together with a neighbour, if the two are not full then."""
-_FEW: Final = 16
-"""So many keys go into a chunk or out of it one by one; where there are more, the whole chunk is made anew."""
+_MAX_CHUNK_KEYS: Final = 1024
+_MERGE_THRESHOLD: Final = _MAX_CHUNK_KEYS // 4
+"""A chunk with fewer keys is merged with a neighbor, provided that the result is at most half full."""
+_REBUILD_THRESHOLD: Final = 16
+"""Up to this many keys are added to or removed from a chunk individually. For more, the chunk is rebuilt."""
 
 
 class SortedKeys:
-    """A sorted set.  A range is [start, end); `end` None is no end."""
+    """A sorted set of byte-string keys that supports range scans, range counts and copy-on-write snapshots.
 
-    __slots__ = ("_bounds", "_chunks", "_count", "_lent")
+    Ranges are half-open, `[start, end)`. An `end` of `None` means that there is no upper bound.
+    """
+
+    __slots__ = ("_chunks", "_count", "_is_shared", "_lower_bounds")
 
     def __init__(self) -> None:
         self._chunks: list[list[bytes]] = [[]]
-        self._bounds = [b""]
-        """Of each chunk: what its keys are not less than, and all keys of the chunks before it are."""
+        self._lower_bounds = [b""]
+        """For each chunk, a key that is at most its smallest key and greater than all keys of the earlier chunks."""
         self._count = 0
-        self._lent = [False]
-        """Of each chunk: somebody may still read it (`hold`)."""
+        self._is_shared = [False]
+        """For each chunk, whether a reader of `snapshot_range` may still refer to it."""
 
     def __len__(self) -> int:
         return self._count
@@ -34,183 +40,187 @@ class SortedKeys:
         for chunk in self._chunks:
             yield from chunk
 
-    def _to_change(self, place: int) -> list[bytes]:
-        """A chunk, or a copy in its place where somebody may read it."""
-        chunk = self._chunks[place]
-        if self._lent[place]:
-            self._lent[place] = False
-            self._chunks[place] = chunk = chunk.copy()
+    def _writable_chunk(self, chunk_index: int) -> list[bytes]:
+        """Return a chunk that may be modified. If it is shared with a reader, replace it with a copy first."""
+        chunk = self._chunks[chunk_index]
+        if self._is_shared[chunk_index]:
+            self._is_shared[chunk_index] = False
+            self._chunks[chunk_index] = chunk = chunk.copy()
         return chunk
 
     def add(self, key: bytes) -> None:
-        """Of a key that is not there."""
-        place = bisect_right(self._bounds, key) - 1
-        chunk = self._to_change(place)
+        """Add a key, which must not be in the set."""
+        chunk_index = bisect_right(self._lower_bounds, key) - 1
+        chunk = self._writable_chunk(chunk_index)
         insort(chunk, key)
         self._count += 1
-        if len(chunk) > _MAX_CHUNK:
-            upper = chunk[_MAX_CHUNK // 2 :]
-            self._chunks[place] = chunk[: _MAX_CHUNK // 2]
-            self._chunks.insert(place + 1, upper)
-            self._bounds.insert(place + 1, upper[0])
-            self._lent.insert(place + 1, False)
+        if len(chunk) > _MAX_CHUNK_KEYS:
+            upper = chunk[_MAX_CHUNK_KEYS // 2 :]
+            self._chunks[chunk_index] = chunk[: _MAX_CHUNK_KEYS // 2]
+            self._chunks.insert(chunk_index + 1, upper)
+            self._lower_bounds.insert(chunk_index + 1, upper[0])
+            self._is_shared.insert(chunk_index + 1, False)
 
     def remove(self, key: bytes) -> None:
-        """Of a key that is there."""
-        place = bisect_right(self._bounds, key) - 1
-        chunk = self._to_change(place)
+        """Remove a key, which must be in the set."""
+        chunk_index = bisect_right(self._lower_bounds, key) - 1
+        chunk = self._writable_chunk(chunk_index)
         index = bisect_left(chunk, key)
         assert chunk[index] == key
         del chunk[index]
         self._count -= 1
-        if len(chunk) < _SMALL_CHUNK and len(self._chunks) > 1:
-            self._join(max(place - 1, 0))
+        if len(chunk) < _MERGE_THRESHOLD and len(self._chunks) > 1:
+            self._merge_with_next(max(chunk_index - 1, 0))
 
     def add_all(self, keys: list[bytes]) -> None:
-        """Of sorted keys that are not there: as many as belong into a chunk at once."""
+        """Add keys, one chunk at a time. They must be sorted and must not be in the set."""
         start = 0
         while start < len(keys):
-            place, stop = self._run(keys, start)
-            chunk = self._to_change(place)
-            if stop - start <= _FEW:
+            chunk_index, stop = self._next_run(keys, start)
+            chunk = self._writable_chunk(chunk_index)
+            if stop - start <= _REBUILD_THRESHOLD:
                 for key in keys[start:stop]:
                     insort(chunk, key)
             else:
                 chunk += keys[start:stop]
                 chunk.sort()
-            if len(chunk) > _MAX_CHUNK:
-                size = _MAX_CHUNK // 2
+            if len(chunk) > _MAX_CHUNK_KEYS:
+                size = _MAX_CHUNK_KEYS // 2
                 chunks = [chunk[offset : offset + size] for offset in range(0, len(chunk), size)]
-                self._chunks[place : place + 1] = chunks
-                self._bounds[place + 1 : place + 1] = [upper[0] for upper in chunks[1:]]
-                self._lent[place : place + 1] = [False] * len(chunks)
+                self._chunks[chunk_index : chunk_index + 1] = chunks
+                self._lower_bounds[chunk_index + 1 : chunk_index + 1] = [upper[0] for upper in chunks[1:]]
+                self._is_shared[chunk_index : chunk_index + 1] = [False] * len(chunks)
             start = stop
         self._count += len(keys)
 
     def remove_all(self, keys: list[bytes]) -> None:
-        """Of sorted keys that are there: of what follows on one another in a chunk, all at once."""
+        """Remove keys, one chunk at a time. They must be sorted and must be in the set."""
         start = 0
         while start < len(keys):
-            place, stop = self._run(keys, start)
-            chunk = self._to_change(place)
+            chunk_index, stop = self._next_run(keys, start)
+            chunk = self._writable_chunk(chunk_index)
             index = bisect_left(chunk, keys[start])
             if chunk[index : index + stop - start] == keys[start:stop]:
                 del chunk[index : index + stop - start]
-            elif stop - start <= _FEW:
+            elif stop - start <= _REBUILD_THRESHOLD:
                 for key in keys[start:stop]:
                     index = bisect_left(chunk, key)
                     assert chunk[index] == key
                     del chunk[index]
             else:
-                gone = set(keys[start:stop])
-                kept = [key for key in chunk if key not in gone]
-                assert len(chunk) - len(kept) == stop - start
-                chunk[:] = kept
+                removed = set(keys[start:stop])
+                remaining = [key for key in chunk if key not in removed]
+                assert len(chunk) - len(remaining) == stop - start
+                chunk[:] = remaining
             start = stop
             if not chunk and len(self._chunks) > 1:
-                del self._chunks[place], self._lent[place]
-                # The next chunk, or the one before, takes the room.
-                del self._bounds[max(place, 1)]
-            elif len(chunk) < _SMALL_CHUNK and len(self._chunks) > 1:
-                self._join(max(place - 1, 0))
+                del self._chunks[chunk_index], self._is_shared[chunk_index]
+                # The previous chunk takes over the key range, or the next chunk if this was the first.
+                del self._lower_bounds[max(chunk_index, 1)]
+            elif len(chunk) < _MERGE_THRESHOLD and len(self._chunks) > 1:
+                self._merge_with_next(max(chunk_index - 1, 0))
         self._count -= len(keys)
 
-    def _run(self, keys: list[bytes], start: int) -> tuple[int, int]:
-        """(the chunk that a key of sorted keys belongs to, the first of them behind it that does not)"""
-        place = bisect_right(self._bounds, keys[start]) - 1
-        if place + 1 == len(self._bounds):
-            return place, len(keys)
-        return place, bisect_left(keys, self._bounds[place + 1], start)
+    def _next_run(self, keys: list[bytes], start: int) -> tuple[int, int]:
+        """Return the index of the chunk for `keys[start]`, and the index of the first key that belongs to a later
+        chunk.
+        """
+        chunk_index = bisect_right(self._lower_bounds, keys[start]) - 1
+        if chunk_index + 1 == len(self._lower_bounds):
+            return chunk_index, len(keys)
+        return chunk_index, bisect_left(keys, self._lower_bounds[chunk_index + 1], start)
 
-    def _join(self, place: int) -> None:
-        """Put a chunk and the next one together, if there is room to spare."""
-        first, second = self._chunks[place : place + 2]
-        if len(first) + len(second) <= _MAX_CHUNK // 2:
-            self._chunks[place : place + 2] = [first + second]
-            self._lent[place : place + 2] = [False]
-            del self._bounds[place + 1]
+    def _merge_with_next(self, chunk_index: int) -> None:
+        """Merge a chunk with the next one if the result is at most half full."""
+        first, second = self._chunks[chunk_index : chunk_index + 2]
+        if len(first) + len(second) <= _MAX_CHUNK_KEYS // 2:
+            self._chunks[chunk_index : chunk_index + 2] = [first + second]
+            self._is_shared[chunk_index : chunk_index + 2] = [False]
+            del self._lower_bounds[chunk_index + 1]
 
     def count(self, start: bytes, end: bytes | None) -> int:
         chunks = self._chunks
-        first, offset = self._place(start)
-        last, stop = self._end_place(end)
+        first, offset = self._locate(start)
+        last, stop = self._locate_end(end)
         if (last, stop) <= (first, offset):
             return 0
         return sum(map(len, chunks[first:last])) + stop - offset
 
-    def estimate(self, start: bytes, end: bytes | None) -> int:
-        """As `count`, about, without a look at the keys."""
-        first = bisect_right(self._bounds, start)
-        last = len(self._bounds) if end is None else bisect_right(self._bounds, end)
+    def estimate_count(self, start: bytes, end: bytes | None) -> int:
+        """Approximate `count` from the number of chunks that the range spans."""
+        first = bisect_right(self._lower_bounds, start)
+        last = len(self._lower_bounds) if end is None else bisect_right(self._lower_bounds, end)
         return max(last - first, 0) * (self._count // len(self._chunks))
 
     def take(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """The first so many of a range."""
-        first, offset = self._place(start)
-        last, stop = self._end_place(end)
+        """Return the first `limit` keys of the range."""
+        first, offset = self._locate(start)
+        last, stop = self._locate_end(end)
         if (last, stop) <= (first, offset):
             return []
         if first == last:
             return self._chunks[first][offset : min(stop, offset + limit)]
-        taken = self._chunks[first][offset : offset + limit]
-        for place in range(first + 1, last + 1):
-            if len(taken) >= limit:
+        keys = self._chunks[first][offset : offset + limit]
+        for chunk_index in range(first + 1, last + 1):
+            if len(keys) >= limit:
                 break
-            chunk = self._chunks[place]
-            room = limit - len(taken)
-            taken += chunk[: min(stop, room)] if place == last else chunk[:room]
-        return taken
+            chunk = self._chunks[chunk_index]
+            remaining = limit - len(keys)
+            keys += chunk[: min(stop, remaining)] if chunk_index == last else chunk[:remaining]
+        return keys
 
-    def between(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """A range, as far as somebody looks; nothing is changed meanwhile."""
-        first, offset = self._place(start)
-        last, stop = self._end_place(end)
-        for place in range(first, last + 1):
-            chunk = self._chunks[place]
-            yield from islice(chunk, offset if place == first else 0, stop if place == last else len(chunk))
+    def iter_range(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """Iterate lazily over the range. The set must not be modified during the iteration."""
+        first, offset = self._locate(start)
+        last, stop = self._locate_end(end)
+        for chunk_index in range(first, last + 1):
+            chunk = self._chunks[chunk_index]
+            yield from islice(chunk, offset if chunk_index == first else 0, stop if chunk_index == last else len(chunk))
 
     def take_last(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """The last so many of a range, from the last to the first."""
-        first, offset = self._place(start)
-        last, stop = self._end_place(end)
-        taken: list[bytes] = []
-        while (first, offset) < (last, stop) and len(taken) < limit:
+        """Return the last `limit` keys of the range, in descending order."""
+        first, offset = self._locate(start)
+        last, stop = self._locate_end(end)
+        keys: list[bytes] = []
+        while (first, offset) < (last, stop) and len(keys) < limit:
             bottom = offset if last == first else 0
-            chunk = self._chunks[last][max(bottom, stop - (limit - len(taken))) : stop]
+            chunk = self._chunks[last][max(bottom, stop - (limit - len(keys))) : stop]
             chunk.reverse()
-            taken += chunk
+            keys += chunk
             last -= 1
             stop = len(self._chunks[last])
-        return taken
+        return keys
 
-    def hold(self, start: bytes, end: bytes | None, limit: int, is_descending: bool = False) -> Iterable[bytes]:
-        """As `take` or `take_last`, to be read as slowly as need be.
+    def snapshot_range(
+        self, start: bytes, end: bytes | None, limit: int, is_descending: bool = False
+    ) -> Iterable[bytes]:
+        """Return the same keys as `take` or `take_last`, as an iterable that later modifications do not affect.
 
-        Many keys are not copied: a million would take 30 ms, and 8 MB for each reader.  Whatever changes a chunk that
-        is held changes a copy.
+        Large ranges are not copied, because a million keys would take 30 ms and 8 MB per reader. Their chunks are
+        marked as shared instead, and are copied on write.
         """
-        if limit <= _MAX_CHUNK:
+        if limit <= _MAX_CHUNK_KEYS:
             return (self.take_last if is_descending else self.take)(start, end, limit)
-        first, offset = self._place(start)
-        last, stop = self._end_place(end)
+        first, offset = self._locate(start)
+        last, stop = self._locate_end(end)
         if (last, stop) <= (first, offset):
             return []
-        held = self._chunks[first : last + 1]
-        held[-1] = held[-1][:stop]
-        held[0] = held[0][offset:]
-        # But for the first and the last, which are copies.
-        self._lent[first + 1 : last] = [True] * (len(held) - 2)
+        chunks = self._chunks[first : last + 1]
+        chunks[-1] = chunks[-1][:stop]
+        chunks[0] = chunks[0][offset:]
+        # The first and last chunks are already copies.
+        self._is_shared[first + 1 : last] = [True] * (len(chunks) - 2)
         if is_descending:
-            held.reverse()
-            return islice(chain.from_iterable(map(reversed, held)), limit)
-        return islice(chain.from_iterable(held), limit)
+            chunks.reverse()
+            return islice(chain.from_iterable(map(reversed, chunks)), limit)
+        return islice(chain.from_iterable(chunks), limit)
 
-    def _place(self, key: bytes) -> tuple[int, int]:
-        """(chunk, index in it) of the first key that is not less."""
-        place = bisect_right(self._bounds, key) - 1
-        return place, bisect_left(self._chunks[place], key)
+    def _locate(self, key: bytes) -> tuple[int, int]:
+        """Return the chunk index and the offset of the first key that is not less than `key`."""
+        chunk_index = bisect_right(self._lower_bounds, key) - 1
+        return chunk_index, bisect_left(self._chunks[chunk_index], key)
 
-    def _end_place(self, end: bytes | None) -> tuple[int, int]:
+    def _locate_end(self, end: bytes | None) -> tuple[int, int]:
         if end is None:
             return len(self._chunks) - 1, len(self._chunks[-1])
-        return self._place(end)
+        return self._locate(end)

@@ -1,8 +1,8 @@
-"""etcd's keys, leases and watches, and the locks and queues that clients make of them, for people to see.
+"""The console's view of etcd data: keys, leases, watches, and the locks and queues built on them.
 
-Quorate's own recipes have their keys under `quorate/`.  All other locks and elections are those of Go's `concurrency`
-package, which `etcdctl lock` and the server's own calls use too: a key for each claim, of the form NAME/LEASE.  An
-election's claims have values, and a lock's have none.
+Quorate's own recipes keep their keys under `quorate/`. All other locks and elections follow the layout of Go's
+`concurrency` package, which `etcdctl lock` and the server's Lock and Election services also use. Each holder or waiter
+has one key, its claim, of the form NAME/LEASE. The claims of an election have values, and those of a lock are empty.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from urllib.parse import unquote_to_bytes
 
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
-    MAX_FORMER_BYTES,
-    MAX_KEYS,
-    MAX_LINES,
-    MAX_PLACES,
+    MAX_CLAIMS_PER_QUEUE,
+    MAX_KEYS_PER_SESSION,
+    MAX_PAST_VALUE_BYTES,
     MAX_SESSIONS,
     MAX_VALUE_BYTES,
-    PAGE,
-    Entries,
+    MAX_WAIT_QUEUES,
+    PAGE_SIZE,
+    Claim,
     Entry,
-    Former,
-    Item,
-    Line,
-    Place,
+    EntryPage,
+    KeyDetails,
+    PastVersion,
     Session,
-    Sessions,
+    SessionOverview,
+    WaitQueue,
     Watch,
     as_text,
 )
@@ -41,21 +41,21 @@ from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.pipeline.proposer import Proposal
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.lazy_response import Branch
+from quorate.services.etcd.store.lazy_response import TxnResult
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Compacted, Store
-from quorate.services.etcd.watch import Watching
-from quorate.services.etcd.watch.range_index import SINGLE, prefix_end
+from quorate.services.etcd.store.store import CompactedError, Store
+from quorate.services.etcd.watch import WatchManager
+from quorate.services.etcd.watch.range_index import SINGLE_KEY, prefix_end
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 
-SEARCHED_AT_ONCE: Final = 2_000
-"""Keys: less than half a millisecond."""
-FOLDERS_AT_ONCE: Final = 20
+SCAN_BATCH_SIZE: Final = 2_000
+"""Keys to scan before yielding to the event loop. A batch takes less than half a millisecond."""
+DIRECTORY_BATCH_SIZE: Final = 20
 MAX_CLAIMS: Final = 50_000
 MAX_WATCHES: Final = 5_000
 MAX_HISTORY: Final = 30
-KINDS: Final[Mapping[bytes, str]] = MappingProxyType(
+RECIPE_TYPES: Final[Mapping[bytes, str]] = MappingProxyType(
     {
         b"locks": "lock",
         b"elections": "election",
@@ -66,235 +66,258 @@ KINDS: Final[Mapping[bytes, str]] = MappingProxyType(
         b"queues": "queue",
     }
 )
-"""quorate/KIND/NAME/..."""
-QUEUES: Final = b"quorate/queues/"
-QUEUE_PARTS: Final = ("waiting", "later", "taken", "dead")
-_CLAIM: Final = re.compile(rb"(.*)/([0-9a-f]{1,16})", re.DOTALL)
-"""NAME/LEASE."""
+"""Maps the second component of a `quorate/TYPE/NAME/...` key to the recipe type that the console displays."""
+QUEUES_PREFIX: Final = b"quorate/queues/"
+QUEUE_STATES: Final = ("waiting", "later", "taken", "dead")
+_CLAIM_KEY: Final = re.compile(rb"(.*)/([0-9a-f]{1,16})", re.DOTALL)
+"""Matches NAME/LEASE, where LEASE is a lease ID in hexadecimal."""
 
 
-class _Change(Proposal):
-    """A proposal of the console.  `done` receives its result or its error."""
+class _ConsoleProposal(Proposal):
+    """A write proposed from the console, which resolves a future with its result or error."""
 
-    __slots__ = ("done",)
+    __slots__ = ("future",)
 
-    def __init__(self, done: asyncio.Future[Result | EtcdError]) -> None:
-        self.done = done
+    def __init__(self, future: asyncio.Future[Result | EtcdError]) -> None:
+        self.future = future
 
-    def applied(self, result: Result) -> None:
-        self._end(result.error or result)
+    def on_applied(self, result: Result) -> None:
+        self._resolve(result.error or result)
 
-    def failed(self, error: EtcdError) -> None:
-        self._end(error)
+    def on_failed(self, error: EtcdError) -> None:
+        self._resolve(error)
 
-    def _end(self, outcome: Result | EtcdError) -> None:
-        if not self.done.done():
-            self.done.set_result(outcome)
+    def _resolve(self, outcome: Result | EtcdError) -> None:
+        if not self.future.done():
+            self.future.set_result(outcome)
 
 
-class EtcdShowcase:
-    """`quorate.services.common.browse.Showcase`."""
+class EtcdBrowser:
+    """Lets the web console list, search and delete etcd keys, and inspect locks, queues and leases.
+
+    Implements `quorate.services.common.browse.DataBrowser`. Reads use the local store and may be stale.
+    """
 
     def __init__(
-        self, store: Store, times: RevisionTimes, watching: Watching, propose: Callable[[bytes, Proposal], None]
+        self,
+        store: Store,
+        revision_times: RevisionTimes,
+        watch_manager: WatchManager,
+        propose: Callable[[bytes, Proposal], None],
     ) -> None:
         self._store = store
-        self._times = times
-        self._watching = watching
+        self._revision_times = revision_times
+        self._watch_manager = watch_manager
         self._propose = propose
 
     # --- keys --------------------------------------------------------------------------------
 
-    async def entries(self, folder: bytes, start: bytes, search: bytes) -> Entries:
-        end = _behind(folder)
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+        end = _range_end(directory)
         if search:
-            return await self._search(folder, max(folder, start), end, search)
-        store, found = self._store, Entries([])
-        at: bytes | None = max(folder, start)
-        while at is not None and (keys := store.keys(at, end, 1)):
-            if len(found.entries) == PAGE:
-                found.next = as_text(at)
+            return await self._search(directory, max(directory, start), end, search)
+        store, page = self._store, EntryPage([])
+        cursor: bytes | None = max(directory, start)
+        while cursor is not None and (keys := store.keys(cursor, end, 1)):
+            if len(page.entries) == PAGE_SIZE:
+                page.next = as_text(cursor)
                 break
             key = keys[0]
-            name, slash, _ = key[len(folder) :].partition(b"/")
+            name, slash, _ = key[len(directory) :].partition(b"/")
             if slash:
-                inner = folder + name + slash
-                at = _behind(inner)
-                count = store.count(inner, at)
-                found.entries.append(Entry(as_text(name + slash), as_text(inner), count, has_value=False))
-                if len(found.entries) % FOLDERS_AT_ONCE == 0:
+                subdirectory = directory + name + slash
+                cursor = _range_end(subdirectory)
+                count = store.count(subdirectory, cursor)
+                page.entries.append(Entry(as_text(name + slash), as_text(subdirectory), count, has_value=False))
+                if len(page.entries) % DIRECTORY_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
             else:
-                at = key + b"\0"
-                found.entries.append(Entry(as_text(name), as_text(key)))
-        return found
+                cursor = key + b"\0"
+                page.entries.append(Entry(as_text(name), as_text(key)))
+        return page
 
-    async def _search(self, folder: bytes, at: bytes, end: bytes | None, search: bytes) -> Entries:
-        found = Entries([])
-        while keys := self._store.keys(at, end, SEARCHED_AT_ONCE):
+    async def _search(self, directory: bytes, cursor: bytes, end: bytes | None, search: bytes) -> EntryPage:
+        page = EntryPage([])
+        while keys := self._store.keys(cursor, end, SCAN_BATCH_SIZE):
             for key in keys:
-                if search in key[len(folder) :]:
-                    if len(found.entries) == PAGE:
-                        found.next = as_text(key)
-                        return found
-                    found.entries.append(Entry(as_text(key[len(folder) :]), as_text(key)))
-            at = keys[-1] + b"\0"
+                if search in key[len(directory) :]:
+                    if len(page.entries) == PAGE_SIZE:
+                        page.next = as_text(key)
+                        return page
+                    page.entries.append(Entry(as_text(key[len(directory) :]), as_text(key)))
+            cursor = keys[-1] + b"\0"
             await asyncio.sleep(0)
-        return found
+        return page
 
-    async def item(self, path: bytes, with_value: bool) -> Item | None:
+    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
         history = self._history(path)
         if not history:
             return None
         latest = history[0]
-        facts: dict[str, int | str] = {
-            "modified_ms": self._times.at_ms(latest.mod_revision),
-            "created_ms": self._times.at_ms(latest.create_revision),
+        metadata: dict[str, int | str] = {
+            "modified_ms": self._revision_times.time_ms_of(latest.mod_revision),
+            "created_ms": self._revision_times.time_ms_of(latest.create_revision),
             "revision": latest.mod_revision,
             "created_revision": latest.create_revision,
             "version": latest.version,
         }
         if latest.lease:
-            facts["lease"] = f"{latest.lease:x}"
+            metadata["lease"] = f"{latest.lease:x}"
         value = as_text(latest.value[:MAX_VALUE_BYTES]) if with_value else None
-        formers = [self._former(version, with_value) for version in history]
-        return Item(as_text(path), len(latest.value), value, facts, formers)
+        past_versions = [self._describe_version(version, with_value) for version in history]
+        return KeyDetails(as_text(path), len(latest.value), value, metadata, past_versions)
 
     def _history(self, key: bytes) -> list[Version]:
-        """The newest first, back to its creation or the last compaction."""
-        found: list[Version] = []
+        """Return the versions of `key`, newest first, back to its creation or the last compaction."""
+        versions: list[Version] = []
         revision = self._store.revision
-        while len(found) < MAX_HISTORY:
+        while len(versions) < MAX_HISTORY:
             try:
-                version = self._store.at(key, revision)
-            except Compacted:
+                version = self._store.get_at(key, revision)
+            except CompactedError:
                 break
             if version is None:
                 break
-            found.append(version)
+            versions.append(version)
             revision = version.mod_revision - 1
-        return found
+        return versions
 
-    def _former(self, version: Version, with_value: bool) -> Former:
-        value = as_text(version.value[:MAX_FORMER_BYTES]) if with_value else None
-        return Former(version.mod_revision, self._times.at_ms(version.mod_revision), len(version.value), value)
+    def _describe_version(self, version: Version, with_value: bool) -> PastVersion:
+        value = as_text(version.value[:MAX_PAST_VALUE_BYTES]) if with_value else None
+        return PastVersion(
+            version.mod_revision, self._revision_times.time_ms_of(version.mod_revision), len(version.value), value
+        )
 
     async def delete(self, path: bytes) -> str | None:
-        outcome = await self._change(commands.DELETE_RANGE + pb.DeleteRangeRequest(key=path).SerializeToString())
+        outcome = await self._replicate(commands.DELETE_RANGE + pb.DeleteRangeRequest(key=path).SerializeToString())
         return outcome.message if isinstance(outcome, EtcdError) else None
 
-    async def _change(self, command: bytes) -> Result | EtcdError:
-        done: asyncio.Future[Result | EtcdError] = asyncio.get_running_loop().create_future()
-        self._propose(command, _Change(done))
-        return await done
+    async def _replicate(self, command: bytes) -> Result | EtcdError:
+        future: asyncio.Future[Result | EtcdError] = asyncio.get_running_loop().create_future()
+        self._propose(command, _ConsoleProposal(future))
+        return await future
 
     # --- locks, elections, queues ------------------------------------------------------------
 
-    async def lines(self) -> list[Line]:
+    async def wait_queues(self) -> list[WaitQueue]:
         claims: dict[tuple[str, bytes, bytes], list[Version]] = {}
-        looked_at = 0
+        scanned = 0
         for lease in [*self._store.leases.values()]:
-            for key in islice([*lease.keys], MAX_CLAIMS - looked_at):
-                looked_at += 1
-                if looked_at % SEARCHED_AT_ONCE == 0:
+            for key in islice([*lease.keys], MAX_CLAIMS - scanned):
+                scanned += 1
+                if scanned % SCAN_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
-                version = self._store.at(key, self._store.revision)
-                if version is not None and (line := _line_of(version)) is not None:
-                    claims.setdefault(line, []).append(version)
-        lines = [self._line(*line, of) for line, of in islice(sorted(claims.items()), MAX_LINES)]
-        return lines + self._queues({line.path for line in lines})
+                version = self._store.get_at(key, self._store.revision)
+                if version is not None and (recipe := _recipe_of(version)) is not None:
+                    claims.setdefault(recipe, []).append(version)
+        recipes = [
+            self._describe_recipe(*recipe, recipe_claims)
+            for recipe, recipe_claims in islice(sorted(claims.items()), MAX_WAIT_QUEUES)
+        ]
+        return recipes + self._idle_queues({recipe.path for recipe in recipes})
 
     async def unlock(self, path: bytes, token: int) -> str | None:
-        claim = self._store.at(path, self._store.revision)
-        if claim is None or claim.create_revision != token or not claim.lease or _line_of(claim) is None:
+        claim = self._store.get_at(path, self._store.revision)
+        if claim is None or claim.create_revision != token or not claim.lease or _recipe_of(claim) is None:
             return HOLDER_CHANGED
-        # Quorate's clients watch their key, and share one lease among their locks.  A holder that uses etcd's own
-        # recipe only notices the end of its lease.
-        watches_key = not path.endswith(b"/%x" % claim.lease)
-        # This node may lag, so the token is compared again in the log.
+        # Quorate's clients watch their key and share one lease among their locks, so only the key is deleted. A holder
+        # that uses etcd's own recipe notices nothing but the end of its lease, so the lease is revoked.
+        holder_watches_key = not path.endswith(b"/%x" % claim.lease)
+        # This node may be stale, so the transaction compares the fencing token again when it is applied.
         request = pb.TxnRequest(
             compare=[pb.Compare(key=path, target=pb.Compare.CREATE, result=pb.Compare.EQUAL, create_revision=token)],
-            success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=path))] if watches_key else [],
+            success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=path))] if holder_watches_key else [],
         )
-        outcome = await self._change(commands.TXN + request.SerializeToString())
+        outcome = await self._replicate(commands.TXN + request.SerializeToString())
         if isinstance(outcome, Result):
-            assert outcome.answer is not None and isinstance(outcome.answer.content, Branch)
-            if not outcome.answer.content.succeeded:
+            assert outcome.lazy_response is not None and isinstance(outcome.lazy_response.content, TxnResult)
+            if not outcome.lazy_response.content.succeeded:
                 return HOLDER_CHANGED
-            if not watches_key:
-                outcome = await self._change(commands.REVOKE + commands.REVOKE_BODY.pack(claim.lease))
+            if not holder_watches_key:
+                outcome = await self._replicate(commands.REVOKE + commands.REVOKE_BODY.pack(claim.lease))
         return outcome.message if isinstance(outcome, EtcdError) else None
 
-    def _line(self, kind: str, name: bytes, path: bytes, claims: list[Version]) -> Line:
+    def _describe_recipe(self, kind: str, name: bytes, path: bytes, claims: list[Version]) -> WaitQueue:
         claims.sort(key=lambda claim: claim.create_revision)
-        places = [
-            Place(
+        claim_infos = [
+            Claim(
                 as_text(claim.value[:200]),
                 as_text(claim.key),
                 claim.create_revision,
                 f"{claim.lease:x}",
-                self._times.at_ms(claim.create_revision),
+                self._revision_times.time_ms_of(claim.create_revision),
             )
-            for claim in claims[:MAX_PLACES]
+            for claim in claims[:MAX_CLAIMS_PER_QUEUE]
         ]
-        counts = self._counts(path) if kind == "queue" else {}
-        return Line(kind, as_text(name), as_text(path), places, _holders(kind, path, claims), len(claims), counts)
+        counts = self._count_queue_items(path) if kind == "queue" else {}
+        return WaitQueue(
+            kind, as_text(name), as_text(path), claim_infos, _count_holders(kind, path, claims), len(claims), counts
+        )
 
-    def _queues(self, known: set[str]) -> list[Line]:
-        """Those for which nobody waits."""
-        found: list[Line] = []
-        at, end = QUEUES, _behind(QUEUES)
-        while len(found) < MAX_LINES and (keys := self._store.keys(at, end, 1)):
-            name, _, _ = keys[0][len(QUEUES) :].partition(b"/")
-            path = QUEUES + name + b"/"
-            at = path[:-1] + b"0"
-            if as_text(path) not in known:
-                found.append(self._line("queue", unquote_to_bytes(name), path, []))
-        return found
+    def _idle_queues(self, listed_paths: set[str]) -> list[WaitQueue]:
+        """Return the queues that have no waiting consumer, and so were not found through a lease."""
+        queues: list[WaitQueue] = []
+        cursor, end = QUEUES_PREFIX, _range_end(QUEUES_PREFIX)
+        while len(queues) < MAX_WAIT_QUEUES and (keys := self._store.keys(cursor, end, 1)):
+            name, _, _ = keys[0][len(QUEUES_PREFIX) :].partition(b"/")
+            path = QUEUES_PREFIX + name + b"/"
+            cursor = path[:-1] + b"0"
+            if as_text(path) not in listed_paths:
+                queues.append(self._describe_recipe("queue", unquote_to_bytes(name), path, []))
+        return queues
 
-    def _counts(self, path: bytes) -> dict[str, int]:
-        folders = {part: path + part.encode() + b"/" for part in QUEUE_PARTS}
-        return {part: self._store.count(folder, _behind(folder)) for part, folder in folders.items()}
+    def _count_queue_items(self, path: bytes) -> dict[str, int]:
+        directories = {state: path + state.encode() + b"/" for state in QUEUE_STATES}
+        return {state: self._store.count(directory, _range_end(directory)) for state, directory in directories.items()}
 
     # --- leases and watches ------------------------------------------------------------------
 
-    async def sessions(self) -> Sessions:
+    async def sessions(self) -> SessionOverview:
         leases = self._store.leases
-        shown = [
-            Session(f"{lease.lease_id:x}", lease.ttl_s * 1000, [*map(as_text, sorted(keys)[:MAX_KEYS])], len(keys))
+        sessions = [
+            Session(
+                f"{lease.lease_id:x}",
+                lease.ttl_s * 1000,
+                [*map(as_text, sorted(keys)[:MAX_KEYS_PER_SESSION])],
+                len(keys),
+            )
             for lease in islice(leases.values(), MAX_SESSIONS)
-            for keys in [_told_keys(lease)]
+            for keys in [_visible_keys(lease)]
         ]
-        watched = Counter((watch.subject.key, watch.subject.end) for watch in self._watching.some(MAX_WATCHES))
+        watch_counts = Counter(
+            (watch.watch_filter.key, watch.watch_filter.end) for watch in self._watch_manager.list_watchers(MAX_WATCHES)
+        )
         watches = [
-            Watch(as_text(key), end != SINGLE, clients) for (key, end), clients in watched.most_common(MAX_SESSIONS)
+            Watch(as_text(key), end != SINGLE_KEY, clients)
+            for (key, end), clients in watch_counts.most_common(MAX_SESSIONS)
         ]
-        return Sessions(shown, len(leases), watches)
+        return SessionOverview(sessions, len(leases), watches)
 
 
-def _told_keys(lease: Lease) -> list[bytes]:
-    """Without those by which Quorate's clients do things once."""
+def _visible_keys(lease: Lease) -> list[bytes]:
+    """Return the keys of `lease`, except those that Quorate's clients use to deduplicate requests."""
     return [key for key in islice([*lease.keys], MAX_CLAIMS) if not key.startswith(b"quorate/sessions/")]
 
 
-def _behind(folder: bytes) -> bytes | None:
-    """The first key behind all that begin so; None where there is none."""
-    return prefix_end(folder) if folder.rstrip(b"\xff") else None
+def _range_end(directory: bytes) -> bytes | None:
+    """Return the exclusive upper bound of the keys that start with `directory`, or None if there is none."""
+    return prefix_end(directory) if directory.rstrip(b"\xff") else None
 
 
-def _line_of(claim: Version) -> tuple[str, bytes, bytes] | None:
-    """(kind, name, what its keys begin with) of the line in which this stands; None if it is something else."""
+def _recipe_of(claim: Version) -> tuple[str, bytes, bytes] | None:
+    """Return the (type, name, key prefix) of the recipe that `claim` belongs to, or None if it is an ordinary key."""
     parts = claim.key.split(b"/", 3)
     if parts[0] == b"quorate" and len(parts) == 4:
-        kind = KINDS.get(parts[1])
+        kind = RECIPE_TYPES.get(parts[1])
         return None if kind is None else (kind, unquote_to_bytes(parts[2]), b"/".join(parts[:3]) + b"/")
-    found = _CLAIM.fullmatch(claim.key)
-    if found is None or int(found[2], 16) != claim.lease:
+    key_match = _CLAIM_KEY.fullmatch(claim.key)
+    if key_match is None or int(key_match[2], 16) != claim.lease:
         return None
-    return "election" if claim.value else "lock", found[1], found[1] + b"/"
+    return "election" if claim.value else "lock", key_match[1], key_match[1] + b"/"
 
 
-def _holders(kind: str, path: bytes, claims: list[Version]) -> int:
+def _count_holders(kind: str, path: bytes, claims: list[Version]) -> int:
+    """Return how many of `claims`, counted from the oldest, currently hold the recipe."""
     match kind:
         case "lock" | "election":
             return 1
@@ -302,5 +325,5 @@ def _holders(kind: str, path: bytes, claims: list[Version]) -> int:
             return max(sum(1 for _ in takewhile(lambda claim: claim.key.startswith(path + b"read."), claims)), 1)
         case "queue":
             return 0
-    # How many a semaphore lets in is known by its clients alone.
+    # Only the clients of a semaphore know its capacity, so every claim counts as a holder.
     return len(claims)

@@ -1,13 +1,13 @@
-"""The etcd door of one node: gRPC calls around a replicated store.
+"""The etcd frontend of one node: the gRPC and HTTP server in front of the replicated store.
 
-Turns.  Handlers are called as requests are read from the sockets.  What they want of the cluster gathers, and goes to
-the group once at the end of the turn, in `_turn`: all commands in one submission, all linearizable reads behind one
-barrier.  The gRPC server writes what was answered in a turn in one write for each connection.
+This module creates the components of the frontend, builds the table of gRPC methods, and forwards the events of the
+node and the consensus group to the components. The package docstring of `quorate.services.etcd` describes each
+sub-package.
 
-The parts.  `kv` checks and forwards calls on keys; `submissions` and `reads` bring commands and reads to their answers;
-`watching` and `leases` keep what these calls leave behind; `members` and `cluster_calls` tell clients where they are;
-`elections` are clients of all these; `leaders` sees to calls that want a leader, and `auth` knows users, and what they
-may do.  `gateway` has all of it as JSON over HTTP, on the same port.
+Requests are batched per event loop iteration. Handlers run as requests are read from the sockets, and only add work to
+the read and write queues. At the end of the iteration, `_flush` hands all commands to the group in one submission, and
+requests one read index for all linearizable reads. The gRPC server likewise sends the responses of an iteration with
+one write per connection.
 """
 
 from __future__ import annotations
@@ -20,112 +20,133 @@ from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.grpc.api import Call, Method, ServerOptions, Streaming, Unary
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.services.api import DoorConfig, Group, Refused
-from quorate.services.etcd.auth.authenticator import Callers
-from quorate.services.etcd.auth.passwords import Passwords
-from quorate.services.etcd.auth.tokens import Tokens
-from quorate.services.etcd.browse import EtcdShowcase
+from quorate.services.api import FrontendConfig, Group, RejectReason
+from quorate.services.etcd.auth.authenticator import Authenticator
+from quorate.services.etcd.auth.passwords import PasswordHasher
+from quorate.services.etcd.auth.tokens import TokenProvider
+from quorate.services.etcd.browse import EtcdBrowser
 from quorate.services.etcd.common.config import ADMIN_METHOD, EtcdOptions
-from quorate.services.etcd.common.response_header import HeaderWriter, cluster_number, member_number
+from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.gateway.gateway import Gateway
-from quorate.services.etcd.gateway.http_endpoints import Pages
+from quorate.services.etcd.gateway.http_endpoints import HttpEndpoints
 from quorate.services.etcd.gateway.metrics import EtcdMetrics
-from quorate.services.etcd.lease import LeaseKeeper
+from quorate.services.etcd.lease import Lessor
 from quorate.services.etcd.pipeline.proposer import Waiter
-from quorate.services.etcd.pipeline.read_queue import Reads
-from quorate.services.etcd.pipeline.write_queue import Submissions
-from quorate.services.etcd.rpc.audit_interceptor import audited
-from quorate.services.etcd.rpc.auth import AuthCalls
-from quorate.services.etcd.rpc.auth_interceptor import Gate
-from quorate.services.etcd.rpc.auto_compaction import Compacting
-from quorate.services.etcd.rpc.cluster import ClusterCalls
-from quorate.services.etcd.rpc.health import HealthWatch, check_health
-from quorate.services.etcd.rpc.kv import KeyCalls
-from quorate.services.etcd.rpc.lock_election import Elections
-from quorate.services.etcd.rpc.maintenance import ETCD_VERSION, Maintenance
-from quorate.services.etcd.rpc.member_info import Members
+from quorate.services.etcd.pipeline.read_queue import ReadQueue
+from quorate.services.etcd.pipeline.write_queue import WriteQueue
+from quorate.services.etcd.rpc.audit_interceptor import with_audit
+from quorate.services.etcd.rpc.auth import AuthServer
+from quorate.services.etcd.rpc.auth_interceptor import AuthInterceptor
+from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
+from quorate.services.etcd.rpc.cluster import ClusterServer
+from quorate.services.etcd.rpc.health import HealthWatchStream, check_health
+from quorate.services.etcd.rpc.kv import KvServer
+from quorate.services.etcd.rpc.lock_election import LockElectionServer
+from quorate.services.etcd.rpc.maintenance import ETCD_VERSION, MaintenanceServer
+from quorate.services.etcd.rpc.member_info import MemberDirectory
 from quorate.services.etcd.rpc.observer_interceptor import restrict_observers
-from quorate.services.etcd.rpc.require_leader import LeaderWanted
+from quorate.services.etcd.rpc.require_leader import RequireLeaderInterceptor
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.services.etcd.watch import Watching
+from quorate.services.etcd.watch import WatchManager
 
 GRPC_OVERHEAD_BYTES: Final = 512 << 10
-"""gRPC takes messages this much larger than the largest command; what lies between is "request is too large"."""
+"""gRPC accepts messages this much larger than the largest command. Sizes in between fail with "request is too
+large".
+"""
 MAX_STREAMS: Final = 10_000
-"""Of one connection.  Some clients open one for each watch (jetcd), and etcd takes any number: beyond it, all calls of
-the connection would wait for watches to end."""
+"""Concurrent streams per connection. The limit is high because some clients (jetcd) open one stream per watch, and etcd
+has no limit. Once it is reached, every new call on the connection has to wait for a watch to end.
+"""
 HTTP_KEEP_ALIVE_S: Final = 300.0
-HTTP_REQUEST_S: Final = 60.0
-HTTP_DRAIN_S: Final = 300.0
-"""For a client to take one answer, or one event of a watch: it may do something about each."""
-DRAIN_S: Final = 1.0
-"""When the node stops, all that can be answered is; this is for clients that are in the middle of a request."""
-SWEEP_VERSIONS: Final = 250
-SWEEP_INTERVAL_S: Final = 0.005
-"""A step of so many versions so often returns the memory of a million in half a minute.
+HTTP_REQUEST_TIMEOUT_S: Final = 60.0
+HTTP_DRAIN_TIMEOUT_S: Final = 300.0
+"""Time for a client to read one response or watch event. It is long because the client may process each before the
+next.
+"""
+DRAIN_TIMEOUT_S: Final = 1.0
+"""Grace period at shutdown for clients that are still sending a request. All pending calls have ended by then."""
+COMPACTION_BATCH_SIZE: Final = 250
+COMPACTION_INTERVAL_S: Final = 0.005
+"""With these two settings, compaction frees a million versions in half a minute.
 
-Tombstones take longest, about 12 us each.
+Tombstones are the slowest, at about 12 us each.
 """
 
 
-class EtcdDoor:
-    """`quorate.services.api.Door` for etcd's v3 API."""
+class EtcdFrontend:
+    """Serves etcd's v3 API over gRPC and HTTP/JSON on one node.
 
-    def __init__(self, store: Store, group: Group, config: DoorConfig, options: EtcdOptions, tokens: Tokens) -> None:
+    Implements `quorate.services.api.Frontend`.
+    """
+
+    def __init__(
+        self, store: Store, group: Group, config: FrontendConfig, options: EtcdOptions, tokens: TokenProvider
+    ) -> None:
         self._store = store
         self._config = config
         self._options = options
-        self._turn_is_due = False
-        self._sweeping: asyncio.TimerHandle | None = None
-        cluster, own = config.cluster_id, group.node_id
-        self._header = HeaderWriter(cluster_number(cluster), member_number(cluster, own))
-        self._header.set_term(group.leadership.generation)
+        self._flush_scheduled = False
+        self._compaction_timer: asyncio.TimerHandle | None = None
+        cluster_id, node_id = config.cluster_id, group.node_id
+        self._header = HeaderWriter(etcd_cluster_id(cluster_id), etcd_member_id(cluster_id, node_id))
+        self._header.set_term(group.leadership.term)
         self._tokens = tokens
-        self._callers = Callers(store, tokens, group.now_ms())
+        self._authenticator = Authenticator(store, tokens, group.now_ms())
         assert config.cluster is not None
-        self._gate = Gate(self._callers, group, config.cluster)
-        self._passwords = Passwords(options.bcrypt_cost, group.random)
-        # As etcd: the option, and two election timeouts.
-        timeout_ms = options.request_timeout_ms + config.margin_ms
-        self._reads = Reads(store, group, self._header, self._callers, timeout_ms, self._schedule_turn)
-        self._submissions = Submissions(
+        self._auth_interceptor = AuthInterceptor(self._authenticator, group, config.cluster)
+        self._passwords = PasswordHasher(options.bcrypt_cost, group.random)
+        # As in etcd, the timeout is the configured value plus two election timeouts.
+        timeout_ms = options.request_timeout_ms + config.lease_margin_ms
+        self._read_queue = ReadQueue(store, group, self._header, self._authenticator, timeout_ms, self._schedule_flush)
+        self._write_queue = WriteQueue(
             group,
             self._header,
-            self._callers,
+            self._authenticator,
             options.max_request_bytes,
             timeout_ms,
-            self._schedule_turn,
-            self._complete,
+            self._schedule_flush,
+            self._complete_write,
         )
-        self._watching = Watching(store, self._header, self._callers, options)
-        self._leases = LeaseKeeper(
-            store, group, self._submissions, self._reads, self._header, self._callers, config.margin_ms, timeout_ms
+        self._watch_manager = WatchManager(store, self._header, self._authenticator, options)
+        self._lessor = Lessor(
+            store,
+            group,
+            self._write_queue,
+            self._read_queue,
+            self._header,
+            self._authenticator,
+            config.lease_margin_ms,
+            timeout_ms,
         )
-        self._compacting = Compacting(store, group, self._submissions, options.history_ms, options.max_request_bytes)
-        self._times = RevisionTimes()
-        self._showcase = EtcdShowcase(store, self._times, self._watching, self._submissions.propose)
-        self._leaders = LeaderWanted(group, config.margin_ms // 2)
-        members = Members(config.cluster, cluster, "http" if config.credentials is None else "https")
-        self._maintenance = Maintenance(
-            *(store, group, config.cluster, members, self._submissions, self._header), options.max_request_bytes
+        self._auto_compactor = AutoCompactor(
+            store, group, self._write_queue, options.history_ms, options.max_request_bytes
         )
-        methods = self._methods(ClusterCalls(config.cluster, members, self._header))
+        self._revision_times = RevisionTimes()
+        self._browser = EtcdBrowser(store, self._revision_times, self._watch_manager, self._write_queue.propose)
+        self._require_leader = RequireLeaderInterceptor(group, config.lease_margin_ms // 2)
+        members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
+        self._maintenance = MaintenanceServer(
+            *(store, group, config.cluster, members, self._write_queue, self._header), options.max_request_bytes
+        )
+        methods = self._build_methods(ClusterServer(config.cluster, members, self._header))
         max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
         self._metrics = EtcdMetrics(
-            store, group, self._submissions, self._header, config.figures, ETCD_VERSION, options.quota_bytes
+            store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, options.quota_bytes
         )
-        pages = Pages(group, ETCD_VERSION, self._maintenance.alarms, self._read_nothing, self._metrics.render)
-        gateway = Gateway(methods, pages.by_path(), max_message_bytes, options.max_txn_ops)
-        http = HttpOptions(
+        endpoints = HttpEndpoints(
+            group, ETCD_VERSION, self._maintenance.active_alarms, self._probe_read, self._metrics.render
+        )
+        gateway = Gateway(methods, endpoints.handlers(), max_message_bytes, options.max_txn_ops)
+        http_options = HttpOptions(
             max_connections=config.max_connections,
-            max_body_bytes=2 * max_message_bytes,  # base64 and names
+            max_body_bytes=2 * max_message_bytes,  # allows for base64 and field names
             keep_alive_s=HTTP_KEEP_ALIVE_S,
-            request_s=HTTP_REQUEST_S,
-            answer_s=None,
-            drain_s=HTTP_DRAIN_S,
-            answers_half_closed=False,
+            request_timeout_s=HTTP_REQUEST_TIMEOUT_S,
+            response_timeout_s=None,
+            drain_timeout_s=HTTP_DRAIN_TIMEOUT_S,
+            allow_half_close=False,
         )
         self._server = self._metrics.server = GrpcServer(
             methods,
@@ -133,53 +154,69 @@ class EtcdDoor:
                 max_message_bytes=max_message_bytes,
                 max_connections=config.max_connections,
                 max_streams=MAX_STREAMS,
-                max_unread_bytes=config.max_unread_bytes,
-                drain_s=DRAIN_S,
+                max_unread_bytes=config.max_output_buffer_bytes,
+                drain_timeout_s=DRAIN_TIMEOUT_S,
             ),
-            config.turns,
-            HttpServer(gateway.answer, http, config.turns),
+            config.input_scheduler,
+            HttpServer(gateway.handle, http_options, config.input_scheduler),
         )
 
-    def _read_nothing(self, call: Call) -> None:
-        """Answer once a linearizable read could be."""
-        self._reads.add(call, None, lambda _: Result(self._store.revision, b""), 0)
+    def _probe_read(self, call: Call) -> None:
+        """Reply to `call` with an empty body as soon as a linearizable read is possible. Health checks use this."""
+        self._read_queue.add_linearizable(call, None, lambda _: Result(self._store.revision, b""), 0)
 
-    def _methods(self, cluster: ClusterCalls) -> Mapping[str, Method]:
-        keys = KeyCalls(self._store, self._submissions, self._reads, self._options.max_txn_ops)
-        users = AuthCalls(
-            self._store, self._callers, self._tokens, self._passwords, self._submissions, self._reads, self._header
+    def _build_methods(self, cluster: ClusterServer) -> Mapping[str, Method]:
+        """Return the handler of every gRPC method by path, wrapped in the interceptors."""
+        kv = KvServer(self._store, self._write_queue, self._read_queue, self._options.max_txn_ops)
+        auth = AuthServer(
+            self._store,
+            self._authenticator,
+            self._tokens,
+            self._passwords,
+            self._write_queue,
+            self._read_queue,
+            self._header,
         )
-        leases = self._leases
+        lessor = self._lessor
         unary = {
-            **keys.methods(),
-            **self._maintenance.unary(),
-            **users.methods(),
-            ADMIN_METHOD: lambda call, _: call.reply(self._config.admin.encode()),
-            "/etcdserverpb.Lease/LeaseGrant": leases.grant,
-            "/etcdserverpb.Lease/LeaseRevoke": leases.revoke,
-            "/etcdserverpb.Lease/LeaseTimeToLive": leases.time_to_live,
-            "/etcdserverpb.Lease/LeaseLeases": leases.leases,
+            **kv.methods(),
+            **self._maintenance.unary_methods(),
+            **auth.methods(),
+            ADMIN_METHOD: lambda call, _: call.reply(self._config.admin_address.encode()),
+            "/etcdserverpb.Lease/LeaseGrant": lessor.grant,
+            "/etcdserverpb.Lease/LeaseRevoke": lessor.revoke,
+            "/etcdserverpb.Lease/LeaseTimeToLive": lessor.time_to_live,
+            "/etcdserverpb.Lease/LeaseLeases": lessor.list_leases,
             "/grpc.health.v1.Health/Check": check_health,
         }
         streaming = {
-            "/etcdserverpb.Watch/Watch": self._watching.open,
-            "/etcdserverpb.Lease/LeaseKeepAlive": leases.open_keep_alive,
-            "/grpc.health.v1.Health/Watch": HealthWatch,
+            "/etcdserverpb.Watch/Watch": self._watch_manager.open,
+            "/etcdserverpb.Lease/LeaseKeepAlive": lessor.open_keep_alive,
+            "/grpc.health.v1.Health/Watch": HealthWatchStream,
             **cluster.methods(),
-            **self._maintenance.streaming(),
+            **self._maintenance.streaming_methods(),
         }
-        leaders, gate = self._leaders, self._gate
+        require_leader, auth_interceptor = self._require_leader, self._auth_interceptor
         methods: Mapping[str, Method] = {
-            **{path: Unary(leaders.unary(gate.unary(path, handle))) for path, handle in unary.items()},
-            **{path: Streaming(leaders.streaming(gate.streaming(path, open_))) for path, open_ in streaming.items()},
+            **{
+                path: Unary(require_leader.unary(auth_interceptor.unary(path, handle)))
+                for path, handle in unary.items()
+            },
+            **{
+                path: Streaming(require_leader.streaming(auth_interceptor.streaming(path, open_stream)))
+                for path, open_stream in streaming.items()
+            },
         }
-        methods = audited(methods, self._config.audit, self._callers.principal, gate.principal)
-        elections = Elections(methods).methods()
-        methods = {**methods, **{path: Streaming(leaders.streaming(open_)) for path, open_ in elections.items()}}
+        methods = with_audit(methods, self._config.audit, self._authenticator.principal, auth_interceptor.principal)
+        elections = LockElectionServer(methods).methods()
+        methods = {
+            **methods,
+            **{path: Streaming(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},
+        }
         # Without TLS no client has a certificate, so requests skip the check.
         return methods if self._config.credentials is None else restrict_observers(methods, self._config.audit)
 
-    # --- the node's side -----------------------------------------------------------------------
+    # --- called by the node --------------------------------------------------------------------
 
     async def start(self) -> None:
         await self._server.start(self._config.host, self._config.port, self._config.credentials, start_serving=False)
@@ -188,95 +225,99 @@ class EtcdDoor:
         await self._server.start_serving()
 
     async def stop(self) -> None:
-        if self._sweeping is not None:
-            self._sweeping.cancel()
-        self._submissions.stop()
-        self._reads.stop()
-        self._leaders.stop()
+        if self._compaction_timer is not None:
+            self._compaction_timer.cancel()
+        self._write_queue.stop()
+        self._read_queue.stop()
+        self._require_leader.stop()
         self._passwords.stop()
         await self._server.stop()
 
     @property
     def port(self) -> int:
-        """Where it listens; of interest where the settings leave it to the system."""
+        """The port that the server listens on, which the operating system chooses if the configured port is 0."""
         return self._server.port
 
     def tick(self, now_ms: int) -> None:
-        self._callers.tick(now_ms)
-        self._submissions.tick(now_ms)
-        self._reads.tick(now_ms)
-        self._leases.tick(now_ms)
-        self._watching.tick(now_ms)
-        self._leaders.tick(now_ms)
-        self._compacting.tick(now_ms)
-        self._times.note(self._store.revision, self._store.time_ms)
-        if self._sweeping is None:
-            self._sweep()
+        self._authenticator.tick(now_ms)
+        self._write_queue.tick(now_ms)
+        self._read_queue.tick(now_ms)
+        self._lessor.tick(now_ms)
+        self._watch_manager.tick(now_ms)
+        self._require_leader.tick(now_ms)
+        self._auto_compactor.tick(now_ms)
+        self._revision_times.record(self._store.revision, self._store.time_ms)
+        if self._compaction_timer is None:
+            self._compact_step()
 
-    def _sweep(self) -> None:
-        """Give back what compactions have forgotten, a step at a time."""
-        more = self._store.sweep(SWEEP_VERSIONS)
-        self._sweeping = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._sweep) if more else None
+    def _compact_step(self) -> None:
+        """Free one batch of compacted versions, and schedule the next batch if any remain."""
+        has_more = self._store.compact_step(COMPACTION_BATCH_SIZE)
+        self._compaction_timer = (
+            asyncio.get_running_loop().call_later(COMPACTION_INTERVAL_S, self._compact_step) if has_more else None
+        )
 
-    def summary(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         return {
-            "connections": self._server.connections(),
-            "requests": self._submissions.count + self._reads.count,
-            "in_flight": self._submissions.outstanding() + self._reads.outstanding(),
-            "watches": self._watching.count(),
-            "tracked_leases": self._leases.count(),
-            "alarm": int(self._store.has_alarm(self._options.max_request_bytes) or bool(self._store.alarms)),
+            "connections": self._server.connection_count(),
+            "requests": self._write_queue.proposed_count + self._read_queue.completed_count,
+            "in_flight": self._write_queue.pending_count() + self._read_queue.pending_count(),
+            "watches": self._watch_manager.watcher_count(),
+            "tracked_leases": self._lessor.count(),
+            "alarm": int(self._store.is_out_of_space(self._options.max_request_bytes) or bool(self._store.alarms)),
             "raised_alarms": len(self._store.alarms),
         }
 
-    def showcase(self) -> EtcdShowcase:
-        return self._showcase
+    def data_browser(self) -> EtcdBrowser:
+        return self._browser
 
     def expire(self, leases: Iterable[int]) -> None:
-        """As if these leases had not been heard from for their TTL.  Only on the leader."""
-        self._leases.expire(leases)
+        """Expire `leases` as if their TTL had elapsed without a keep-alive. Has no effect on a follower."""
+        self._lessor.expire(leases)
 
-    # --- turns ---------------------------------------------------------------------------------
+    # --- batching ------------------------------------------------------------------------------
 
-    def _schedule_turn(self) -> None:
-        if not self._turn_is_due:
-            self._turn_is_due = True
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _schedule_flush(self) -> None:
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
 
-    def _turn(self) -> None:
-        self._turn_is_due = False
-        self._submissions.submit()
-        self._reads.submit()
+    def _flush(self) -> None:
+        """Submit the writes and reads that were queued during this event loop iteration."""
+        self._flush_scheduled = False
+        self._write_queue.flush()
+        self._read_queue.flush()
 
-    def _complete(self, call: Call, result: Result) -> None:
-        self._reads.complete(call, self._store.complete(result))
+    def _complete_write(self, call: Call, result: Result) -> None:
+        """Pass an applied write to the read queue, which builds the rest of its response from the store."""
+        self._read_queue.complete_write(call, self._store.build_response(result))
 
-    # --- the group's side ----------------------------------------------------------------------
+    # --- called by the consensus group ---------------------------------------------------------
 
-    def applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+    def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
         if waiters is not None:
-            self._submissions.applied(results, waiters)
-        self._watching.advance()
-        self._leases.applied()
+            self._write_queue.on_applied(results, waiters)
+        self._watch_manager.on_applied()
+        self._lessor.on_applied()
 
-    def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
-        self._submissions.refused(waiters, why)
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        self._write_queue.on_rejected(waiters, reason)
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
-        self._submissions.lost(waiters)
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
+        self._write_queue.on_outcome_unknown(waiters)
 
-    def relieved(self) -> None:
-        self._submissions.relieved()
+    def on_drain(self) -> None:
+        self._write_queue.on_drain()
 
-    def restored(self) -> None:
-        self._watching.restored()
-        self._leases.restored()
+    def on_restored(self) -> None:
+        self._watch_manager.on_restored()
+        self._lessor.on_restored()
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        self._header.set_term(leadership.generation)
-        self._submissions.leadership_changed(leadership)
-        self._leases.leadership_changed(leadership)
-        self._reads.retry()
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        self._header.set_term(leadership.term)
+        self._write_queue.on_leadership_change(leadership)
+        self._lessor.on_leadership_change(leadership)
+        self._read_queue.retry()
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        self._leases.told(sender, note)
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        self._lessor.on_message(sender, message)

@@ -1,4 +1,4 @@
-"""The etcd service, as a node knows it."""
+"""Builds the `Service` through which a node creates the etcd store and frontend."""
 
 from __future__ import annotations
 
@@ -6,36 +6,40 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
-from quorate.services.api import DoorConfig, Group, Service
-from quorate.services.etcd.auth.tokens import SimpleTokens, Tokens
+from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.etcd.auth.tokens import SimpleTokens, TokenProvider
 from quorate.services.etcd.common.config import EtcdOptions
-from quorate.services.etcd.frontend import EtcdDoor
+from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store
 
-MakeTokens: TypeAlias = Callable[[Store, Group], Tokens]
+TokenProviderFactory: TypeAlias = Callable[[Store, Group], TokenProvider]
 
 
 def make_service(options: EtcdOptions) -> Service:
-    """One of these for each node; its options should be the same on all nodes of a cluster.
+    """Return the etcd service for one node.
 
-    Raises OSError where `options.auth_token` cannot be used.
+    Args:
+        options: The etcd settings, which should be the same on all nodes of a cluster.
+
+    Raises:
+        OSError: `options.auth_token` is invalid, or its key files cannot be read.
     """
-    make_tokens = _token_maker(options)
+    make_token_provider = _token_provider_factory(options)
 
-    def create_door(store: Store, group: Group, config: DoorConfig) -> EtcdDoor:
-        return EtcdDoor(store, group, config, options, make_tokens(store, group))
+    def create_frontend(store: Store, group: Group, config: FrontendConfig) -> EtcdFrontend:
+        return EtcdFrontend(store, group, config, options, make_token_provider(store, group))
 
-    return Service("etcd", partial(Store, options.quota_bytes), create_door)
+    return Service("etcd", partial(Store, options.quota_bytes), create_frontend)
 
 
-def _token_maker(options: EtcdOptions) -> MakeTokens:
+def _token_provider_factory(options: EtcdOptions) -> TokenProviderFactory:
     if options.auth_token == "simple":
-        return lambda store, _: SimpleTokens(store.accounts, options.token_ttl_ms)
-    # Only who wants these tokens has to have what makes them.
-    from quorate.services.etcd.auth.jwt_tokens import JwtTokens, read_keys
+        return lambda store, _: SimpleTokens(store.auth_store, options.token_ttl_ms)
+    # Imported here so that the JWT dependencies are only required when JWT tokens are configured.
+    from quorate.services.etcd.auth.jwt_tokens import JwtTokens, load_jwt_config
 
     try:
-        keys = read_keys(options.auth_token)
+        keys = load_jwt_config(options.auth_token)
     except (OSError, ValueError) as error:
         raise OSError(f"etcd.auth_token: {error}") from error
-    return lambda store, group: JwtTokens(keys, store.accounts, group.wall_ms)
+    return lambda store, group: JwtTokens(keys, store.auth_store, group.wall_ms)

@@ -1,5 +1,5 @@
-"""The cluster group: which nodes there are, who of them votes, and how far every group has followed.
+"""The cluster group's service, which replicates the list of members and tracks each group's progress toward it.
 
-`commands` and `store` are the replicated state machine, pure; `door` is what its node asks
-it with; `plan` says what a change would do before anybody asks for it.
+Read `store` first. Together with `commands`, it is the deterministic state machine. The node submits changes through
+`frontend`, and `safety_check` evaluates a change before it is submitted.
 """

@@ -1,4 +1,4 @@
-"""Addresses of members, compared so that two ways to write one address are one address."""
+"""Normalizes member addresses, so that different spellings of one address compare equal."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from typing import Final
 _ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]{1,253})):([0-9]{1,5})", re.ASCII)
 
 
-def normalise(text: str) -> str:
-    """`host:port` in the one form that equal addresses share.  Raises ValueError that says what is allowed.
+def normalize_address(text: str) -> str:
+    """Return the canonical `host:port` form of an address.
 
-    Names are compared as they are written, but for case: the store may not ask a name server.
+    Host names are only converted to lowercase, because a deterministic store must not query DNS.
+
+    Raises:
+        ValueError: The address is invalid. The message describes the expected form.
     """
     match = _ADDRESS.fullmatch(text)
     if match is None or not 1 <= int(match[3]) <= 65535:
@@ -20,10 +23,10 @@ def normalise(text: str) -> str:
     host = (match[1] or match[2]).lower()
     if match[1] is not None or re.fullmatch(r"[0-9.]+", host):
         try:
-            number = ipaddress.ip_address(host)
+            ip = ipaddress.ip_address(host)
         except ValueError as error:
-            raise ValueError(f"{text!r} is not an address: {error}") from error
-        if number.is_unspecified:
+            raise ValueError(f"{text!r} is not a valid address: {error}") from error
+        if ip.is_unspecified:
             raise ValueError(f"{text!r} is not an address that other nodes can connect to")
-        host = f"[{number}]" if number.version == 6 else str(number)
+        host = f"[{ip}]" if ip.version == 6 else str(ip)
     return f"{host}:{int(match[3])}"

@@ -1,8 +1,8 @@
-"""What the cluster group decides, one command at a time, and what it knows of a member.
+"""The commands of the membership state machine, and the record that it keeps for each member.
 
-`expected` is the version that the asker saw, 0 for any: a person who looked at one list of
-members must not change another.  What nodes submit by themselves has none where it cannot
-do harm twice.
+`expected_version` is the membership version that the caller saw, or 0 to accept any version. It keeps an operator who
+reviewed one list of members from changing a different one. Commands that nodes submit automatically omit it if they are
+idempotent.
 """
 
 from __future__ import annotations
@@ -11,39 +11,43 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-NOBODY: Final = -1
-"""In place of a node's id."""
+NO_NODE: Final = -1
+"""The placeholder for an absent node ID."""
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """One member as the cluster group knows it."""
+    """The replicated record of one cluster member: its addresses, incarnation and voting status."""
 
     node: int
     address: str
-    """host:port for the other nodes, as its settings say it."""
+    """The host:port at which other nodes reach the member, as given in its configuration."""
     admin: str
-    """host:port of its admin listener; empty until it first came."""
+    """The host:port of the member's admin listener. It is empty until the member has first joined."""
     incarnation: str
-    """Of the data folder that it came with last; empty until it first came."""
+    """The incarnation of the member's current data directory. It is empty until the member has first joined."""
     voter: bool
-    refilling: bool = False
-    """It votes as soon as it may: because it voted under another incarnation, or was added for that."""
-    replaces: int = NOBODY
-    """The member that leaves when this one votes."""
-    voting_since: int = 0
-    """The version that made it a voter: its promotion is under way until every group has reached that."""
+    auto_promote: bool = False
+    """Whether the learner is promoted as soon as possible, because it voted under an earlier incarnation or was added
+    as a voter.
+    """
+    replaces: int = NO_NODE
+    """The member that leaves when this one becomes a voter."""
+    voter_since_version: int = 0
+    """The version that made the member a voter. Its promotion is in progress until every group has reached that
+    version.
+    """
     name: str = ""
-    """For people and clients, as its settings say it; empty until it first said so."""
-    clients: tuple[tuple[str, str], ...] = ()
-    """(service, host:port where its clients reach it)"""
+    """The display name from the member's configuration. It is empty until the member has reported it."""
+    client_addresses: tuple[tuple[str, str], ...] = ()
+    """Pairs of a service name and the host:port at which that service's clients reach the member."""
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True):
-    """Base of all commands."""
+    """The base class of all membership commands."""
 
 
-class Form(Command, frozen=True, tag="Form"):
-    """The first members, all under the incarnations with which they met; version 1."""
+class FormCluster(Command, frozen=True, tag="Form"):
+    """Creates version 1 of the membership from the founding members and the incarnations with which they met."""
 
     cluster_id: str
     members: list[Member]
@@ -51,89 +55,93 @@ class Form(Command, frozen=True, tag="Form"):
 
 
 class Add(Command, frozen=True, tag="Add"):
-    """A new learner; with `replaces` it votes in that member's place as soon as it may."""
+    """Adds a node as a learner. If `replaces` is set, it takes over that member's vote as soon as it can."""
 
-    expected: int
+    expected_version: int
     node: int
     address: str
-    replaces: int = NOBODY
-    votes: bool = False
-    """It is to vote as soon as it may, in nobody's place."""
+    replaces: int = NO_NODE
+    auto_promote: bool = False
+    """Whether to promote the learner as soon as possible, without replacing another member."""
 
 
 class Promote(Command, frozen=True, tag="Promote"):
-    """A learner is to vote."""
+    """Promotes a learner to a voter."""
 
-    expected: int
+    expected_version: int
     node: int
 
 
 class Remove(Command, frozen=True, tag="Remove"):
-    """A member leaves.  What is under way for its sake ends: its promotion, and that it replaces another."""
+    """Removes a member, and cancels its promotion or its replacement of another member if that is in progress."""
 
-    expected: int
+    expected_version: int
     node: int
 
 
 class Swap(Command, frozen=True, tag="Swap"):
-    """A learner is to vote, and the member that it replaces leaves, in one version."""
+    """Promotes a learner and removes the voter that it replaces, in a single membership version."""
 
-    expected: int
+    expected_version: int
     node: int
 
 
-class Bind(Command, frozen=True, tag="Bind"):
-    """A learner came for the first time, or with another folder."""
-
-    node: int
-    incarnation: str
-    address: str
-    admin: str
-    former: str | None = None
-    """The incarnation that this one takes the place of: a node may lose its folder twice before the group hears of the
-    first time, and then only one of the two new folders is there.  None, for any, in logs of wire version 3."""
-
-
-class Refill(Command, frozen=True, tag="Refill"):
-    """A voter came back with another folder: it is a learner until it has everything again."""
+class BindIncarnation(Command, frozen=True, tag="Bind"):
+    """Records the incarnation of a learner that has joined for the first time or with a new data directory."""
 
     node: int
     incarnation: str
     address: str
     admin: str
-    former: str | None = None
-    """As in `Bind`."""
+    previous_incarnation: str | None = None
+    """The incarnation that this one replaces. A node may lose its data directory twice before the group learns of the
+    first loss, and then only one of the two new directories exists. None matches any incarnation, and occurs in logs of
+    wire version 3.
+    """
 
 
-class Moved(Command, frozen=True, tag="Moved"):
-    """A member says where it is today, and what it is called.  The version stays."""
+class Resync(Command, frozen=True, tag="Refill"):
+    """Demotes a voter that has returned with a new data directory to a learner, until it has caught up again."""
+
+    node: int
+    incarnation: str
+    address: str
+    admin: str
+    previous_incarnation: str | None = None
+    """See `BindIncarnation.previous_incarnation`."""
+
+
+class UpdateAddresses(Command, frozen=True, tag="Moved"):
+    """Updates a member's addresses and name, without changing the membership version."""
 
     node: int
     incarnation: str
     address: str
     admin: str
     name: str = ""
-    clients: tuple[tuple[str, str], ...] = ()
+    client_addresses: tuple[tuple[str, str], ...] = ()
 
 
-class Reached(Command, frozen=True, tag="Reached"):
-    """The configuration of that version is settled in that group."""
+class VersionReached(Command, frozen=True, tag="Reached"):
+    """Records that a group has committed the configuration of the given membership version."""
 
     group: int
     version: int
 
 
 class Recover(Command, frozen=True, tag="Recover"):
-    """The quorum is gone for good: this member alone goes on, under a new cluster id."""
+    """Makes one surviving member the whole cluster, under a new cluster ID, after the quorum is permanently lost."""
 
     cluster_id: str
     member: Member
     groups: list[int]
     version: int = 0
-    """At least this, where a group's log knows of a later version than the cluster group's."""
+    """The minimum new version, for the case that another group's log has a later version than the cluster group."""
 
 
-AnyCommand: TypeAlias = Form | Add | Promote | Remove | Swap | Bind | Refill | Moved | Reached | Recover
+AnyCommand: TypeAlias = (
+    FormCluster | Add | Promote | Remove | Swap | BindIncarnation | Resync | UpdateAddresses | VersionReached | Recover
+)
 
 _DECODER: Final = msgspec.msgpack.Decoder(AnyCommand)
 
@@ -143,9 +151,9 @@ def encode(command: AnyCommand) -> bytes:
 
 
 def decode(data: bytes) -> AnyCommand:
-    """Raises ValueError that says what is wrong with the bytes."""
+    """Decode a command. Raises `ValueError` with the cause if the bytes are not a valid command."""
     try:
         command: AnyCommand = _DECODER.decode(data)
     except (msgspec.DecodeError, ValueError) as error:
-        raise ValueError(f"not a command to the cluster group: {error}") from error
+        raise ValueError(f"invalid membership command: {error}") from error
     return command

@@ -1,8 +1,7 @@
-"""The cluster group's door: no clients and no sockets, only the node that it stands in.
+"""The frontend of the cluster group. It has no sockets, because its only client is the local node.
 
-The node asks with `submit`, and hears of every change through `changed`.  That is said
-before the answer to the command that made the change, so whoever was answered finds the
-node up to date.
+The node submits commands with `submit` and observes changes through `change_listeners`. The listeners run before the
+command's future completes, so the node is already up to date when the caller receives the result.
 """
 
 from __future__ import annotations
@@ -12,109 +11,113 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.services.api import DoorConfig, Group, Refused
+from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.membership.commands import AnyCommand, encode
-from quorate.services.membership.store import ClusterStore, Outcome
+from quorate.services.membership.store import ClusterStore, MembershipResult
 
-Waiter: TypeAlias = "asyncio.Future[Outcome]"
-
-
-class ChangeRefused(Exception):
-    """The group did nothing with the command, and never will."""
-
-    def __init__(self, why: Refused) -> None:
-        self.why = why
-        super().__init__(f"the change was not made: {why.value}")
+Waiter: TypeAlias = "asyncio.Future[MembershipResult]"
 
 
-class OutcomeUnknown(Exception):
-    """The command may have been applied, or may yet be."""
+class ChangeRejectedError(Exception):
+    """The group rejected a membership command, which was not applied and never will be."""
+
+    def __init__(self, reason: RejectReason) -> None:
+        self.reason = reason
+        super().__init__(f"the change was not made: {reason.value}")
+
+
+class OutcomeUnknownError(Exception):
+    """The outcome of a membership command is unknown. It may have been applied, or may still be applied later."""
 
     def __init__(self) -> None:
-        super().__init__("whether the change was made is unknown: the leader was lost meanwhile; look at the members")
+        super().__init__("the outcome of the change is unknown because the leader was lost; check the list of members")
 
 
-class ClusterDoor:
-    """`quorate.services.api.Door`."""
+class ClusterFrontend:
+    """Submits membership commands for the local node and notifies it of membership changes.
 
-    def __init__(self, store: ClusterStore, group: Group, config: DoorConfig | None = None) -> None:
+    It implements `quorate.services.api.Frontend`.
+    """
+
+    def __init__(self, store: ClusterStore, group: Group, config: FrontendConfig | None = None) -> None:
         self.store = store
         self.group = group
-        self.changed: list[Callable[[], None]] = []
-        """Called, each with nothing, after a batch that changed the state and after the state was replaced."""
+        self.change_listeners: list[Callable[[], None]] = []
+        """Called without arguments after a batch has changed the state, and after a snapshot has replaced it."""
         self.leadership = group.leadership
-        """Who leads the cluster group, as this node sees it."""
-        self._waiting = 0
+        """This node's view of the cluster group's leadership."""
+        self._in_flight = 0
 
-    def submit(self, command: AnyCommand) -> asyncio.Future[Outcome]:
-        """Have a command decided.  Its future has the Outcome, or raises ChangeRefused or OutcomeUnknown.
+    def submit(self, command: AnyCommand) -> asyncio.Future[MembershipResult]:
+        """Submit a command and return a future for its result.
 
-        An Outcome with a problem means that the members forbid the change.  Cancelling the
-        future does not take the command back.
+        A result with a `problem` means that the current membership does not allow the change. The future raises
+        `ChangeRejectedError` or `OutcomeUnknownError` if there is no result. Cancelling it does not withdraw the
+        command.
         """
-        future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        self._waiting += 1
+        future: asyncio.Future[MembershipResult] = asyncio.get_running_loop().create_future()
+        self._in_flight += 1
         self.group.submit([encode(command)], [future])
         return future
 
-    # --- services.interface.Door -------------------------------------------------------------
+    # --- services.api.Frontend ---------------------------------------------------------------
 
     async def start(self) -> None:
-        """There is nothing to listen on."""
+        """Do nothing, because this frontend has no listener."""
 
     async def open(self) -> None:
-        """No clients connect."""
+        """Do nothing, because no clients connect."""
 
     async def stop(self) -> None:
-        """By now the group has answered, refused or lost every command."""
+        """Do nothing, because the group has already completed or failed every command."""
 
-    def applied(self, results: Sequence[Outcome], waiters: Sequence[Waiter] | None) -> None:
+    def on_applied(self, results: Sequence[MembershipResult], waiters: Sequence[Waiter] | None) -> None:
         if any(result.changed for result in results):
-            self._tell()
+            self._notify_listeners()
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
-                self._waiting -= 1
+                self._in_flight -= 1
                 if not waiter.done():
                     waiter.set_result(result)
 
-    def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         for waiter in waiters:
-            self._fail(waiter, ChangeRefused(why))
+            self._fail(waiter, ChangeRejectedError(reason))
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
         for waiter in waiters:
-            self._fail(waiter, OutcomeUnknown())
+            self._fail(waiter, OutcomeUnknownError())
 
-    def restored(self) -> None:
-        self._tell()
+    def on_restored(self) -> None:
+        self._notify_listeners()
 
-    def relieved(self) -> None:
-        """Commands are few: nobody was asked to stop."""
+    def on_drain(self) -> None:
+        """Do nothing, because membership commands are too rare to need backpressure."""
 
-    def leadership_changed(self, leadership: Leadership) -> None:
+    def on_leadership_change(self, leadership: Leadership) -> None:
         self.leadership = leadership
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        raise ValueError("the cluster group's door sends no notes")
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        raise ValueError("the cluster group's frontend does not accept messages")
 
     def tick(self, now_ms: int) -> None:
-        """Nothing here depends on time."""
+        """Do nothing, because this frontend has no timers."""
 
-    def summary(self) -> dict[str, int]:
-        return {"in_flight": self._waiting}
+    def stats(self) -> dict[str, int]:
+        return {"in_flight": self._in_flight}
 
-    def showcase(self) -> None:
-        """Nobody sees its data."""
+    def data_browser(self) -> None:
+        """Return None, because the membership is not shown in the data browser."""
 
-    # --- inside ------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------
 
-    def _tell(self) -> None:
-        for callback in tuple(self.changed):
+    def _notify_listeners(self) -> None:
+        for callback in tuple(self.change_listeners):
             callback()
 
     def _fail(self, waiter: Waiter, error: Exception) -> None:
-        self._waiting -= 1
+        self._in_flight -= 1
         if not waiter.done():
             waiter.set_exception(error)
-            # Whoever submitted it may not wait for the answer; that is no error of the loop's.
+            # The caller may never await the future. Retrieve the exception so that asyncio does not log it.
             waiter.exception()

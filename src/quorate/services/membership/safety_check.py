@@ -1,9 +1,9 @@
-"""What a change of the members would do, judged before anybody asks for it.  Pure.
+"""Evaluates how a membership change would affect the quorum, before the change is submitted.
 
-The store refuses what is wrong whoever asks.  What is *dangerous* depends on which nodes
-can be reached just now, which is no business of a replicated state machine: two replicas
-would judge differently.  So the node that is asked judges it here, says what would come of
-it, and refuses it unless it is forced.
+The store rejects changes that are invalid regardless of circumstances. Whether a change is *dangerous* depends on which
+nodes are currently reachable. A replicated state machine cannot decide that, because its replicas would disagree. The
+node that receives the request therefore assesses it here, describes the consequences, and rejects a dangerous change
+unless it is forced. The functions in this module have no side effects.
 """
 
 from __future__ import annotations
@@ -13,233 +13,257 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.services.membership.commands import NOBODY, Add, Member, Promote, Remove
+from quorate.services.membership.commands import NO_NODE, Add, Member, Promote, Remove
 from quorate.services.membership.store import ClusterStore
 
-MAX_LAG: Final = 1_000
-"""Entries behind at which a node still counts as caught up: under full load some are always on their way."""
+MAX_LAG_ENTRIES: Final = 1_000
+"""The maximum lag at which a node still counts as caught up. Under full load, some entries are always in flight."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
-    """Hand the leadership to that node.  It is no command to the cluster group: the leader's replica does it."""
+    """A request to transfer leadership to a node. The leader's replica executes it, not the cluster group."""
 
     target: int
 
 
 Change: TypeAlias = Add | Promote | Remove | Transfer
-"""An Add with `replaces` is the whole replacement, to its end."""
+"""An `Add` with `replaces` is assessed as the complete replacement, including the final swap."""
 
 
-class Side(msgspec.Struct, frozen=True):
-    """Who decides, before or after.  All lists are in order."""
+class QuorumSummary(msgspec.Struct, frozen=True):
+    """The voters, quorum size and fault tolerance of the cluster, before or after a change. All lists are sorted."""
 
     voters: list[int]
     learners: list[int]
     quorum: int
-    """How many voters must agree."""
+    """The number of voters that must agree."""
     tolerated: int
-    """How many voters may fail when all are there."""
+    """The number of voters that may fail if all of them are reachable."""
     unreachable: list[int]
-    """Voters that cannot be reached now."""
+    """The voters that are currently unreachable."""
     spare: int
-    """How many more voters may fail as things are now; below 0: how many are missing to decide anything."""
+    """The number of additional voters that may fail now. A negative value is the number of voters missing for a
+    quorum.
+    """
 
 
-class Verdict(msgspec.Struct, frozen=True):
-    """What a change would do."""
+class Assessment(msgspec.Struct, frozen=True):
+    """The predicted effect of a membership change, including whether it is invalid or dangerous."""
 
-    before: Side
-    after: Side
+    before: QuorumSummary
+    after: QuorumSummary
     problem: str | None
-    """Why it cannot be done at all."""
+    """The reason why the change is impossible, if it is."""
     danger: str | None
-    """What it would cost: it is done only where that is forced."""
+    """The risk of the change, if any. A dangerous change is made only if it is forced."""
     lines: list[str]
-    """All of it, for people."""
+    """The complete assessment as human-readable lines."""
 
-    def refusal(self, forced: bool) -> str | None:
-        """Why the change must not be made now, else None."""
+    def rejection_reason(self, forced: bool) -> str | None:
+        """Return the reason why the change must not be made now, or None if it may proceed."""
         if self.problem is not None or forced:
             return self.problem
         return self.danger
 
 
-def judge(state: ClusterStore, change: Change, alive: Collection[int], lag: Mapping[int, int | None]) -> Verdict:
-    """Judge a change of the members in `state`, which stays as it is.
+def assess_change(
+    state: ClusterStore, change: Change, reachable: Collection[int], lag: Mapping[int, int | None]
+) -> Assessment:
+    """Assess a membership change or a leadership transfer, without modifying `state`.
 
-    `alive` are the nodes that can be reached, the judging one included.  `lag` says how
-    many entries a node is behind in the group where it is furthest behind, None (or
-    nothing) where that is unknown.
+    Args:
+        state: The current membership.
+        change: The proposed change.
+        reachable: The nodes that are reachable, including this one.
+        lag: Each node's lag in entries, in the group where it is furthest behind. None or a missing key means that the
+            lag is unknown.
     """
-    before = _side(state.voters, _learners(state), alive)
+    before = _summarize_quorum(state.voters, _learners(state), reachable)
     if isinstance(change, Transfer):
-        problem = _undecidable(before) or _transfer_problem(state, change.target, alive, lag)
-        lines = [f"node {change.target} would lead; the members stay as they are", _line("members", before)]
-        return _verdict(before, before, problem, None, lines)
-    copy = ClusterStore.of(state.content(), state.common_format)
-    problem = copy.execute(change).problem or _undecidable(before)
-    lines = _what_happens(state, copy, change) if problem is None else []
-    voters, learners, present = copy.voters, _learners(copy), set(alive)
-    if problem is None and isinstance(change, Add) and change.replaces != NOBODY:
-        # It votes only once it has caught up, so by then it is there.
-        present.add(change.node)
+        problem = _missing_quorum_problem(before) or _transfer_problem(state, change.target, reachable, lag)
+        lines = [
+            f"node {change.target} would become the leader; the membership would not change",
+            _format_summary("members", before),
+        ]
+        return _build_assessment(before, before, problem, None, lines)
+    new_state = ClusterStore.deserialize(state.serialize(), state.cluster_format)
+    problem = new_state.execute(change).problem or _missing_quorum_problem(before)
+    lines = _describe_change(state, new_state, change) if problem is None else []
+    voters, learners, reachable_after = new_state.voters, _learners(new_state), set(reachable)
+    if problem is None and isinstance(change, Add) and change.replaces != NO_NODE:
+        # The replacement votes only after it has caught up, so it will be reachable by then.
+        reachable_after.add(change.node)
         voters = sorted({change.node, *voters} - {change.replaces})
         learners.remove(change.node)
-    after = _side(voters, learners, present)
+    after = _summarize_quorum(voters, learners, reachable_after)
     danger = None
     if problem is None:
-        danger = _danger(before, after, present)
+        danger = _quorum_danger(before, after, reachable_after)
         if danger is None and isinstance(change, Promote):
-            danger = _waiting(change.node, alive, lag)
-        lines += [_line("before", before), _line("after", after), *_notes(before, after)]
-    return _verdict(before, after, problem, danger, lines)
+            danger = _promotion_danger(change.node, reachable, lag)
+        lines += [_format_summary("before", before), _format_summary("after", after), *_notes(before, after)]
+    return _build_assessment(before, after, problem, danger, lines)
 
 
-def _verdict(before: Side, after: Side, problem: str | None, danger: str | None, lines: list[str]) -> Verdict:
+def _build_assessment(
+    before: QuorumSummary, after: QuorumSummary, problem: str | None, danger: str | None, lines: list[str]
+) -> Assessment:
     if problem is not None:
         lines = [f"refused: {problem}"]
     elif danger is not None:
         lines = [*lines, f"DANGER: {danger}"]
-    return Verdict(before, after, problem, danger, lines)
+    return Assessment(before, after, problem, danger, lines)
 
 
-def _side(voters: Sequence[int], learners: Sequence[int], alive: Collection[int]) -> Side:
+def _summarize_quorum(voters: Sequence[int], learners: Sequence[int], reachable: Collection[int]) -> QuorumSummary:
     quorum = len(voters) // 2 + 1 if voters else 0
-    unreachable = [node for node in voters if node not in alive]
-    tolerated = len(voters) - quorum
-    return Side(list(voters), list(learners), quorum, tolerated, unreachable, tolerated - len(unreachable))
+    unreachable = [node for node in voters if node not in reachable]
+    fault_tolerance = len(voters) - quorum
+    return QuorumSummary(
+        list(voters), list(learners), quorum, fault_tolerance, unreachable, fault_tolerance - len(unreachable)
+    )
 
 
 def _learners(state: ClusterStore) -> list[int]:
     return sorted(node for node, member in state.members.items() if not member.voter)
 
 
-# --- what is wrong ---------------------------------------------------------------------------
+# --- problems and dangers --------------------------------------------------------------------
 
 
-def _undecidable(before: Side) -> str | None:
-    """A change is decided by the quorum that is there before it."""
+def _missing_quorum_problem(before: QuorumSummary) -> str | None:
+    """Return an error message if the current voters have no quorum with which to commit a change."""
     if before.spare >= 0:
         return None
     return (
-        f"{_nodes(before.unreachable)} cannot be reached, and without {before.quorum} of {len(before.voters)} voters "
-        f"nothing can be decided: bring one back, or, where they are lost for good, see `quorate recover`"
+        f"{_format_nodes(before.unreachable)} cannot be reached, and nothing can be committed without {before.quorum} "
+        f"of {len(before.voters)} voters: bring a voter back, or see `quorate recover` if they are permanently lost"
     )
 
 
 def _transfer_problem(
-    state: ClusterStore, target: int, alive: Collection[int], lag: Mapping[int, int | None]
+    state: ClusterStore, target: int, reachable: Collection[int], lag: Mapping[int, int | None]
 ) -> str | None:
     member = state.member(target)
     if member is None:
-        return f"there is no node {target}; the members are {_list(sorted(state.members))}"
+        return f"there is no node {target}; the members are {_format_ids(sorted(state.members))}"
     if not member.voter:
         return f"node {target} is a learner: only a voter can lead"
-    if target not in alive:
+    if target not in reachable:
         return f"node {target} cannot be reached"
-    behind = lag.get(target)
-    if behind is None or behind > MAX_LAG:
-        return f"node {target} has not caught up: {_lag(behind)}"
+    lag_entries = lag.get(target)
+    if lag_entries is None or lag_entries > MAX_LAG_ENTRIES:
+        return f"node {target} has not caught up: {_format_lag(lag_entries)}"
     return None
 
 
-def _danger(before: Side, after: Side, alive: Collection[int]) -> str | None:
-    """What is lost, where the change takes the quorum or the last voter that may fail."""
-    reachable = [node for node in after.voters if node in alive]
+def _quorum_danger(before: QuorumSummary, after: QuorumSummary, reachable: Collection[int]) -> str | None:
+    """Return a warning if the change would lose the quorum, or leave no tolerance for another failure."""
+    reachable_voters = [node for node in after.voters if node in reachable]
     if after.spare < 0:
         return (
-            f"the quorum would be lost: of the voters {_list(after.voters)} only {_list(reachable)} can be reached, "
-            f"and {after.quorum} are needed.  Nothing could be written, no session kept and no member changed until "
-            f"{_nodes(after.unreachable)} came back; this change itself could not be completed"
+            f"the quorum would be lost: of the voters {_format_ids(after.voters)}, only "
+            f"{_format_ids(reachable_voters)} can be reached, and {after.quorum} are needed. Writes, session "
+            f"keep-alives and membership changes would fail until {_format_nodes(after.unreachable)} came back, and "
+            "this change itself could not complete"
         )
     if after.spare == 0 and before.spare > 0:
         return (
-            f"no failure would be tolerated any more: the voters would be {_list(after.voters)}, and "
-            f"all that can be reached ({_list(reachable)}) would be needed.  If one of them stopped, nothing could be "
-            f"written and no member changed until it came back (now {before.spare} may fail)"
+            f"no further failure would be tolerated: the voters would be {_format_ids(after.voters)}, and all "
+            f"reachable ones ({_format_ids(reachable_voters)}) would be needed. If one of them stopped, writes and "
+            f"membership changes would fail until it came back (currently {before.spare} may fail)"
         )
     return None
 
 
-def _waiting(node: int, alive: Collection[int], lag: Mapping[int, int | None]) -> str | None:
-    """A promotion waits for its node, and everything else waits for the promotion."""
-    behind = lag.get(node)
-    consequence = "no other member could be changed until then, or until this node is removed"
-    if node not in alive:
+def _promotion_danger(node: int, reachable: Collection[int], lag: Mapping[int, int | None]) -> str | None:
+    """Return a warning if a promotion would wait for an unreachable or lagging node, and so block all other changes."""
+    lag_entries = lag.get(node)
+    consequence = "no other membership change could be made until then, or until the node is removed"
+    if node not in reachable:
         return f"node {node} cannot be reached: its promotion would wait until it has caught up, and {consequence}"
-    if behind is None or behind > MAX_LAG:
+    if lag_entries is None or lag_entries > MAX_LAG_ENTRIES:
         return (
-            f"node {node} has not caught up ({_lag(behind)}): its promotion would wait until it has, and {consequence}"
+            f"node {node} has not caught up ({_format_lag(lag_entries)}): its promotion would wait until it has, and "
+            f"{consequence}"
         )
     return None
 
 
-# --- what happens, in words ------------------------------------------------------------------
+# --- human-readable descriptions -------------------------------------------------------------
 
 
-def _what_happens(state: ClusterStore, then: ClusterStore, change: Add | Promote | Remove) -> list[str]:
+def _describe_change(state: ClusterStore, new_state: ClusterStore, change: Add | Promote | Remove) -> list[str]:
     node = change.node
     if isinstance(change, Add):
-        if change.replaces != NOBODY:
+        if change.replaces != NO_NODE:
             return [
-                f"node {node} at {change.address} would get everything as a learner",
-                f"once it has, it would vote, and node {change.replaces} would leave, in one change",
+                f"node {node} at {change.address} would join as a learner and receive all data",
+                f"once it has caught up, it would become a voter and node {change.replaces} would leave, in a single "
+                "change",
             ]
-        return [f"node {node} at {change.address} would get everything as a learner, and not vote until it is promoted"]
+        return [f"node {node} at {change.address} would join as a learner, and would not vote until it is promoted"]
     if isinstance(change, Promote):
-        return [f"node {node} would vote, as soon as it has caught up in every group"]
-    lines = [f"node {node} would leave for good: to come back it needs an empty folder and to be added again"]
+        return [f"node {node} would become a voter as soon as it has caught up in every group"]
+    lines = [
+        f"node {node} would be removed permanently: to rejoin, it must be added again with an empty data directory"
+    ]
     member: Member = state.members[node]
     if not member.voter:
-        lines[0] = f"node {node}, a learner, would leave: it decides nothing, so the quorum stays"
-    elif state.promotion_is_under_way(node):
-        lines[0] = f"node {node} would leave: its promotion, which is under way, is taken back"
+        lines[0] = f"node {node} would be removed: it is a learner, so the quorum would not change"
+    elif state.is_promotion_pending(node):
+        lines[0] = f"node {node} would be removed, which cancels its promotion in progress"
     lines += [
-        f"node {returned}, which it was to replace, would stay a voter"
-        for returned in then.voters
-        if returned in state.leaving
+        f"node {reinstated}, which it was going to replace, would remain a voter"
+        for reinstated in new_state.voters
+        if reinstated in state.leaving
     ]
     return lines
 
 
-def _notes(before: Side, after: Side) -> list[str]:
+def _notes(before: QuorumSummary, after: QuorumSummary) -> list[str]:
     notes = []
     if len(after.voters) > len(before.voters) and after.tolerated == before.tolerated:
         notes.append(
             f"note: {len(after.voters)} voters tolerate no more failures than {len(before.voters)}; add one more"
         )
     if after.unreachable and after.spare >= 0:
-        notes.append(f"note: {_nodes(after.unreachable)} cannot be reached now; {_may_fail(after.spare)}")
+        notes.append(f"note: {_format_nodes(after.unreachable)} cannot be reached now; {_format_margin(after.spare)}")
     return notes
 
 
-def _line(name: str, side: Side) -> str:
-    parts = [f"voters {_list(side.voters)}"]
-    if side.learners:
-        parts.append(f"learners {_list(side.learners)}")
-    parts += [f"quorum {side.quorum} of {len(side.voters)}", f"tolerates {_count(side.tolerated, 'failure')}"]
-    if side.unreachable:
-        parts.append(f"not reachable: {_list(side.unreachable)}")
+def _format_summary(name: str, summary: QuorumSummary) -> str:
+    parts = [f"voters {_format_ids(summary.voters)}"]
+    if summary.learners:
+        parts.append(f"learners {_format_ids(summary.learners)}")
+    parts += [
+        f"quorum {summary.quorum} of {len(summary.voters)}",
+        f"tolerates {_format_count(summary.tolerated, 'failure')}",
+    ]
+    if summary.unreachable:
+        parts.append(f"not reachable: {_format_ids(summary.unreachable)}")
     return f"{name}: {'; '.join(parts)}"
 
 
-def _may_fail(spare: int) -> str:
-    return f"{spare} more may fail" if spare else "no more may fail"
+def _format_margin(margin: int) -> str:
+    return f"{margin} more may fail" if margin else "no more may fail"
 
 
-def _lag(behind: int | None) -> str:
+def _format_lag(lag_entries: int | None) -> str:
     return (
-        "how far it is behind is not known" if behind is None else f"it is {_count(behind, 'entry', 'entries')} behind"
+        "its lag is unknown"
+        if lag_entries is None
+        else f"it is {_format_count(lag_entries, 'entry', 'entries')} behind"
     )
 
 
-def _count(number: int, one: str, many: str = "") -> str:
-    return f"{number} {one if number == 1 else many or one + 's'}"
+def _format_count(number: int, singular: str, plural: str = "") -> str:
+    return f"{number} {singular if number == 1 else plural or singular + 's'}"
 
 
-def _nodes(nodes: Sequence[int]) -> str:
-    return f"node{'s' if len(nodes) > 1 else ''} {_list(nodes)}"
+def _format_nodes(nodes: Sequence[int]) -> str:
+    return f"node{'s' if len(nodes) > 1 else ''} {_format_ids(nodes)}"
 
 
-def _list(nodes: Sequence[int]) -> str:
+def _format_ids(nodes: Sequence[int]) -> str:
     return ", ".join(map(str, nodes)) or "none"

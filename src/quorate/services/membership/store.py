@@ -1,13 +1,13 @@
-"""The replicated list of members: pure and deterministic, a few hundred bytes.
+"""The deterministic state machine that holds the cluster's membership, in a few hundred bytes.
 
-What is decided here is the *goal*; the groups follow it one version after another
-(docs/membership.md), and say so with `Reached`.  A change is *under way* while some group
-has not reached the version.  Nothing else is decided meanwhile, because two changes in
-flight would each be judged against members that the other is about to change; but what
-waits for a node that may never come or never catch up can always be taken back, and a
-learner may come at any time.
+The store records the *target* membership. Each group moves to it one version at a time (see docs/membership.md) and
+reports its progress with `VersionReached`. A change is *pending* until every group has reached its version.
 
-A command that is refused changes nothing.
+No other change is accepted while one is pending, because two concurrent changes would each be validated against members
+that the other is about to change. There are two exceptions. A change that waits for a node that may never join or catch
+up can always be cancelled, and a learner can join at any time.
+
+A rejected command changes nothing.
 """
 
 from __future__ import annotations
@@ -21,334 +21,351 @@ from msgspec.structs import replace
 
 from quorate.consensus.api.membership import Configuration
 from quorate.runtime import format_version
-from quorate.services.membership.addresses import normalise
+from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (
-    NOBODY,
+    NO_NODE,
     Add,
     AnyCommand,
-    Bind,
-    Form,
+    BindIncarnation,
+    FormCluster,
     Member,
-    Moved,
     Promote,
-    Reached,
     Recover,
-    Refill,
     Remove,
+    Resync,
     Swap,
+    UpdateAddresses,
+    VersionReached,
     decode,
 )
 
 MAX_MEMBERS: Final = 9
-"""Without members that are about to be replaced.  The same as a node's settings allow."""
+"""The maximum number of members, excluding those about to be replaced. The node configuration has the same limit."""
 MAX_NODE_ID: Final = 999_999_999
 
 
-class Outcome(msgspec.Struct, frozen=True):
-    """The result of a command."""
+class MembershipResult(msgspec.Struct, frozen=True):
+    """The result of a membership command: the resulting version, or the reason why the command was rejected."""
 
     version: int
-    """Of the members after it."""
+    """The membership version after the command."""
     problem: str | None = None
-    """Why nothing was done; None where it was done, or was done already."""
+    """The reason why the command was rejected, or None if it succeeded or had already taken effect."""
     changed: bool = False
-    """Something of the state is another."""
+    """Whether the command changed the state."""
 
 
-class NotAllowed(Exception):
-    """The command is refused, for the reason given; raised before anything is changed."""
+class InvalidChangeError(Exception):
+    """A membership command is invalid in the current state. It is raised before anything has been changed."""
 
 
-class _Content(msgspec.Struct, frozen=True, array_like=True):
-    """The whole state, in the order in which it is encoded."""
+class _State(msgspec.Struct, frozen=True, array_like=True):
+    """The serialized form of the whole membership state, with the fields in encoding order."""
 
     format: int
-    """Stands here in every format."""
+    """This is the first field in every format."""
     cluster_id: str
     version: int
     members: list[Member]
     leaving: list[Member]
     removed: dict[str, int]
-    reached: dict[int, int]
+    group_versions: dict[int, int]
 
 
 _FORMAT: Final = 1
 
 
 class ClusterStore:
-    """The state machine (`services.interface.Store`).  Read its attributes, never change them."""
+    """The replicated state machine that records the cluster's members and each group's membership version.
+
+    It implements `quorate.services.api.Store`. Other code may read its attributes but must not modify them.
+    """
 
     format: Final = _FORMAT
 
     def __init__(self) -> None:
-        self.common_format = format_version.FIRST
+        self.cluster_format = format_version.UNVERSIONED
         self.cluster_id = ""
-        """Empty until the cluster is formed."""
+        """This is empty until the cluster has been formed."""
         self.version = 0
         self.members: dict[int, Member] = {}
         self.leaving: dict[int, Member] = {}
-        """Removed, but some group has not reached the version: they may still be needed to decide."""
+        """Removed members that may still be needed for a quorum, because some group has not reached the current
+        version.
+        """
         self.removed: dict[str, int] = {}
-        """Incarnations that members had, and never will have again, and whose they were."""
-        self.reached: dict[int, int] = {}
-        """Each group's settled version."""
+        """The permanently retired incarnations, each with the ID of the node that it belonged to."""
+        self.group_versions: dict[int, int] = {}
+        """The membership version that each group has committed."""
         self._handlers: Final[dict[type[AnyCommand], Callable[..., None]]] = {
-            Form: self._form,
+            FormCluster: self._form,
             Add: self._add,
             Promote: self._promote,
             Remove: self._remove,
             Swap: self._swap,
-            Bind: self._bind,
-            Refill: self._refill,
-            Moved: self._moved,
-            Reached: self._reached,
+            BindIncarnation: self._bind,
+            Resync: self._resync,
+            UpdateAddresses: self._update_addresses,
+            VersionReached: self._record_version_reached,
             Recover: self._recover,
         }
 
-    # --- what it says ------------------------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------
 
     @property
     def groups(self) -> list[int]:
-        """Ids of all groups, in order."""
-        return sorted(self.reached)
+        """The IDs of all groups, sorted."""
+        return sorted(self.group_versions)
 
     @property
     def voters(self) -> list[int]:
-        """Ids of the members that are to vote, in order."""
+        """The IDs of the voters in the target membership, sorted."""
         return sorted(node for node, member in self.members.items() if member.voter)
 
     def member(self, node: int) -> Member | None:
-        """None also where the node is leaving."""
+        """Return the member with this ID, or None if it is unknown or leaving."""
         return self.members.get(node)
 
-    def goal(self) -> Configuration:
-        """What every group is to be led to.  A learner that never came is nobody yet, so it is left out."""
+    def target_configuration(self) -> Configuration:
+        """Return the configuration that every group should reach. It omits learners that have no incarnation yet."""
         voters = {node: member.incarnation for node, member in self.members.items() if member.voter}
         learners = {
             node: member.incarnation for node, member in self.members.items() if not member.voter and member.incarnation
         }
         return Configuration.make(self.version, voters, learners)
 
-    def under_way(self) -> dict[int, int]:
-        """Groups that have not reached the version, and which one they have."""
-        return {group: self.reached[group] for group in self.groups if self.reached[group] < self.version}
+    def pending_groups(self) -> dict[int, int]:
+        """Return the version of each group that has not reached the current membership version."""
+        return {group: self.group_versions[group] for group in self.groups if self.group_versions[group] < self.version}
 
-    def promotion_is_under_way(self, node: int) -> bool:
-        """The node is to vote, and some group may not have it vote yet."""
+    def is_promotion_pending(self, node: int) -> bool:
+        """Return whether the node has been promoted, but some group may not count it as a voter yet."""
         member = self.members.get(node)
         return (
             member is not None
             and member.voter
-            and any(version < member.voting_since for version in self.reached.values())
+            and any(version < member.voter_since_version for version in self.group_versions.values())
         )
 
-    def why_removed(self, incarnation: str) -> str | None:
-        """Why this folder is refused for ever; None where it is not, also while its member is still leaving."""
+    def removal_reason(self, incarnation: str) -> str | None:
+        """Return why this incarnation is permanently rejected, or None if it is not retired or its member is still
+        leaving.
+        """
         node = self.removed.get(incarnation)
         if node is None or any(member.incarnation == incarnation for member in self.leaving.values()):
             return None
         member = self.members.get(node)
         if member is not None and not member.incarnation:
             return (
-                f"this data folder is of an earlier membership of node {node}, which was removed from the cluster and "
-                "added again: it needs an empty folder"
+                f"this data directory belongs to an earlier membership of node {node}, which was removed from the "
+                "cluster and added again: start it with an empty data directory"
             )
         if member is not None:
-            return f"this data folder of node {node} was given up: the node has come with another one since"
-        return f"node {node} was removed from the cluster; to come back it needs an empty folder and to be added again"
+            return f"this data directory of node {node} is obsolete: the node has since joined with a different one"
+        return (
+            f"node {node} was removed from the cluster; to rejoin, it must be added again with an empty data directory"
+        )
 
-    def next_step(self) -> AnyCommand | None:
-        """What the leader of the cluster group should submit by itself now."""
-        if self.under_way():
+    def next_automatic_command(self) -> AnyCommand | None:
+        """Return the swap or promotion that the cluster group's leader should submit automatically now, if any."""
+        if self.pending_groups():
             return None
         for node, member in sorted(self.members.items()):
             if not member.voter and member.incarnation:
-                if member.replaces != NOBODY:
+                if member.replaces != NO_NODE:
                     return Swap(self.version, node)
-                if member.refilling:
+                if member.auto_promote:
                     return Promote(self.version, node)
         return None
 
-    # --- services.interface.Store ------------------------------------------------------------
+    # --- services.api.Store ------------------------------------------------------------------
 
-    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Outcome]:
-        """Apply one batch; an Outcome for each command."""
-        outcomes = []
+    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[MembershipResult]:
+        """Apply a batch and return one result for each command."""
+        results = []
         for data in commands:
             try:
                 command = decode(data)
             except ValueError as error:
-                outcomes.append(Outcome(self.version, str(error)))
+                results.append(MembershipResult(self.version, str(error)))
             else:
-                outcomes.append(self.execute(command))
-        return outcomes
+                results.append(self.execute(command))
+        return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command does not decode."""
         for data in commands:
             decode(data)
 
-    def execute(self, command: AnyCommand) -> Outcome:
-        """Apply one command."""
-        before = self.content()
+    def execute(self, command: AnyCommand) -> MembershipResult:
+        """Apply one decoded command."""
+        before = self.serialize()
         try:
             self._handlers[type(command)](command)
-        except NotAllowed as error:
-            return Outcome(self.version, str(error))
-        return Outcome(self.version, None, self.content() != before)
+        except InvalidChangeError as error:
+            return MembershipResult(self.version, str(error))
+        return MembershipResult(self.version, None, self.serialize() != before)
 
-    def content(self) -> bytes:
-        """The whole state; equal states have equal bytes."""
+    def serialize(self) -> bytes:
+        """Encode the whole state. Equal states produce equal bytes."""
         return msgspec.msgpack.encode(
-            _Content(
+            _State(
                 _FORMAT,
                 self.cluster_id,
                 self.version,
                 [self.members[node] for node in sorted(self.members)],
                 [self.leaving[node] for node in sorted(self.leaving)],
                 dict(sorted(self.removed.items())),
-                dict(sorted(self.reached.items())),
+                dict(sorted(self.group_versions.items())),
             )
         )
 
     @classmethod
-    def of(cls, content: bytes, common_format: int = format_version.FIRST) -> Self:
-        """A store of its own with that content.  Raises ValueError."""
+    def deserialize(cls, data: bytes, cluster_format: int = format_version.UNVERSIONED) -> Self:
+        """Create a new store from the output of `serialize`. Raises the same exceptions as `load`."""
         store = cls()
-        store.install(content)
-        store.common_format = common_format
+        store.load(data)
+        store.cluster_format = cluster_format
         return store
 
-    def install(self, data: bytes) -> None:
-        """Become what `content` gave.  Raises ValueError or UnknownFormat, and changes nothing."""
-        format_version.check_item("the list of members", data, 0, _FORMAT)
+    def load(self, data: bytes) -> None:
+        """Replace the state with the output of `serialize`. The state is unchanged if this fails.
+
+        Raises:
+            ValueError: The data is malformed.
+            UnknownFormat: This release cannot read the data's format.
+        """
+        format_version.check_array_item("the list of members", data, 0, _FORMAT)
         try:
-            content = msgspec.msgpack.decode(data, type=_Content)
+            state = msgspec.msgpack.decode(data, type=_State)
         except (msgspec.DecodeError, ValueError) as error:
-            raise ValueError(f"not the content of the cluster group: {error}") from error
-        self.cluster_id, self.version = content.cluster_id, content.version
-        self.members = {member.node: member for member in content.members}
-        self.leaving = {member.node: member for member in content.leaving}
-        self.removed, self.reached = content.removed, content.reached
+            raise ValueError(f"invalid membership state: {error}") from error
+        self.cluster_id, self.version = state.cluster_id, state.version
+        self.members = {member.node: member for member in state.members}
+        self.leaving = {member.node: member for member in state.leaving}
+        self.removed, self.group_versions = state.removed, state.group_versions
 
-    def snapshot(self) -> _Slices:
-        return _Slices(self.content())
+    def snapshot(self) -> _SnapshotChunks:
+        return _SnapshotChunks(self.serialize())
 
-    def restore(self) -> _Loader:
-        return _Loader(self)
+    def restore(self) -> _SnapshotLoader:
+        return _SnapshotLoader(self)
 
-    def parts(self) -> Iterator[bytes]:
-        """There is one."""
+    def checksum_parts(self) -> Iterator[bytes]:
+        """Yield a single part, which covers the whole state."""
         yield b""
 
     def checksum(self, part: bytes) -> int:
-        return crc32(self.content())
+        return crc32(self.serialize())
 
-    def summary(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         voters = len(self.voters)
         return {
             "version": self.version,
             "voters": voters,
             "learners": len(self.members) - voters,
             "leaving": len(self.leaving),
-            "pending_groups": len(self.under_way()),
+            "pending_groups": len(self.pending_groups()),
         }
 
-    # --- commands of people ------------------------------------------------------------------
+    # --- commands from operators -------------------------------------------------------------
 
     def _add(self, command: Add) -> None:
-        self._check_expected(command.expected)
+        self._check_version(command.expected_version)
         node = command.node
         if not 0 <= node <= MAX_NODE_ID:
-            raise NotAllowed(f"a node's id must be a whole number from 0 to {MAX_NODE_ID}, not {node}")
+            raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {node}")
         if node in self.members:
-            raise NotAllowed(f"node {node} is a member already, at {self.members[node].address}")
+            raise InvalidChangeError(f"node {node} is already a member, at {self.members[node].address}")
         if node in self.leaving:
-            raise NotAllowed(f"node {node} is still leaving: {self._behind()}")
+            raise InvalidChangeError(f"node {node} is still leaving: {self._describe_pending_groups()}")
         self._check_address(node, command.address)
         replaced = {member.replaces for member in self.members.values()} & self.members.keys()
-        if command.replaces != NOBODY:
-            old = self._known(command.replaces)
-            if not old.voter:
-                raise NotAllowed(
-                    f"node {old.node} does not vote, so it needs no replacement: remove it and add another"
+        if command.replaces != NO_NODE:
+            replaced_member = self._require_member(command.replaces)
+            if not replaced_member.voter:
+                raise InvalidChangeError(
+                    f"node {replaced_member.node} is not a voter, so it needs no replacement: remove it and add "
+                    "another node"
                 )
-            if old.node in replaced:
-                raise NotAllowed(f"node {old.node} is being replaced already")
-            replaced.add(old.node)
+            if replaced_member.node in replaced:
+                raise InvalidChangeError(f"node {replaced_member.node} is already being replaced")
+            replaced.add(replaced_member.node)
         if len(self.members) + 1 - len(replaced) > MAX_MEMBERS:
-            raise NotAllowed(f"the cluster has {len(self.members)} members; there may be at most {MAX_MEMBERS}")
-        self._check_nothing_under_way()
+            raise InvalidChangeError(f"the cluster has {len(self.members)} members; the maximum is {MAX_MEMBERS}")
+        self._check_no_pending_change()
         self.members[node] = Member(
-            node, command.address, "", "", voter=False, refilling=command.votes, replaces=command.replaces
+            node, command.address, "", "", voter=False, auto_promote=command.auto_promote, replaces=command.replaces
         )
-        self._new_version()
+        self._increment_version()
 
     def _promote(self, command: Promote) -> None:
-        self._check_expected(command.expected)
-        member = self._promotable(command.node)
-        self._check_nothing_under_way()
-        self._set_voter(replace(member, replaces=NOBODY))
-        self._new_version()
+        self._check_version(command.expected_version)
+        member = self._require_promotable(command.node)
+        self._check_no_pending_change()
+        self._set_voter(replace(member, replaces=NO_NODE))
+        self._increment_version()
 
     def _swap(self, command: Swap) -> None:
-        self._check_expected(command.expected)
-        member = self._promotable(command.node)
-        if member.replaces == NOBODY:
-            raise NotAllowed(f"node {member.node} replaces nobody: promote it")
-        self._check_nothing_under_way()
-        self._leave(self.members[member.replaces])
-        # `replaces` stays until every group has followed: until then it can be taken back.
+        self._check_version(command.expected_version)
+        member = self._require_promotable(command.node)
+        if member.replaces == NO_NODE:
+            raise InvalidChangeError(f"node {member.node} does not replace another member: promote it instead")
+        self._check_no_pending_change()
+        self._remove_member(self.members[member.replaces])
+        # Keep `replaces` until every group has reached this version, because the swap can be cancelled until then.
         self._set_voter(member)
-        self._new_version()
+        self._increment_version()
 
     def _remove(self, command: Remove) -> None:
-        self._check_expected(command.expected)
-        member = self._known(command.node)
-        taken_back = self.promotion_is_under_way(member.node)
-        returning = self.leaving.get(member.replaces) if taken_back else None
+        self._check_version(command.expected_version)
+        member = self._require_member(command.node)
+        cancels_promotion = self.is_promotion_pending(member.node)
+        reinstated = self.leaving.get(member.replaces) if cancels_promotion else None
         if member.voter:
-            if self.voters == [member.node] and returning is None:
-                raise NotAllowed(f"node {member.node} is the last voter: without it nothing could ever be decided")
-            if not taken_back:
-                self._check_nothing_under_way()
-        self._leave(member)
-        if returning is not None:
-            self._return(returning)
-        self._new_version()
+            if self.voters == [member.node] and reinstated is None:
+                raise InvalidChangeError(f"node {member.node} is the last voter and cannot be removed")
+            if not cancels_promotion:
+                self._check_no_pending_change()
+        self._remove_member(member)
+        if reinstated is not None:
+            self._reinstate(reinstated)
+        self._increment_version()
 
-    # --- what nodes say of themselves --------------------------------------------------------
+    # --- commands from nodes -----------------------------------------------------------------
 
-    def _bind(self, command: Bind) -> None:
-        member = self._known(command.node)
+    def _bind(self, command: BindIncarnation) -> None:
+        member = self._require_member(command.node)
         if member.voter:
-            raise NotAllowed(f"node {member.node} votes: with another folder it must be refilled first")
-        self._check_former(command, member)
-        self._check_folder(command)
+            raise InvalidChangeError(
+                f"node {member.node} is a voter: it must be resynced before it can use a different data directory"
+            )
+        self._check_previous_incarnation(command, member)
+        self._check_directory(command)
         self.members[member.node] = replace(
             member, incarnation=command.incarnation, address=command.address, admin=command.admin
         )
         if command.incarnation != member.incarnation:
             if member.incarnation:
-                # Nothing counts what a folder says that no configuration names: it must not come in again either.
+                # No configuration counts the old incarnation any more, so it must never be admitted again either.
                 self.removed[member.incarnation] = member.node
-            self._new_version()
+            self._increment_version()
 
-    def _refill(self, command: Refill) -> None:
-        member = self._known(command.node)
+    def _resync(self, command: Resync) -> None:
+        member = self._require_member(command.node)
         if command.incarnation == member.incarnation:
             return
         if not member.voter:
-            raise NotAllowed(f"node {member.node} does not vote: its new folder needs no refill")
-        self._check_former(command, member)
-        self._check_folder(command)
-        taken_back = self.promotion_is_under_way(member.node)
-        returning = self.leaving.get(member.replaces) if taken_back else None
-        if self.voters == [member.node] and returning is None:
-            raise NotAllowed(f"node {member.node} is the last voter: there is nobody to refill it from")
-        if not taken_back:
-            # A promotion under way waits for the folder that is lost: it would wait for ever.
-            self._check_nothing_under_way()
+            raise InvalidChangeError(f"node {member.node} is not a voter: its new data directory needs no resync")
+        self._check_previous_incarnation(command, member)
+        self._check_directory(command)
+        cancels_promotion = self.is_promotion_pending(member.node)
+        reinstated = self.leaving.get(member.replaces) if cancels_promotion else None
+        if self.voters == [member.node] and reinstated is None:
+            raise InvalidChangeError(f"node {member.node} is the last voter: there is no other voter to resync it from")
+        if not cancels_promotion:
+            # A pending promotion of this node is exempt, because it would wait forever for the lost data directory.
+            self._check_no_pending_change()
         self.removed[member.incarnation] = member.node
         self.members[member.node] = Member(
             member.node,
@@ -356,219 +373,235 @@ class ClusterStore:
             command.admin,
             command.incarnation,
             voter=False,
-            refilling=returning is None,
-            replaces=NOBODY if returning is None else returning.node,
+            auto_promote=reinstated is None,
+            replaces=NO_NODE if reinstated is None else reinstated.node,
         )
-        if returning is not None:
-            # Without it the rest may be no quorum; the swap begins anew.
-            self._return(returning)
-        self._new_version()
+        if reinstated is not None:
+            # The other voters may have no quorum without the replaced member, so reinstate it and restart the swap.
+            self._reinstate(reinstated)
+        self._increment_version()
 
-    def _moved(self, command: Moved) -> None:
-        member = self._known(command.node)
+    def _update_addresses(self, command: UpdateAddresses) -> None:
+        member = self._require_member(command.node)
         if command.incarnation != member.incarnation:
-            raise NotAllowed(f"node {member.node} is known under another data folder")
-        self._check_folder(command)
+            raise InvalidChangeError(f"node {member.node} is registered with a different data directory")
+        self._check_directory(command)
         self.members[member.node] = replace(
-            member, address=command.address, admin=command.admin, name=command.name, clients=command.clients
+            member,
+            address=command.address,
+            admin=command.admin,
+            name=command.name,
+            client_addresses=command.client_addresses,
         )
 
-    def _reached(self, command: Reached) -> None:
+    def _record_version_reached(self, command: VersionReached) -> None:
         self._check_formed()
-        reached = self.reached.get(command.group)
-        if reached is None:
-            raise NotAllowed(f"there is no group {command.group}; there are {_listed(self.groups)}")
+        current_version = self.group_versions.get(command.group)
+        if current_version is None:
+            raise InvalidChangeError(f"there is no group {command.group}; the groups are {_format_ids(self.groups)}")
         if command.version > self.version:
-            raise NotAllowed(f"group {command.group} cannot have reached version {command.version} of {self.version}")
-        if command.version > reached:
-            self.reached[command.group] = command.version
-            self._end_if_settled()
+            raise InvalidChangeError(
+                f"group {command.group} cannot have reached version {command.version}: the membership is at version "
+                f"{self.version}"
+            )
+        if command.version > current_version:
+            self.group_versions[command.group] = command.version
+            self._finish_change_if_complete()
 
-    # --- the whole cluster -------------------------------------------------------------------
+    # --- cluster formation and recovery ------------------------------------------------------
 
-    def _form(self, command: Form) -> None:
+    def _form(self, command: FormCluster) -> None:
         if self.version:
             if command.cluster_id != self.cluster_id:
-                raise NotAllowed(f"this is cluster {self.cluster_id}, not {command.cluster_id}")
+                raise InvalidChangeError(f"this is cluster {self.cluster_id}, not {command.cluster_id}")
             return
-        self._begin(command.cluster_id, command.members, command.groups, 1)
+        self._reset_members(command.cluster_id, command.members, command.groups, 1)
 
     def _recover(self, command: Recover) -> None:
-        survivor = replace(command.member, voter=True, refilling=False, replaces=NOBODY)
+        survivor = replace(command.member, voter=True, auto_promote=False, replaces=NO_NODE)
         if self.version and command.cluster_id == self.cluster_id:
-            raise NotAllowed("a recovered cluster needs a new id, so that its former members cannot come back to life")
+            raise InvalidChangeError("a recovered cluster needs a new id, so that its former members cannot rejoin")
         if survivor.incarnation in self.removed:
-            raise NotAllowed(f"the data folder of node {survivor.node} was removed from the cluster")
+            raise InvalidChangeError(f"the data directory of node {survivor.node} was removed from the cluster")
         removed = {
             member.incarnation: member.node
             for member in self.members.values()
             if member.incarnation and member.incarnation != survivor.incarnation
         }
         version = max(self.version + 1, command.version)
-        self._begin(command.cluster_id, [survivor], command.groups, version)
+        self._reset_members(command.cluster_id, [survivor], command.groups, version)
         self.removed |= removed
 
-    def _begin(self, cluster_id: str, members: Sequence[Member], groups: Sequence[int], version: int) -> None:
-        """Have these members, and nobody else."""
+    def _reset_members(self, cluster_id: str, members: Sequence[Member], groups: Sequence[int], version: int) -> None:
+        """Validate `members` and make them the entire membership."""
         if not cluster_id:
-            raise NotAllowed("a cluster needs an id")
+            raise InvalidChangeError("a cluster needs an id")
         if not groups:
-            raise NotAllowed("a cluster needs at least one group")
+            raise InvalidChangeError("a cluster needs at least one group")
         if not any(member.voter for member in members) or len(members) > MAX_MEMBERS:
-            raise NotAllowed(f"a cluster needs from 1 to {MAX_MEMBERS} members, and one of them must vote")
-        if wrong := [member.node for member in members if not 0 <= member.node <= MAX_NODE_ID]:
-            raise NotAllowed(f"a node's id must be a whole number from 0 to {MAX_NODE_ID}, not {wrong[0]}")
-        if strangers := [member.node for member in members if not member.incarnation]:
-            raise NotAllowed(f"nodes {_listed(strangers)} have no incarnation")
+            raise InvalidChangeError(f"a cluster needs 1 to {MAX_MEMBERS} members, including at least one voter")
+        if invalid_ids := [member.node for member in members if not 0 <= member.node <= MAX_NODE_ID]:
+            raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {invalid_ids[0]}")
+        if unbound_ids := [member.node for member in members if not member.incarnation]:
+            raise InvalidChangeError(f"nodes {_format_ids(unbound_ids)} have no incarnation")
         try:
-            addresses = {normalise(member.address) for member in members}
+            addresses = {normalize_address(member.address) for member in members}
         except ValueError as error:
-            raise NotAllowed(str(error)) from error
-        for what, seen in (
+            raise InvalidChangeError(str(error)) from error
+        for field_name, values in (
             ("id", {member.node for member in members}),
             ("address", addresses),
             ("incarnation", {member.incarnation for member in members}),
         ):
-            if len(seen) != len(members):
-                raise NotAllowed(f"two members have the same {what}")
+            if len(values) != len(members):
+                raise InvalidChangeError(f"two members have the same {field_name}")
         self.cluster_id, self.version = cluster_id, version
         self.members = {
-            member.node: replace(member, refilling=False, replaces=NOBODY, voting_since=version if member.voter else 0)
+            member.node: replace(
+                member, auto_promote=False, replaces=NO_NODE, voter_since_version=version if member.voter else 0
+            )
             for member in sorted(members, key=lambda member: member.node)
         }
         self.leaving = {}
-        self.reached = dict.fromkeys(sorted(groups), version)
+        self.group_versions = dict.fromkeys(sorted(groups), version)
 
-    # --- changes of the state ----------------------------------------------------------------
+    # --- state changes -----------------------------------------------------------------------
 
     def _set_voter(self, member: Member) -> None:
-        self.members[member.node] = replace(member, voter=True, refilling=False, voting_since=self.version + 1)
+        self.members[member.node] = replace(
+            member, voter=True, auto_promote=False, voter_since_version=self.version + 1
+        )
 
-    def _leave(self, member: Member) -> None:
+    def _remove_member(self, member: Member) -> None:
         del self.members[member.node]
         if member.incarnation:
             self.leaving[member.node] = member
             self.removed[member.incarnation] = member.node
         for other in list(self.members.values()):
-            # The id may come to mean another node.
+            # Clear references to the removed ID, because it may be reused for a different node.
             if other.replaces == member.node and not other.voter:
-                self.members[other.node] = replace(other, replaces=NOBODY)
+                self.members[other.node] = replace(other, replaces=NO_NODE)
 
-    def _return(self, member: Member) -> None:
-        """A member that was leaving stays a voter after all."""
+    def _reinstate(self, member: Member) -> None:
+        """Restore a leaving member as a voter."""
         del self.leaving[member.node]
         del self.removed[member.incarnation]
         self._set_voter(member)
 
-    def _new_version(self) -> None:
+    def _increment_version(self) -> None:
         self.version += 1
 
-    def _end_if_settled(self) -> None:
-        """When every group has reached the version nobody is needed any more who is leaving."""
-        if self.under_way():
+    def _finish_change_if_complete(self) -> None:
+        """Drop the leaving members and complete any replacements once every group has reached the current version."""
+        if self.pending_groups():
             return
         self.leaving = {}
         for member in list(self.members.values()):
-            if member.voter and member.replaces != NOBODY:
-                self.members[member.node] = replace(member, replaces=NOBODY)
+            if member.voter and member.replaces != NO_NODE:
+                self.members[member.node] = replace(member, replaces=NO_NODE)
 
     # --- checks ------------------------------------------------------------------------------
 
     def _check_formed(self) -> None:
         if not self.version:
-            raise NotAllowed("the cluster is not formed yet: its first members have not all met")
+            raise InvalidChangeError("the cluster has not been formed yet: its founding members have not all met")
 
-    def _check_expected(self, expected: int) -> None:
+    def _check_version(self, expected_version: int) -> None:
         self._check_formed()
-        if expected not in (0, self.version):
-            raise NotAllowed(
-                f"the members have changed meanwhile: they are at version {self.version}, not {expected}; look again"
+        if expected_version not in (0, self.version):
+            raise InvalidChangeError(
+                f"the membership has changed: it is at version {self.version}, not {expected_version}; review the "
+                "members and retry"
             )
 
-    def _known(self, node: int) -> Member:
+    def _require_member(self, node: int) -> Member:
         self._check_formed()
         member = self.members.get(node)
         if member is None:
             if node in self.leaving:
-                raise NotAllowed(f"node {node} is leaving already: {self._behind()}")
-            raise NotAllowed(f"there is no node {node}; the members are {_listed(sorted(self.members))}")
+                raise InvalidChangeError(f"node {node} is already leaving: {self._describe_pending_groups()}")
+            raise InvalidChangeError(f"there is no node {node}; the members are {_format_ids(sorted(self.members))}")
         return member
 
-    def _promotable(self, node: int) -> Member:
-        member = self._known(node)
+    def _require_promotable(self, node: int) -> Member:
+        member = self._require_member(node)
         if member.voter:
-            raise NotAllowed(f"node {node} votes already")
+            raise InvalidChangeError(f"node {node} is already a voter")
         if not member.incarnation:
-            raise NotAllowed(f"node {node} has not come yet: start it at {member.address} first")
+            raise InvalidChangeError(f"node {node} has not joined yet: start it at {member.address} first")
         return member
 
-    def _check_nothing_under_way(self) -> None:
-        if self.under_way():
-            raise NotAllowed(f"another change is under way: {self._behind()}")
+    def _check_no_pending_change(self) -> None:
+        if self.pending_groups():
+            raise InvalidChangeError(f"another membership change is in progress: {self._describe_pending_groups()}")
 
-    def _behind(self) -> str:
-        """Says which groups are behind; some are."""
-        groups = ", ".join(f"group {group} is at version {version}" for group, version in self.under_way().items())
-        return f"{groups}, and the members are at version {self.version}"
+    def _describe_pending_groups(self) -> str:
+        """Describe the groups that are behind, for an error message. There must be at least one."""
+        groups = ", ".join(f"group {group} is at version {version}" for group, version in self.pending_groups().items())
+        return f"{groups}, and the membership is at version {self.version}"
 
     def _check_address(self, node: int, address: str) -> None:
         try:
-            wanted = normalise(address)
+            normalized = normalize_address(address)
         except ValueError as error:
-            raise NotAllowed(str(error)) from error
+            raise InvalidChangeError(str(error)) from error
         for other in (*self.members.values(), *self.leaving.values()):
-            if other.node != node and normalise(other.address) == wanted:
-                raise NotAllowed(f"{address} is the address of node {other.node} already")
+            if other.node != node and normalize_address(other.address) == normalized:
+                raise InvalidChangeError(f"{address} is already the address of node {other.node}")
 
-    def _check_former(self, command: Bind | Refill, member: Member) -> None:
-        """Who asked may have known an older folder: then the one that it asks for may be gone as well."""
-        if command.incarnation != member.incarnation and command.former not in (None, member.incarnation):
-            raise NotAllowed(f"node {member.node} has come with another data folder meanwhile: it has to knock again")
+    def _check_previous_incarnation(self, command: BindIncarnation | Resync, member: Member) -> None:
+        """Reject a command that was based on an outdated incarnation, because the directory that it proposes may be
+        gone too.
+        """
+        if command.incarnation != member.incarnation and command.previous_incarnation not in (None, member.incarnation):
+            raise InvalidChangeError(
+                f"node {member.node} has since joined with a different data directory: it must reconnect"
+            )
 
-    def _check_folder(self, command: Bind | Refill | Moved) -> None:
-        """May the node come with this folder and these addresses?"""
+    def _check_directory(self, command: BindIncarnation | Resync | UpdateAddresses) -> None:
+        """Check that the node may use the command's incarnation and address."""
         if not command.incarnation:
-            raise NotAllowed(f"node {command.node} came without an incarnation")
+            raise InvalidChangeError(f"node {command.node} has no incarnation")
         if command.incarnation in self.removed:
-            raise NotAllowed(
-                f"node {command.node} came with a data folder that was removed from the cluster: it needs an empty one"
+            raise InvalidChangeError(
+                f"the data directory of node {command.node} was removed from the cluster: start it with an empty one"
             )
         for other in self.members.values():
             if other.node != command.node and other.incarnation == command.incarnation:
-                raise NotAllowed(f"node {command.node} came with the data folder of node {other.node}")
+                raise InvalidChangeError(f"node {command.node} is using the data directory of node {other.node}")
         self._check_address(command.node, command.address)
 
 
-def _listed(nodes: Sequence[int]) -> str:
+def _format_ids(nodes: Sequence[int]) -> str:
     return ", ".join(map(str, nodes)) or "none"
 
 
-class _Slices:
-    """`services.interface.SnapshotSlices`: the bytes are there already, in one slice."""
+class _SnapshotChunks:
+    """A snapshot of the membership store, which consists of a single chunk that is already encoded."""
 
-    def __init__(self, content: bytes) -> None:
-        self._content = content
+    def __init__(self, data: bytes) -> None:
+        self._data = data
 
     def __iter__(self) -> Iterator[bytes]:
-        yield self._content
+        yield self._data
 
     def close(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because the store retains no state for the snapshot."""
 
 
-class _Loader:
-    """`services.interface.StoreLoader`."""
+class _SnapshotLoader:
+    """Loads a single-chunk snapshot into the membership store."""
 
     def __init__(self, store: ClusterStore) -> None:
         self._store = store
-        self._content = b""
+        self._data = b""
 
-    def feed(self, slice_: bytes) -> None:
-        if self._content:
-            raise ValueError("a snapshot of the cluster group has one slice, and a second came")
-        self._content = slice_
+    def feed(self, chunk: bytes) -> None:
+        if self._data:
+            raise ValueError("a snapshot of the cluster group must have one chunk, but it has more")
+        self._data = chunk
 
     def finish(self) -> None:
-        if not self._content:
-            raise ValueError("a snapshot of the cluster group has one slice, and none came")
-        self._store.install(self._content)
+        if not self._data:
+            raise ValueError("a snapshot of the cluster group must have one chunk, but it has none")
+        self._store.load(self._data)

@@ -1,14 +1,26 @@
-"""The objects service: a user's classes, replicated and transactional (DESIGN.md section 11).
+"""The objects service, which replicates instances of user-defined classes and runs their methods and transactions.
 
-store           objects, the answers of the last minute, and what is to be done later: pure
-table           rows that can be walked through in order, and snapshots of them
-commands        what is proposed to the store
+User code need not be deterministic, because it never runs in the state machine. A worker process executes it, and only
+the result is replicated, together with the revisions that it read. The store rejects the result if one of those
+revisions has changed. See section 11 of docs/internals/design.md.
 
-door            what callers on this node ask for
-asking, notes   each call goes to the leader, and its answer comes back
-lines           at the leader, the calls of one object run one on top of the other
-runs            transactions, on the node that was asked
-quota           which commits are refused while the store is full
-tasks           what objects asked for at a time to come
-works           what the worker is asked for, which runs the user's code
+Start with `frontend`, which connects these parts:
+
+- `http` parses client requests. `audit` logs them, and `browse` serves the console's data browser.
+- `execution` routes, batches, retries and commits calls, transactions and scheduled tasks.
+- `workers` starts and supervises the worker processes, and sends them work.
+- `store` is the deterministic state machine. It holds objects, cached results and tasks.
+- `service` registers the service with a node.
+
+A call such as `POST /stock/apples/take` takes this path:
+
+1. `http.HttpListener` parses the request and passes it to `frontend.ObjectsFrontend.submit_call`.
+2. `execution.leader_forwarder` assigns a request id if there is none, and sends the call to the leader.
+3. On the leader, `execution.call_queues` batches it with other waiting calls to the same object.
+4. `workers.client` sends the batch to a worker process, where `quorate.objects.worker.executor` runs the method.
+5. The leader proposes the new state and the results as one `Commit`, through `execution.write_throttle`.
+6. Every replica applies the commit in `store.store`. The leader then responds, through the node that received the call.
+
+Transactions start on the node that received them (`execution.transactions`), and reads are served there
+(`execution.read_only_calls`).
 """

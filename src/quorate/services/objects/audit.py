@@ -1,4 +1,4 @@
-"""What callers of objects ask, for the audit log: methods and keys, never arguments, states or answers."""
+"""Records HTTP requests to objects in the audit log: methods and keys, but never arguments, states or results."""
 
 from __future__ import annotations
 
@@ -6,42 +6,44 @@ import json
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
-from quorate.net.http1.messages import Answer, Answering, Reply, Request
+from quorate.net.http1.messages import AnyResponse, HandlerResult, Request, Response
 from quorate.security.principal import Principal
-from quorate.services.api import Audit
+from quorate.services.api import AuditSink
 
 
-def audited(
-    answer: Callable[[Request], Answering], audit: Audit | None, who: Callable[[Request], Principal]
-) -> Callable[[Request], Answering]:
-    """The same, with a note of each call that is wanted."""
-    if audit is None or not (audit.reads or audit.writes):
-        return answer
+def with_audit_log(
+    handler: Callable[[Request], HandlerResult], audit: AuditSink | None, principal_of: Callable[[Request], Principal]
+) -> Callable[[Request], HandlerResult]:
+    """Wrap a request handler so that it records the kinds of request that the audit log is configured for."""
+    if audit is None or not (audit.logs_reads or audit.logs_writes):
+        return handler
     log = audit
 
-    def noted(request: Request) -> Answering:
-        answering = answer(request)
-        reads = request.method in ("GET", "HEAD")
+    def audited_handler(request: Request) -> HandlerResult:
+        response = handler(request)
+        is_read = request.method in ("GET", "HEAD")
         is_page = request.path in ("/", "/openapi.json") or request.path.startswith("/-")
-        is_wanted = log.reads and not is_page if reads else log.writes
-        return _noted(log, request, who(request), answering) if is_wanted else answering
+        should_log = log.logs_reads and not is_page if is_read else log.logs_writes
+        return _await_and_record(log, request, principal_of(request), response) if should_log else response
 
-    return noted
+    return audited_handler
 
 
-async def _noted(audit: Audit, request: Request, who: Principal, answering: Answering) -> Reply:
-    outcome = "unknown: whoever asked did not wait for it"
+async def _await_and_record(
+    audit: AuditSink, request: Request, principal: Principal, response: HandlerResult
+) -> AnyResponse:
+    outcome = "unknown: the client did not wait for the response"
     try:
-        reply = await answering if isinstance(answering, Awaitable) else answering
-        outcome = _outcome(reply)
+        reply = await response if isinstance(response, Awaitable) else response
+        outcome = _outcome_label(reply)
         return reply
     finally:
-        if outcome != "unauthorized":  # which is noted always
+        if outcome != "unauthorized":  # the listener always records denials itself
             origin, call = f"{request.host}:{request.port}", f"{request.method} {request.path}"
-            audit.note("objects", who, origin, call, None, outcome)
+            audit.record("objects", principal, origin, call, None, outcome)
 
 
-def _outcome(reply: Reply) -> str:
-    if not isinstance(reply, Answer) or reply.status is HTTPStatus.OK:
+def _outcome_label(reply: AnyResponse) -> str:
+    if not isinstance(reply, Response) or reply.status is HTTPStatus.OK:
         return "ok"
     return str(json.loads(reply.body)["code"])

@@ -1,4 +1,4 @@
-"""Objects by class and key, for people to see."""
+"""Lets the web console's data browser list, search, show and delete objects."""
 
 from __future__ import annotations
 
@@ -7,18 +7,27 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from quorate.objects.protocol.messages import Catalogue, ObjectName
-from quorate.services.api import Freshness, Level
-from quorate.services.common.browse import MAX_VALUE_BYTES, PAGE, Entries, Entry, Item, Line, Sessions, as_text
-from quorate.services.objects.execution.result import Outcome, Page
+from quorate.services.api import ConsistencyLevel, ReadOptions
+from quorate.services.common.browse import (
+    MAX_VALUE_BYTES,
+    PAGE_SIZE,
+    Entry,
+    EntryPage,
+    KeyDetails,
+    SessionOverview,
+    WaitQueue,
+    as_text,
+)
+from quorate.services.objects.execution.result import KeyPage, RequestResult
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.table import Row
 
-AS_IT_IS: Final = Freshness(Level.EVENTUAL)
-SEARCHED_AT_ONCE: Final = 1_000
+LOCAL_READ: Final = ReadOptions(ConsistencyLevel.EVENTUAL)
+SEARCH_BATCH_SIZE: Final = 1_000
 
 
 class ObjectAccess(Protocol):
-    """The operations on objects that the console's browser needs.  `ObjectsDoor` implements them."""
+    """The operations on objects that the console's browser needs.  `ObjectsFrontend` implements them."""
 
     @property
     def catalogue(self) -> Catalogue | None:
@@ -29,64 +38,66 @@ class ObjectAccess(Protocol):
 
     def keys(self, start: bytes, limit: int) -> Sequence[bytes]: ...
 
-    async def list(self, kind: str, after_key: str, limit: int, freshness: Freshness) -> Page: ...
+    async def list(self, type_name: str, after_key: str, limit: int, read_options: ReadOptions) -> KeyPage: ...
 
-    async def call(self, target: ObjectName, method: str, arguments: bytes, *, freshness: Freshness) -> Outcome: ...
+    async def call(
+        self, target: ObjectName, method: str, arguments: bytes, *, read_options: ReadOptions
+    ) -> RequestResult: ...
 
-    async def delete(self, target: ObjectName) -> Outcome: ...
+    async def delete(self, target: ObjectName) -> RequestResult: ...
 
 
-class ObjectsShowcase:
-    """`quorate.services.common.browse.Showcase`.  Classes are folders."""
+class ObjectsBrowser:
+    """The `DataBrowser` of the objects service, which presents each class as a directory of objects."""
 
-    def __init__(self, door: ObjectAccess) -> None:
-        self._door = door
+    def __init__(self, frontend: ObjectAccess) -> None:
+        self._frontend = frontend
 
-    async def entries(self, folder: bytes, start: bytes, search: bytes) -> Entries:
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
         if search:
             return await self._search(search)
-        if not folder:
-            kinds = () if self._door.catalogue is None else self._door.catalogue.kinds
-            return Entries([Entry(f"{kind}/", f"{kind}/", has_value=False) for kind in kinds])
-        kind = folder.decode("utf-8", "replace").rstrip("/")
-        page = await self._door.list(kind, start.decode("utf-8", "replace"), PAGE, AS_IT_IS)
-        entries = [Entry(as_text(key.encode()), as_text(f"{kind}/{key}".encode())) for key in page.keys]
-        return Entries(entries, entries[-1].name if page.has_more else "")
+        if not directory:
+            type_names = () if self._frontend.catalogue is None else self._frontend.catalogue.type_names
+            return EntryPage([Entry(f"{type_name}/", f"{type_name}/", has_value=False) for type_name in type_names])
+        type_name = directory.decode("utf-8", "replace").rstrip("/")
+        page = await self._frontend.list(type_name, start.decode("utf-8", "replace"), PAGE_SIZE, LOCAL_READ)
+        entries = [Entry(as_text(key.encode()), as_text(f"{type_name}/{key}".encode())) for key in page.keys]
+        return EntryPage(entries, entries[-1].name if page.has_more else "")
 
-    async def _search(self, search: bytes) -> Entries:
-        """The first ones of all classes."""
-        found: list[Entry] = []
+    async def _search(self, search: bytes) -> EntryPage:
+        """Return the first page of objects, across all classes, whose paths contain `search`."""
+        matches: list[Entry] = []
         start = b""
-        while len(found) < PAGE and (keys := self._door.keys(start, SEARCHED_AT_ONCE)):
+        while len(matches) < PAGE_SIZE and (keys := self._frontend.keys(start, SEARCH_BATCH_SIZE)):
             paths = [as_text(path) for key in keys if search in (path := key.replace(b"\0", b"/", 1))]
-            found += [Entry(path, path) for path in paths]
+            matches += [Entry(path, path) for path in paths]
             start = keys[-1] + b"\0"
             await asyncio.sleep(0)
-        return Entries(found[:PAGE])
+        return EntryPage(matches[:PAGE_SIZE])
 
-    async def item(self, path: bytes, with_value: bool) -> Item | None:
-        target = _name(path)
-        row = self._door.row(object_key(target))
+    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+        target = _parse_path(path)
+        row = self._frontend.row(object_key(target))
         if row is None:
             return None
-        outcome = await self._door.call(target, "", b"{}", freshness=AS_IT_IS)
-        value = as_text(outcome.answer[:MAX_VALUE_BYTES]) if with_value and outcome.problem is None else None
-        return Item(as_text(path), len(row[1]), value, {"revision": row[0]})
+        result = await self._frontend.call(target, "", b"{}", read_options=LOCAL_READ)
+        value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None
+        return KeyDetails(as_text(path), len(row[1]), value, {"revision": row[0]})
 
-    async def lines(self) -> list[Line]:
+    async def wait_queues(self) -> list[WaitQueue]:
         return []
 
     async def unlock(self, path: bytes, token: int) -> str | None:
         return "objects have no locks"
 
-    async def sessions(self) -> Sessions:
-        return Sessions([], 0, [])
+    async def sessions(self) -> SessionOverview:
+        return SessionOverview([], 0, [])
 
     async def delete(self, path: bytes) -> str | None:
-        outcome = await self._door.delete(_name(path))
-        return None if outcome.problem is None else outcome.problem.message
+        result = await self._frontend.delete(_parse_path(path))
+        return None if result.problem is None else result.problem.message
 
 
-def _name(path: bytes) -> ObjectName:
-    kind, _, key = path.decode("utf-8", "replace").partition("/")
-    return ObjectName(kind, key)
+def _parse_path(path: bytes) -> ObjectName:
+    type_name, _, key = path.decode("utf-8", "replace").partition("/")
+    return ObjectName(type_name, key)

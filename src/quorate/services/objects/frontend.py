@@ -1,11 +1,14 @@
-"""What callers on this node ask for, and what comes of it (`quorate.services.api.Door`).
+"""The frontend of the objects service, which accepts client requests and connects the execution components.
 
-    call       a method.  The leader runs it; or this node, where the caller says that it only reads
-    run        a transaction.  This node runs it
-    list       the objects of a class, in pages
-    delete     an object
+It offers four operations:
 
-An HTTP listener (`Front`) is the only one who calls these in production.
+- `call` runs a method on the leader, or on this node if the caller declares it read-only.
+- `run` runs a transaction, starting on this node.
+- `list` returns a page of the keys of a class's objects.
+- `delete` deletes an object.
+
+In production, these are called by the HTTP `Listener` and the console's data browser. The frontend also implements
+`quorate.services.api.Frontend`, and passes the group's events on to its components.
 """
 
 from __future__ import annotations
@@ -18,46 +21,52 @@ from typing import Final, Protocol
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName
 from quorate.objects.protocol.worker_api import Worker
-from quorate.services.api import DoorConfig, Freshness, Group, Reading, Refused
-from quorate.services.objects.browse import ObjectsShowcase
-from quorate.services.objects.execution.call_queues import Asked, Lines
-from quorate.services.objects.execution.leader_forwarder import MOST_IDS, Asker
-from quorate.services.objects.execution.messages import Ask, Post
+from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, RejectReason
+from quorate.services.objects.browse import ObjectsBrowser
+from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
+from quorate.services.objects.execution.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
+from quorate.services.objects.execution.messages import ForwardRequest, PeerMessenger
 from quorate.services.objects.execution.quota import OpaqueKeyLimits, Quota
-from quorate.services.objects.execution.read_only_calls import LOOK_AGAIN_S, Looks
+from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S, ReadOnlyCalls
 from quorate.services.objects.execution.result import (
-    Outcome,
-    Page,
+    KeyPage,
+    RequestResult,
+    await_result,
     key_cache_full,
-    outcome_of,
-    unknown,
+    outcome_unknown,
     upgrade_incomplete,
 )
-from quorate.services.objects.execution.speculative_state import Ahead
+from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.execution.sweeper import Sweeper
-from quorate.services.objects.execution.task_scheduler import PATIENCE_MS, Tasks
-from quorate.services.objects.execution.transactions import Runs
-from quorate.services.objects.execution.write_throttle import Submissions, Waiter
-from quorate.services.objects.store.commands import OPAQUE, SWEEP_FORMAT, answer_key, object_key, object_of
-from quorate.services.objects.store.store import Result, Store
+from quorate.services.objects.execution.task_scheduler import TASK_TIMEOUT_MS, TaskScheduler
+from quorate.services.objects.execution.transactions import TransactionExecutor
+from quorate.services.objects.execution.write_throttle import Waiter, WriteThrottle
+from quorate.services.objects.store.commands import (
+    OPAQUE_PREFIX,
+    SWEEP_FORMAT,
+    make_result_key,
+    object_key,
+    parse_object_key,
+)
+from quorate.services.objects.store.store import ApplyResult, Store
 from quorate.services.objects.store.table import Row
-from quorate.services.objects.workers.client import Works
+from quorate.services.objects.workers.client import WorkerClient
 
-DEADLINE_S: Final = 10.0
-UNFIT_MS: Final = 200
-FOR_WORK: Final = 0.97
-"""Of the time that is left where another node asks: the rest is for the answer's way."""
-STRONG: Final = Freshness()
-MAX_PAGE: Final = 1_000
+DEFAULT_TIMEOUT_S: Final = 10.0
+CODE_LOAD_GRACE_MS: Final = 200
+EXECUTION_TIME_FRACTION: Final = 0.97
+"""The share of a forwarded request's remaining time that is used for execution. The rest is left for the response."""
+STRONG_READ: Final = ReadOptions()
+MAX_PAGE_SIZE: Final = 1_000
 MAX_PAGE_BYTES: Final = 4 << 20
-"""A page ends with the object that passes this."""
+"""A page ends with the object that brings its states to this size."""
 
 
-class Front(Protocol):
-    """The listener for clients."""
+class Listener(Protocol):
+    """A server that accepts client connections and passes their requests to the frontend."""
 
     async def start(self) -> None:
-        """Take the address.  Raises OSError."""
+        """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
         ...
 
     async def open(self) -> None: ...
@@ -65,87 +74,105 @@ class Front(Protocol):
     async def stop(self) -> None: ...
 
 
-class ObjectsDoor:
-    """See the module's head."""
+class ObjectsFrontend:
+    """Handles one node's client requests for objects: method calls, transactions, listing and deletion."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
-        config: DoorConfig,
+        config: FrontendConfig,
         worker: Worker,
-        create_front: Callable[[ObjectsDoor, DoorConfig], Front],
+        create_listener: Callable[[ObjectsFrontend, FrontendConfig], Listener],
         key_limits: OpaqueKeyLimits,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._works: Final = Works(worker, group.format)
-        self._post: Final = Post(group)
-        self._submissions: Final = Submissions(group, self.relieved)
-        ahead, quota = Ahead(store), Quota(store, config.quota_bytes)
+        self._worker: Final = WorkerClient(worker, group.format)
+        self._messenger: Final = PeerMessenger(group)
+        self._throttle: Final = WriteThrottle(group, self.on_drain)
+        speculative, quota = SpeculativeState(store), Quota(store, config.quota_bytes)
         self._quota: Final = quota
-        self._lines: Final = Lines(store, group, self._submissions, self._works, ahead, quota)
-        self._looks: Final = Looks(store, group, self._works)
-        self._asker: Final = Asker(store, group, self._carry_out, self._post)
-        self._runs: Final = Runs(store, group, self._submissions, self._works, ahead, self._lines, self._asker, quota)
-        self._tasks: Final = Tasks(store, group, self._works, self._lines, self._run_task)
+        self._call_queues: Final = CallQueues(store, group, self._throttle, self._worker, speculative, quota)
+        self._read_only_calls: Final = ReadOnlyCalls(store, group, self._worker)
+        self._forwarder: Final = LeaderForwarder(store, group, self._execute_as_leader, self._messenger)
+        self._transactions: Final = TransactionExecutor(
+            store, group, self._throttle, self._worker, speculative, self._call_queues, self._forwarder, quota
+        )
+        self._scheduler: Final = TaskScheduler(store, group, self._worker, self._call_queues, self._run_task)
         self._key_limits: Final = key_limits
-        self._sweeper: Final = Sweeper(store, group, self._lines.leads, key_limits.retention_ms)
-        self._unfit_ms = 0
-        """If this node still leads then without the code that its leader needs, another one should."""
-        self._passed_on: dict[str, Asked] = {}
-        """Transactions that other nodes have passed on to this one, by request."""
-        self._running: dict[asyncio.Task[None], None] = {}
-        """Transactions that no client of this node waits for."""
-        self._room = asyncio.Event()
-        """Set unless too much waits to be committed."""
-        self._room.set()
-        self.front: Final = create_front(self, config)
+        self._sweeper: Final = Sweeper(store, group, self._call_queues.is_leader, key_limits.retention_ms)
+        self._transfer_at_ms = 0
+        """The time at which this node transfers its leadership if calls are waiting and its code is still not
+        loaded.
+        """
+        self._forwarded_transactions: dict[str, QueuedCall] = {}
+        """The transactions that other nodes have forwarded to this node, by request id."""
+        self._background_tasks: dict[asyncio.Task[None], None] = {}
+        """The asyncio tasks that this frontend has started. They are cancelled when it stops."""
+        self._has_capacity = asyncio.Event()
+        """Cleared while too many commits are waiting, to apply backpressure."""
+        self._has_capacity.set()
+        self.listener: Final = create_listener(self, config)
 
     @property
     def catalogue(self) -> Catalogue | None:
-        """What the code offers; None until it is loaded."""
-        return self._works.catalogue
+        """The classes and transactions of the user's code, or None until the code is loaded."""
+        return self._worker.catalogue
 
     def has_leader(self) -> bool:
         """Return whether this node knows a leader."""
         return self._group.leadership.leader is not None
 
-    # --- for callers -------------------------------------------------------------------------
+    # --- client operations -----------------------------------------------------------------------------
 
-    def ask(
+    def submit_call(
         self,
         target: ObjectName,
         call: Call,
-        tell: Callable[[Outcome], None],
+        on_result: Callable[[RequestResult], None],
         *,
-        again: bool = False,
-        freshness: Freshness | None = None,
-        deadline_s: float = DEADLINE_S,
+        is_retry: bool = False,
+        read_options: ReadOptions | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        """Call a method.  With a `freshness` it only reads, and this node runs it on a state as fresh as that.
+        """Start a method call, and report its result through a callback.
 
-        `tell` gets the outcome, once, and raises nothing.  `again`: the client made this request before, and does not
-        know what came of it.
+        Args:
+            target: The object to call.
+            call: The method and arguments. If its request id is empty, one is generated.
+            on_result: Receives the result exactly once. It must not raise.
+            is_retry: Whether the client has sent this request before without learning the outcome.
+            read_options: If given, the call runs on this node at this consistency level. It is still forwarded to the
+                leader if it turns out to have effects.
+            timeout_s: Seconds until the call fails.
 
-        Raises ValueError where the call's request is no request's id.  Empty: it gets one.
+        Raises:
+            ValueError: The request id is invalid.
         """
-        if call.request and self._may_refuse(call.request):
-            ask = partial(self._asker.ask, target, call, deadline_s, tell, again=again)
-            self._start(self._ask_if_admitted(call.request, deadline_s, ask, tell))
+        if call.request_id and self._needs_admission_check(call.request_id):
+            start = partial(self._forwarder.submit, target, call, timeout_s, on_result, is_retry=is_retry)
+            self._spawn(self._start_if_admitted(call.request_id, timeout_s, start, on_result))
             return
-        if self._room.is_set() and freshness is None:
-            self._asker.ask(target, call, deadline_s, tell, again=again)
+        if self._has_capacity.is_set() and read_options is None:
+            self._forwarder.submit(target, call, timeout_s, on_result, is_retry=is_retry)
             return
-        if call.request:
-            answer_key(call.request)
-        ask = partial(self._asker.ask, target, call, deadline_s, tell, again=again)
-        if freshness is not None:
-            ask = partial(self._looks.look, target, call, freshness, deadline_s, partial(_told_or_asked, tell, ask))
-        if self._room.is_set():
-            ask()
+        if call.request_id:
+            make_result_key(call.request_id)
+        start = partial(self._forwarder.submit, target, call, timeout_s, on_result, is_retry=is_retry)
+        if read_options is not None:
+            start = partial(
+                self._read_only_calls.submit,
+                target,
+                call,
+                read_options,
+                timeout_s,
+                partial(_respond_or_forward, on_result, start),
+            )
+        if self._has_capacity.is_set():
+            start()
         else:
-            self._start(self._ask_later(ask))
+            self._spawn(self._start_when_drained(start))
 
     async def call(
         self,
@@ -153,274 +180,311 @@ class ObjectsDoor:
         method: str,
         arguments: bytes,
         *,
-        request: str = "",
-        again: bool = False,
-        freshness: Freshness | None = None,
-        deadline_s: float = DEADLINE_S,
-    ) -> Outcome:
-        """`ask`, for whoever can wait."""
-        call = Call(method, arguments, request)
-        return await outcome_of(
-            lambda tell: self.ask(target, call, tell, again=again, freshness=freshness, deadline_s=deadline_s)
+        request_id: str = "",
+        is_retry: bool = False,
+        read_options: ReadOptions | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> RequestResult:
+        """Call a method and wait for the result. See `submit_call` for the arguments."""
+        call = Call(method, arguments, request_id)
+        return await await_result(
+            lambda on_result: self.submit_call(
+                target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
+            )
         )
 
-    def _may_refuse(self, request: str) -> bool:
-        """Return whether the request has to pass `_refusal_of` first. Raises ValueError for an invalid id."""
-        if self._store.common_format < SWEEP_FORMAT:
-            return answer_key(request) >= OPAQUE
-        return self._lacks_room_for(request)
+    def _needs_admission_check(self, request_id: str) -> bool:
+        """Return whether the request has to pass `_check_admission` first. Raises `ValueError` for an invalid id."""
+        if self._store.cluster_format < SWEEP_FORMAT:
+            return make_result_key(request_id) >= OPAQUE_PREFIX
+        return self._is_cache_full_for(request_id)
 
-    def _lacks_room_for(self, request: str) -> bool:
+    def _is_cache_full_for(self, request_id: str) -> bool:
         """Return whether the id is opaque and new while the cache is full, according to this node's store."""
-        if not len(self._store.retained) or not self._key_limits.is_full(self._store):
+        if not len(self._store.opaque_index) or not self._key_limits.is_full(self._store):
             return False
-        key = answer_key(request)
-        return key >= OPAQUE and self._store.answers.get(key) is None
+        key = make_result_key(request_id)
+        return key >= OPAQUE_PREFIX and self._store.results.get(key) is None
 
-    async def _refusal_of(self, request: str, deadline_s: float) -> Outcome | None:
-        """Check an opaque id after a read index, because a lagging node must not refuse the retry of a known key."""
+    async def _check_admission(self, request_id: str, timeout_s: float) -> RequestResult | None:
+        """Return the error for an opaque id that cannot be accepted, or None.
+
+        The check follows a read index, because a lagging node must not reject the retry of a known key.
+        """
         try:
-            async with asyncio.timeout(deadline_s):
-                await self._read_until_confirmed(STRONG)
+            async with asyncio.timeout(timeout_s):
+                await self._read_until_confirmed(STRONG_READ)
                 # Once the cluster has adopted the format, the leader's first `Sweep` brings it to the store.
-                while self._store.common_format < SWEEP_FORMAT:
+                while self._store.cluster_format < SWEEP_FORMAT:
                     if self._group.format() < SWEEP_FORMAT:
                         return upgrade_incomplete()
-                    await asyncio.sleep(LOOK_AGAIN_S)
+                    await asyncio.sleep(READ_RETRY_DELAY_S)
         except TimeoutError:
-            return unknown()
-        return key_cache_full() if self._lacks_room_for(request) else None
+            return outcome_unknown()
+        return key_cache_full() if self._is_cache_full_for(request_id) else None
 
-    async def _ask_if_admitted(
-        self, request: str, deadline_s: float, ask: Callable[[], None], tell: Callable[[Outcome], None]
+    async def _start_if_admitted(
+        self, request_id: str, timeout_s: float, start: Callable[[], None], on_result: Callable[[RequestResult], None]
     ) -> None:
-        refusal = await self._refusal_of(request, deadline_s)
-        if refusal is None:
-            await self._ask_later(ask)
+        rejection = await self._check_admission(request_id, timeout_s)
+        if rejection is None:
+            await self._start_when_drained(start)
         else:
-            tell(refusal)
+            on_result(rejection)
 
-    async def _ask_later(self, ask: Callable[[], None]) -> None:
-        await self._room.wait()
-        ask()
+    async def _start_when_drained(self, start: Callable[[], None]) -> None:
+        await self._has_capacity.wait()
+        start()
 
     async def run(
         self,
         transaction: str,
         arguments: bytes,
         *,
-        request: str = "",
-        again: bool = False,
-        deadline_s: float = DEADLINE_S,
-    ) -> Outcome:
-        """Run a transaction.  `again`: the client made this request before, and does not know what came of it.
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> RequestResult:
+        """Run a transaction and wait for the result.
 
-        Raises ValueError where `request` is no request's id.
+        `is_retry` indicates that the client has sent this request before without learning the outcome.
+
+        Raises:
+            ValueError: The request id is invalid.
         """
-        await self._room.wait()
-        return await self._identified(
-            request,
-            deadline_s,
-            lambda request: self._runs.run(transaction, arguments, request, again=again, deadline_s=deadline_s),
+        await self._has_capacity.wait()
+        return await self._with_request_id(
+            request_id,
+            timeout_s,
+            lambda request_id: self._transactions.run(
+                transaction, arguments, request_id, is_retry=is_retry, timeout_s=timeout_s
+            ),
         )
 
-    async def list(self, kind: str, after_key: str = "", limit: int = 100, freshness: Freshness = STRONG) -> Page:
-        """Keys of a class's objects behind `after_key`.  Waits while nobody can tell what is current."""
-        reading = await self._read_until_confirmed(freshness)
-        start = object_key(ObjectName(kind, after_key)) + (b"\0" if after_key else b"")
-        limit = min(max(limit, 1), MAX_PAGE)
-        keys = self._store.objects.keys(start, f"{kind}\1".encode(), limit + 1)
-        names: list[str] = []
-        room_bytes = MAX_PAGE_BYTES
+    async def list(
+        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ReadOptions = STRONG_READ
+    ) -> KeyPage:
+        """Return a page of a class's keys after `after_key`. This waits until the consistency level can be met."""
+        read_info = await self._read_until_confirmed(read_options)
+        start = object_key(ObjectName(type_name, after_key)) + (b"\0" if after_key else b"")
+        limit = min(max(limit, 1), MAX_PAGE_SIZE)
+        keys = self._store.objects.keys(start, f"{type_name}\1".encode(), limit + 1)
+        object_keys: list[str] = []
+        budget_bytes = MAX_PAGE_BYTES
         for key in keys[:limit]:
-            names.append(object_of(key).key)
-            room_bytes -= len((self._store.objects.get(key) or (0, b""))[1])
-            if room_bytes <= 0:
+            object_keys.append(parse_object_key(key).key)
+            budget_bytes -= len((self._store.objects.get(key) or (0, b""))[1])
+            if budget_bytes <= 0:
                 break
-        # The store may have come on since `reading`.
-        outcome = Outcome(token=self._group.token(), level=reading.level, age_ms=reading.age_ms)
-        return Page(tuple(names), outcome, len(keys) > len(names))
+        # Use the current token, because the store may have advanced since the read was confirmed.
+        result = RequestResult(token=self._group.session_token(), level=read_info.level, age_ms=read_info.age_ms)
+        return KeyPage(tuple(object_keys), result, len(keys) > len(object_keys))
 
     async def delete(
-        self, target: ObjectName, *, request: str = "", again: bool = False, deadline_s: float = DEADLINE_S
-    ) -> Outcome:
-        """The answer is `true` if there was such an object.  Raises ValueError where `request` is no request's id."""
-        await self._room.wait()
-        return await self._identified(
-            request, deadline_s, lambda request: self._runs.delete(target, request, again=again, deadline_s=deadline_s)
+        self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+    ) -> RequestResult:
+        """Delete an object. The result's value is `true` if it existed. Raises `ValueError` for an invalid request
+        id.
+        """
+        await self._has_capacity.wait()
+        return await self._with_request_id(
+            request_id,
+            timeout_s,
+            lambda request_id: self._transactions.delete(target, request_id, is_retry=is_retry, timeout_s=timeout_s),
         )
 
-    async def _identified(self, request: str, deadline_s: float, work: Callable[[str], Awaitable[Outcome]]) -> Outcome:
-        """Do work under the id of its request, or under one that is made here."""
-        if request:
-            refusal = await self._refusal_of(request, deadline_s) if self._may_refuse(request) else None
-            return await work(request) if refusal is None else refusal
-        attempts = MOST_IDS
-        while self._asker.ids.was_behind(outcome := await work(self._asker.ids.make()[0])) and attempts > 1:
-            attempts -= 1
-        return outcome
+    async def _with_request_id(
+        self, request_id: str, timeout_s: float, execute: Callable[[str], Awaitable[RequestResult]]
+    ) -> RequestResult:
+        """Call `execute` with the client's request id, or with a generated id if the client supplied none."""
+        if request_id:
+            rejection = (
+                await self._check_admission(request_id, timeout_s) if self._needs_admission_check(request_id) else None
+            )
+            return await execute(request_id) if rejection is None else rejection
+        attempts_left = MAX_ID_ATTEMPTS
+        while (
+            self._forwarder.request_ids.correct_clock(
+                result := await execute(self._forwarder.request_ids.generate()[0])
+            )
+            and attempts_left > 1
+        ):
+            attempts_left -= 1
+        return result
 
-    async def _read_until_confirmed(self, freshness: Freshness) -> Reading:
-        reading = await self._read(freshness)
-        while reading is None:
-            await asyncio.sleep(LOOK_AGAIN_S)
-            reading = await self._read(freshness)
-        return reading
+    async def _read_until_confirmed(self, read_options: ReadOptions) -> ReadInfo:
+        read_info = await self._read(read_options)
+        while read_info is None:
+            await asyncio.sleep(READ_RETRY_DELAY_S)
+            read_info = await self._read(read_options)
+        return read_info
 
-    async def _read(self, freshness: Freshness) -> Reading | None:
-        read: asyncio.Future[Reading | None] = asyncio.get_running_loop().create_future()
-        self._group.read(freshness, lambda reading: None if read.done() else read.set_result(reading))
-        return await read
+    async def _read(self, read_options: ReadOptions) -> ReadInfo | None:
+        future: asyncio.Future[ReadInfo | None] = asyncio.get_running_loop().create_future()
+        self._group.read(read_options, lambda read_info: None if future.done() else future.set_result(read_info))
+        return await future
 
-    def _run_task(self, transaction: str, arguments: bytes, task: bytes, told: Callable[[Outcome], None]) -> None:
-        """A transaction that was asked for before."""
+    def _run_task(
+        self, transaction: str, arguments: bytes, task_id: bytes, on_result: Callable[[RequestResult], None]
+    ) -> None:
+        """Run a scheduled transaction in the background."""
 
         async def run() -> None:
-            deadline_s = PATIENCE_MS / 1000
-            told(
-                await self._runs.run(
-                    transaction, arguments, task.decode(), again=False, deadline_s=deadline_s, task=task
+            timeout_s = TASK_TIMEOUT_MS / 1000
+            on_result(
+                await self._transactions.run(
+                    transaction, arguments, task_id.decode(), is_retry=False, timeout_s=timeout_s, task_id=task_id
                 )
             )
 
-        self._start(run())
+        self._spawn(run())
 
-    def _start(self, work: Coroutine[None, None, None]) -> None:
-        running = asyncio.get_running_loop().create_task(work)
-        self._running[running] = None
-        running.add_done_callback(self._task_ended)
+    def _spawn(self, coroutine: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._background_tasks[task] = None
+        task.add_done_callback(self._on_task_done)
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Pass the task's exception to the event loop, which stops the node: its caller would never get a response."""
-        del self._running[task]
+        del self._background_tasks[task]
         if not task.cancelled():
             task.result()
 
-    def _carry_out(self, asked: Asked) -> None:
-        """What somebody takes this node for the leader for: a call, or a transaction that was fought over elsewhere."""
-        if asked.target.kind:
-            self._lines.take(asked)
-        elif (known := self._passed_on.get(asked.call.request)) is not None:
-            known.join(asked)
+    def _execute_as_leader(self, queued: QueuedCall) -> None:
+        """Execute a request that was sent to this node as the leader: a method call, or a transaction that had a
+        conflict.
+        """
+        if queued.target.type_name:
+            self._call_queues.submit(queued)
+        elif (existing := self._forwarded_transactions.get(queued.call.request_id)) is not None:
+            existing.join(queued)
         else:
-            self._passed_on[asked.call.request] = asked
-            self._start(self._run_for_others(asked))
+            self._forwarded_transactions[queued.call.request_id] = queued
+            self._spawn(self._run_forwarded_transaction(queued))
 
-    async def _run_for_others(self, asked: Asked) -> None:
-        call, again = asked.call, not asked.again
+    async def _run_forwarded_transaction(self, queued: QueuedCall) -> None:
+        call, is_retry = queued.call, not queued.is_retry
         try:
-            while again != asked.again:
-                # Once more, if it was asked for again since it began: then its answer has to be kept.
-                again = asked.again
-                left_s = (asked.until_ms - self._group.now_ms()) / 1000 * FOR_WORK
-                outcome = await self._runs.run(
-                    asked.target.key, call.arguments, call.request, again=again, deadline_s=left_s, stays=True
+            while is_retry != queued.is_retry:
+                # If a retry arrives during the execution, run the transaction again so that its result is cached.
+                is_retry = queued.is_retry
+                remaining_s = (queued.deadline_ms - self._group.now_ms()) / 1000 * EXECUTION_TIME_FRACTION
+                result = await self._transactions.run(
+                    queued.target.key,
+                    call.arguments,
+                    call.request_id,
+                    is_retry=is_retry,
+                    timeout_s=remaining_s,
+                    local_only=True,
                 )
         finally:
-            del self._passed_on[call.request]
-        asked.told(outcome)
+            del self._forwarded_transactions[call.request_id]
+        queued.respond(result)
 
-    # --- services.interface.Door -------------------------------------------------------------
+    # --- services.api.Frontend -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        await self._works.start()
-        await self.front.start()
+        await self._worker.start()
+        await self.listener.start()
 
     async def open(self) -> None:
-        await self._works.loaded.wait()
-        await self.front.open()
+        await self._worker.loaded.wait()
+        await self.listener.open()
 
     async def stop(self) -> None:
-        self._room.set()
-        await self.front.stop()
-        for running in [*self._running]:
-            running.cancel()
-        await self._works.stop()
+        self._has_capacity.set()
+        await self.listener.stop()
+        for task in [*self._background_tasks]:
+            task.cancel()
+        await self._worker.stop()
 
-    def applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+    def on_applied(self, results: Sequence[ApplyResult], waiters: Sequence[Waiter] | None) -> None:
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
-                waiter.applied(result)
+                waiter.on_applied(result)
 
-    def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         for waiter in waiters:
-            waiter.refused(why)
+            waiter.on_rejected(reason)
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
         for waiter in waiters:
-            waiter.lost()
+            waiter.on_outcome_unknown()
 
-    def restored(self) -> None:
-        """Everything here looks into the store anew, each time."""
+    def on_restored(self) -> None:
+        """Do nothing, because the components always read the store's current tables."""
 
-    def relieved(self) -> None:
-        self._submissions.resume()
-        if not self._is_congested():
-            self._room.set()
+    def on_drain(self) -> None:
+        self._throttle.resume()
+        if not self._is_overloaded():
+            self._has_capacity.set()
 
-    def _is_congested(self) -> bool:
-        return self._group.congested() or self._submissions.is_congested()
+    def _is_overloaded(self) -> bool:
+        return self._group.is_overloaded() or self._throttle.is_overloaded()
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        self._lines.lead(leadership)
-        self._tasks.lead()
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        self._call_queues.on_leadership_change(leadership)
+        self._scheduler.on_leadership_change()
         self._sweeper.tick()
-        self._asker.leadership_changed(leadership)
-        self._runs.leadership_changed(leadership)
+        self._forwarder.on_leadership_change(leadership)
+        self._transactions.on_leadership_change(leadership)
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        for each in self._post.read(note):
-            if isinstance(each, Ask):
-                self._asker.asked(sender, each)
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        for peer_message in self._messenger.decode(message):
+            if isinstance(peer_message, ForwardRequest):
+                self._forwarder.on_request(sender, peer_message)
             else:
-                self._asker.answered(each)
+                self._forwarder.on_response(peer_message)
 
     def tick(self, now_ms: int) -> None:
-        if self._is_congested():
-            self._room.clear()
-        self._lines.tick()
-        self._looks.tick(now_ms)
-        self._asker.tick(now_ms)
-        self._tasks.tick()
+        if self._is_overloaded():
+            self._has_capacity.clear()
+        self._call_queues.tick()
+        self._read_only_calls.tick(now_ms)
+        self._forwarder.tick(now_ms)
+        self._scheduler.tick()
         self._sweeper.tick()
-        is_needed = self._lines.waiting() or self._passed_on
-        if self._works.catalogue is not None or not self._lines.leads() or not is_needed:
-            self._unfit_ms = now_ms + UNFIT_MS
-        elif now_ms >= self._unfit_ms:
-            # It was just started, or with code that cannot be loaded.  Whoever takes calls has loaded it.
-            self._unfit_ms = now_ms + 5 * UNFIT_MS
-            self._group.hand_over("the code of its objects is not loaded")
+        has_pending_calls = self._call_queues.pending_count() or self._forwarded_transactions
+        if self._worker.catalogue is not None or not self._call_queues.is_leader() or not has_pending_calls:
+            self._transfer_at_ms = now_ms + CODE_LOAD_GRACE_MS
+        elif now_ms >= self._transfer_at_ms:
+            # This node has just started, or its code cannot be loaded. A node that is accepting calls has loaded the
+            # code.
+            self._transfer_at_ms = now_ms + 5 * CODE_LOAD_GRACE_MS
+            self._group.transfer_leadership("the code for its objects is not loaded")
 
     async def enable_outbound(self) -> bool:
-        """See `services.interface.OutboundSender`."""
-        return await self._tasks.enable_outbound()
+        """Resume outbound requests after a restore. See `quorate.services.api.OutboundSender`."""
+        return await self._scheduler.enable_outbound()
 
     def row(self, key: bytes) -> Row | None:
-        """An object as this node has it: revision and state."""
+        """Return the revision and state of an object in this node's replica, or None."""
         return self._store.objects.get(key)
 
     def keys(self, start: bytes, limit: int) -> Sequence[bytes]:
-        """Of the objects that this node has (`commands.object_key`), from there on."""
+        """Return up to `limit` row keys of the objects in this node's replica, beginning at `start`."""
         return self._store.objects.keys(start, None, limit)
 
-    def showcase(self) -> ObjectsShowcase:
-        return ObjectsShowcase(self)
+    def data_browser(self) -> ObjectsBrowser:
+        return ObjectsBrowser(self)
 
-    def summary(self) -> dict[str, int]:
-        catalogue = self._works.catalogue
+    def stats(self) -> dict[str, int]:
+        catalogue = self._worker.catalogue
         return {
-            "in_flight": self._asker.count(),
-            "waiting": self._lines.waiting(),
-            "running_requests": self._works.count(),
-            "reexecutions": self._runs.repeated,
-            "alarm": int(self._quota.is_used_up()),
+            "in_flight": self._forwarder.pending_count(),
+            "waiting": self._call_queues.pending_count(),
+            "running_requests": self._worker.in_flight_count(),
+            "reexecutions": self._transactions.retry_count,
+            "alarm": int(self._quota.is_exhausted()),
             "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
         }
 
 
-def _told_or_asked(tell: Callable[[Outcome], None], ask: Callable[[], None], outcome: Outcome | None) -> None:
-    """The end of a look."""
-    if outcome is None:
-        ask()
+def _respond_or_forward(
+    on_result: Callable[[RequestResult], None], forward: Callable[[], None], result: RequestResult | None
+) -> None:
+    """Deliver the result of a read-only call, or forward the call to the leader if it turned out to have effects."""
+    if result is None:
+        forward()
     else:
-        tell(outcome)
+        on_result(result)

@@ -1,25 +1,25 @@
-"""Objects over HTTP: JSON in, JSON out, problems as RFC 9457 has them.
+"""The HTTP API of the objects service, with JSON requests and responses and RFC 9457 errors.
 
-    POST   /stock/apples/take     a method; its arguments by name in a JSON object
-    POST   /place_order           a transaction
-    GET    /stock/apples          the object's fields
-    GET    /stock                 the objects of a class, in pages: ?after=KEY&limit=100
-    DELETE /stock/apples
-    GET    /openapi.json          all of this, described
-    GET    /-/nodes               where all nodes are
-    GET    /                      a page to try it
+    POST   /stock/apples/take     call a method, with named arguments in a JSON object
+    POST   /place_order           run a transaction
+    GET    /stock/apples          read an object's fields
+    GET    /stock                 list the objects of a class: ?after=KEY&limit=100
+    DELETE /stock/apples          delete an object
+    GET    /openapi.json          the OpenAPI description
+    GET    /-/nodes               the URLs of all nodes
+    GET    /                      an interactive page for trying the API
 
-Headers of a request, all of them optional:
+A POST must have `content-type: application/json`. The other request headers are optional:
 
     idempotency-key: 1766348326123-5f0c2e9ab1     the same for each retry; timestamped, or opaque such as a UUID
-    quorate-consistency: bounded; max-age=0.5     of a GET: strong, bounded, session or eventual
-    quorate-token: 17                             of a client's last answer, for its session
-    quorate-timeout: 2.5                          seconds
-    quorate-require-leader: true                  fail at once, instead of waiting, if this node has no leader
-    authorization: Bearer TOKEN                   where `objects.token_file` is set
+    quorate-consistency: bounded; max-age=0.5     for a GET: strong, bounded, session or eventual
+    quorate-token: 17                             the session token from the client's last response
+    quorate-timeout: 2.5                          the timeout in seconds
+    quorate-require-leader: true                  fail immediately, instead of waiting, if this node has no leader
+    authorization: Bearer TOKEN                   required if `objects.token_file` is set
 
-An answer has `quorate-token`, and `quorate-consistency` with the level that it had and how old it may be, in seconds.
-The `etag` of an object is its revision.
+A successful response includes `quorate-token`, and `quorate-consistency` with the level that was achieved and the
+maximum staleness in seconds. The `etag` of an object is its revision.
 """
 
 from __future__ import annotations
@@ -35,30 +35,30 @@ from urllib.parse import parse_qsl, quote, unquote
 
 import msgspec
 
-from quorate.net.http1.messages import Answer, Answering, Coming, Request, json_answer
+from quorate.net.http1.messages import DeferredResponse, HandlerResult, Request, Response, json_response
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
-from quorate.security.principal import OBSERVER_DENIED, Principal, Proof
-from quorate.services.api import DoorConfig, Freshness, Level
-from quorate.services.objects.audit import audited
-from quorate.services.objects.execution.result import Outcome, outcome_of, unavailable
-from quorate.web import read_page
+from quorate.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
+from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
+from quorate.services.objects.audit import with_audit_log
+from quorate.services.objects.execution.result import RequestResult, await_result, unavailable
+from quorate.web import load_page
 
 _log = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 KEEP_ALIVE_S: Final = 75.0
-DRAIN_S: Final = 1.0
-"""For callers to get their answers when the node stops."""
-MAX_PAGE: Final = 1_000
-LISTS_AT_ONCE: Final = 2
-"""Of each level: strong ones wait while nobody leads, and others need not wait with them."""
-LOOKED_AT_ONCE: Final = 50
-"""Objects of a list in one turn of the loop: about a millisecond's work."""
+DRAIN_TIMEOUT_S: Final = 1.0
+"""How long in-flight requests may take to finish when the node stops."""
+MAX_PAGE_SIZE: Final = 1_000
+MAX_CONCURRENT_LISTS: Final = 2
+"""This limit applies per consistency level, so that strong lists that wait for a leader do not block the others."""
+LIST_READ_BATCH_SIZE: Final = 50
+"""The number of objects that a list reads in one event loop iteration, which takes about a millisecond."""
 
-STATUS: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
+STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
     {
         "object_error": HTTPStatus.CONFLICT,
         "exists": HTTPStatus.CONFLICT,
@@ -78,36 +78,36 @@ STATUS: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
         "method_not_allowed": HTTPStatus.METHOD_NOT_ALLOWED,
     }
 )
-"""Code of a problem -> the answer's status."""
+"""Maps each `Problem.code` to an HTTP status."""
 
 LOOPBACK_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "[::1]", "::1"})
 
 
-_LOOK: Final = Call("", b"{}")
-"""It tells the fields."""
+_READ_FIELDS: Final = Call("", b"{}")
+"""A call with an empty method name returns the object's fields."""
 
 
-class Engine(Protocol):
-    """What carries requests out: `quorate.services.objects.frontend.ObjectsDoor`."""
+class RequestExecutor(Protocol):
+    """The operations that the HTTP listener needs. `ObjectsFrontend` implements them."""
 
     @property
     def catalogue(self) -> Catalogue | None:
-        """None until the code is loaded."""
+        """The classes and transactions of the user's code, or None until the code is loaded."""
         ...
 
     def has_leader(self) -> bool:
         """Return whether this node knows a leader."""
         ...
 
-    def ask(
+    def submit_call(
         self,
         target: ObjectName,
         call: Call,
-        tell: Callable[[Outcome], None],
+        on_result: Callable[[RequestResult], None],
         *,
-        again: bool = False,
-        freshness: Freshness | None = None,
-        deadline_s: float = DEFAULT_TIMEOUT_S,
+        is_retry: bool = False,
+        read_options: ReadOptions | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None: ...
 
     async def run(
@@ -115,60 +115,68 @@ class Engine(Protocol):
         transaction: str,
         arguments: bytes,
         *,
-        request: str = "",
-        again: bool = False,
-        deadline_s: float = DEFAULT_TIMEOUT_S,
-    ) -> Outcome: ...
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> RequestResult: ...
 
-    async def list(self, kind: str, after_key: str = "", limit: int = 100, freshness: Freshness = ...) -> Any: ...
+    async def list(
+        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ReadOptions = ...
+    ) -> Any: ...
 
     async def delete(
-        self, target: ObjectName, *, request: str = "", again: bool = False, deadline_s: float = DEFAULT_TIMEOUT_S
-    ) -> Outcome: ...
+        self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+    ) -> RequestResult: ...
 
 
-class _Refused(Exception):
-    """The request makes no sense."""
+class _RequestError(Exception):
+    """Rejects an HTTP request before it is executed, and carries the problem for the error response."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
         self.problem = Problem(code, "BadRequest", message)
 
 
-class _Manner:
-    """How a call is to be carried out, as far as the headers of its request say."""
+class _CallOptions:
+    """The request id, retry flag and timeout of a call, parsed from its HTTP headers."""
 
-    __slots__ = ("again", "headers", "key", "timeout_s")
+    __slots__ = ("headers", "is_retry", "request_id", "timeout_s")
 
     def __init__(self, request: Request) -> None:
-        """Raises _Refused."""
+        """Parse the headers. Raises `_RequestError` if one is invalid."""
         self.headers = request.headers
-        self.key = _request_id(request)
-        self.again = _is_repeated(request)
-        self.timeout_s = _timeout_s(request)
+        self.request_id = _parse_request_id(request)
+        self.is_retry = _is_retry(request)
+        self.timeout_s = _parse_timeout_s(request)
 
 
-class HttpFront:
-    """Listens for callers of objects."""
+class HttpListener:
+    """An HTTP server that authenticates requests for objects, and translates them into frontend operations."""
 
     def __init__(
-        self, engine: Engine, config: DoorConfig, holder_of: Callable[[str], str | None] | None = None
+        self, executor: RequestExecutor, config: FrontendConfig, authenticate: Callable[[str], str | None] | None = None
     ) -> None:
-        """`holder_of` a token, None for one that nobody has.  Without it, whoever can connect may call."""
-        self._engine = engine
-        self._holder_of = holder_of
+        """`authenticate` returns a bearer token's owner, or None if the token is unknown. Without it, no token is
+        needed.
+        """
+        self._executor = executor
+        self._authenticate = authenticate
         self._config = config
-        self._only_local = config.host in LOOPBACK_HOSTS
-        options = HttpOptions(config.max_connections, config.max_frame_bytes, KEEP_ALIVE_S, answer_s=None)
-        self._server = HttpServer(audited(self._answer, config.audit, self._who), options, config.turns)
-        self._pages = read_page("objects")
-        """No class has a name that begins with a dash, as their paths do."""
-        self._lists = {level: asyncio.Semaphore(LISTS_AT_ONCE) for level in Level}
-        self._manner: _Manner | None = None
-        """Of the last call.  The next one mostly has the same headers (`quorate.net.http1.fast_path.PlainReader`)."""
+        self._is_loopback_only = config.host in LOOPBACK_HOSTS
+        options = HttpOptions(config.max_connections, config.max_request_bytes, KEEP_ALIVE_S, response_timeout_s=None)
+        self._server = HttpServer(
+            with_audit_log(self._handle_request, config.audit, self._principal_of), options, config.input_scheduler
+        )
+        self._pages = load_page("objects")
+        """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
+        self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
+        self._last_options: _CallOptions | None = None
+        """The options of the previous POST, reused because the next usually has the same headers (see
+        `SimpleRequestParser`).
+        """
 
     async def start(self) -> None:
-        """Raises OSError where the address cannot be listened on."""
+        """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
         config = self._config
         await self._server.start(config.host, config.port, config.credentials, start_serving=False)
 
@@ -176,299 +184,332 @@ class HttpFront:
         await self._server.start_serving()
 
     async def stop(self) -> None:
-        await self._server.stop(DRAIN_S)
+        await self._server.stop(DRAIN_TIMEOUT_S)
 
     @property
     def port(self) -> int:
         return self._server.port
 
-    def _nodes(self) -> list[str]:
-        """Where members serve callers, as far as they have ever come."""
+    def _node_urls(self) -> list[str]:
+        """Return the client URLs of the members that have published an address, or this node's URL if none has."""
         config = self._config
-        known = [member.client for member in config.cluster.members()] if config.cluster is not None else []
-        # One that was given port 0 knows its port only now.
-        others = [client for client in known if client and not client.endswith(":0")]
+        addresses = [member.client_address for member in config.cluster.members()] if config.cluster is not None else []
+        # Skip addresses with port 0. A node that was configured with it learns its port only when it binds.
+        bound_addresses = [address for address in addresses if address and not address.endswith(":0")]
         scheme = "http" if config.credentials is None else "https"
         host = f"[{config.host}]" if ":" in config.host else config.host
-        return [f"{scheme}://{client}" for client in others or [f"{host}:{self.port}"]]
+        return [f"{scheme}://{address}" for address in bound_addresses or [f"{host}:{self.port}"]]
 
-    def _answer(self, request: Request) -> Answering:
+    def _handle_request(self, request: Request) -> HandlerResult:
         try:
             if request.principal.is_observer:
-                raise _Refused("unauthorized", OBSERVER_DENIED)
+                raise _RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
             if request.method == "POST":
-                manner = self._manner
-                if manner is None or request.headers is not manner.headers or self._holder_of is not None:
-                    self._check(request)
-                    manner = self._manner = _Manner(request)
-                return self._refusal_without_leader(request) or self._post(request, manner)
-            self._check(request)
-            if refusal := self._refusal_without_leader(request):
-                return refusal
+                options = self._last_options
+                if options is None or request.headers is not options.headers or self._authenticate is not None:
+                    self._check_headers(request)
+                    options = self._last_options = _CallOptions(request)
+                return self._reject_if_leaderless(request) or self._post(request, options)
+            self._check_headers(request)
+            if rejection := self._reject_if_leaderless(request):
+                return rejection
             if request.method in ("GET", "HEAD"):
                 return self._get(request)
             if request.method == "DELETE":
                 return self._delete(request)
-            raise _Refused("method_not_allowed", f"{request.method}: there are GET, POST and DELETE")
-        except _Refused as error:
+            raise _RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
+        except _RequestError as error:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
                 call, origin = f"{request.method} {request.path}", f"{request.host}:{request.port}"
-                audit.refuse("objects", request.principal, origin, call, "unauthorized")
-            return problem_answer(error.problem)
+                audit.record_denial("objects", request.principal, origin, call, "unauthorized")
+            return problem_response(error.problem)
 
-    def _holder(self, request: Request) -> str | None:
-        """Of the request's token."""
+    def _token_owner(self, request: Request) -> str | None:
+        """Return the owner of the request's bearer token, or None if it has no valid token."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        return self._holder_of(token.strip()) if self._holder_of is not None and scheme.lower() == "bearer" else None
+        return (
+            self._authenticate(token.strip()) if self._authenticate is not None and scheme.lower() == "bearer" else None
+        )
 
-    def _who(self, request: Request) -> Principal:
-        holder = self._holder(request)
-        return request.principal if holder is None else Principal(holder, Proof.TOKEN)
+    def _principal_of(self, request: Request) -> Principal:
+        owner = self._token_owner(request)
+        return request.principal if owner is None else Principal(owner, AuthMethod.TOKEN)
 
-    def _check(self, request: Request) -> None:
-        """A page of another site must not use the reader's browser to change things here.  Raises _Refused."""
+    def _check_headers(self, request: Request) -> None:
+        """Raise `_RequestError` unless the host, bearer token and content type are acceptable.
+
+        The host and content type checks prevent another site from using a visitor's browser to change objects.
+        """
         host = request.headers.get("host", "")
         name = host if host.endswith("]") else host.rpartition(":")[0] or host
-        if self._only_local and name.lower() not in LOOPBACK_HOSTS and not name.endswith(".localhost"):
-            raise _Refused("misdirected", f"this node listens on this machine only, and is not {name}")
-        if self._holder_of is not None and self._holder(request) is None and request.path not in self._pages:
-            raise _Refused("unauthorized", "callers need a token: -H 'authorization: Bearer TOKEN'")
-        kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-        if request.method == "POST" and kind != "application/json":
-            raise _Refused("unsupported", "say that the arguments are JSON: -H 'content-type: application/json'")
+        if self._is_loopback_only and name.lower() not in LOOPBACK_HOSTS and not name.endswith(".localhost"):
+            raise _RequestError(
+                "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
+            )
+        if self._authenticate is not None and self._token_owner(request) is None and request.path not in self._pages:
+            raise _RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
+        content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+        if request.method == "POST" and content_type != "application/json":
+            raise _RequestError("unsupported", "the content type must be JSON: -H 'content-type: application/json'")
 
-    def _refusal_without_leader(self, request: Request) -> Answer | None:
+    def _reject_if_leaderless(self, request: Request) -> Response | None:
         """Return a 503 response if the caller would rather try another node than wait here for a leader."""
-        if request.headers.get("quorate-require-leader") != "true" or self._engine.has_leader():
+        if request.headers.get("quorate-require-leader") != "true" or self._executor.has_leader():
             return None
-        return _answer_of(unavailable("this node has no leader"))
+        return _to_response(unavailable("this node has no leader"))
 
     # --- requests ----------------------------------------------------------------------------
 
-    def _get(self, request: Request) -> Answering:
+    def _get(self, request: Request) -> HandlerResult:
         if page := self._pages.get(request.path):
             return page
         if request.path == "/openapi.json":
-            return Answer(HTTPStatus.OK, "application/json", self._catalogue().schema)
+            return Response(HTTPStatus.OK, "application/json", self._require_catalogue().openapi)
         if request.path == "/-/nodes":
-            return json_answer({"nodes": self._nodes()})
-        parts = _parts(request.path)
-        freshness = _freshness(request)
+            return json_response({"nodes": self._node_urls()})
+        parts = _split_path(request.path)
+        read_options = _parse_read_options(request)
         if len(parts) == 2:
-            target = self._target(parts)
-            self._check_allowed(target.kind, "read")
-            return self._ask(target, _LOOK, False, freshness, _timeout_s(request))
+            target = self._parse_target(parts)
+            self._check_allowed(target.type_name, "read")
+            return self._submit_call(target, _READ_FIELDS, False, read_options, _parse_timeout_s(request))
         if len(parts) == 1:
-            self._target([*parts, "-"])
+            self._parse_target([*parts, "-"])
             self._check_allowed(parts[0], "list")
-            return self._list(parts[0], dict(parse_qsl(request.query)), freshness, _timeout_s(request))
-        raise _Refused("not_found", f"nothing is at {request.path}: a method is called with POST")
+            return self._list(parts[0], dict(parse_qsl(request.query)), read_options, _parse_timeout_s(request))
+        raise _RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
 
-    def _post(self, request: Request, manner: _Manner) -> Answering:
-        parts = _parts(request.path)
+    def _post(self, request: Request, options: _CallOptions) -> HandlerResult:
+        parts = _split_path(request.path)
         if len(parts) == 3 and parts[2]:
-            target = self._target(parts)
+            target = self._parse_target(parts)
             if parts[2][0] == "_":
-                raise _Refused(
+                raise _RequestError(
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
                 )
-            call = Call(parts[2], request.body or b"{}", manner.key)
-            return self._ask(target, call, manner.again, None, manner.timeout_s)
+            call = Call(parts[2], request.body or b"{}", options.request_id)
+            return self._submit_call(target, call, options.is_retry, None, options.timeout_s)
         if len(parts) == 1:
-            if parts[0] not in (known := self._catalogue().transactions):
-                raise _Refused("not_found", f"there is no transaction {parts[0]}; there are {_names(known)}")
-            work = self._engine.run(
+            if parts[0] not in (available := self._require_catalogue().transactions):
+                raise _RequestError(
+                    "not_found", f"there is no transaction {parts[0]}; available: {_format_names(available)}"
+                )
+            pending = self._executor.run(
                 parts[0],
                 request.body or b"{}",
-                request=manner.key,
-                again=manner.again,
-                deadline_s=manner.timeout_s,
+                request_id=options.request_id,
+                is_retry=options.is_retry,
+                timeout_s=options.timeout_s,
             )
-            return _told(work)
-        raise _Refused("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
+            return _await_response(pending)
+        raise _RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
 
-    def _ask(
-        self, target: ObjectName, call: Call, again: bool, freshness: Freshness | None, timeout_s: float
-    ) -> Coming:
-        coming = Coming()
-        tell = partial(_tell, coming)
+    def _submit_call(
+        self, target: ObjectName, call: Call, is_retry: bool, read_options: ReadOptions | None, timeout_s: float
+    ) -> DeferredResponse:
+        pending = DeferredResponse()
+        on_result = partial(_complete_response, pending)
         try:
-            self._engine.ask(target, call, tell, again=again, freshness=freshness, deadline_s=timeout_s)
+            self._executor.submit_call(
+                target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
+            )
         except ValueError as error:
-            coming.tell(_no_id(error))
-        return coming
+            pending.resolve(_invalid_id_response(error))
+        return pending
 
-    def _delete(self, request: Request) -> Answering:
-        parts = _parts(request.path)
+    def _delete(self, request: Request) -> HandlerResult:
+        parts = _split_path(request.path)
         if len(parts) != 2:
-            raise _Refused("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
-        target, manner = self._target(parts), _Manner(request)
-        self._check_allowed(target.kind, "delete")
-        return _told(self._engine.delete(target, request=manner.key, again=manner.again, deadline_s=manner.timeout_s))
+            raise _RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
+        target, options = self._parse_target(parts), _CallOptions(request)
+        self._check_allowed(target.type_name, "delete")
+        return _await_response(
+            self._executor.delete(
+                target, request_id=options.request_id, is_retry=options.is_retry, timeout_s=options.timeout_s
+            )
+        )
 
-    async def _list(self, kind: str, query: dict[str, str], freshness: Freshness, timeout_s: float) -> Answer:
+    async def _list(
+        self, type_name: str, query: dict[str, str], read_options: ReadOptions, timeout_s: float
+    ) -> Response:
         limit = query.get("limit", "100")
-        if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE:
-            return problem_answer(Problem("invalid", "BadRequest", f"limit={limit}: must be from 1 to {MAX_PAGE}"))
+        if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
+            return problem_response(
+                Problem("invalid", "BadRequest", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
+            )
         try:
-            async with asyncio.timeout(timeout_s), self._lists[freshness.level]:
-                return await self._make_list(kind, query.get("after", ""), int(limit), freshness)
+            async with asyncio.timeout(timeout_s), self._list_semaphores[read_options.level]:
+                return await self._build_page(type_name, query.get("after", ""), int(limit), read_options)
         except TimeoutError:
-            return _answer_of(unavailable("the deadline came first"))
+            return _to_response(unavailable("the request timed out"))
 
-    async def _make_list(self, kind: str, after: str, limit: int, freshness: Freshness) -> Answer:
-        page = await self._engine.list(kind, after, limit, freshness)
-        # At least as new as the list.
-        session = Freshness(Level.SESSION, token=page.outcome.token)
-        states: list[Outcome] = []
+    async def _build_page(self, type_name: str, after: str, limit: int, read_options: ReadOptions) -> Response:
+        page = await self._executor.list(type_name, after, limit, read_options)
+        # Read states that are at least as recent as the list of keys.
+        session = ReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
+        states: list[RequestResult] = []
         while len(states) < len(page.keys):
-            some = page.keys[len(states) : len(states) + LOOKED_AT_ONCE]
+            batch = page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
             states += await asyncio.gather(
-                *(outcome_of(partial(self._look, ObjectName(kind, key), session)) for key in some)
+                *(await_result(partial(self._read_fields, ObjectName(type_name, key), session)) for key in batch)
             )
         for state in states:
             if state.problem is not None and state.problem.code != "not_found":
-                return _answer_of(state)  # rather than a list in which one is missing
+                return _to_response(state)  # fail instead of returning an incomplete list
         objects = [
-            {"key": key, "revision": state.revision, "state": msgspec.Raw(state.answer)}
+            {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
             for key, state in zip(page.keys, states, strict=True)
-            if state.revision  # else it was deleted meanwhile
+            if state.revision  # skip objects that were deleted in the meantime
         ]
-        more = f"/{kind}?after={quote(page.keys[-1], safe='')}&limit={limit}" if page.has_more else None
-        return _answer(msgspec.json.encode({"objects": objects, "next": more}), page.outcome)
+        next_path = f"/{type_name}?after={quote(page.keys[-1], safe='')}&limit={limit}" if page.has_more else None
+        return _ok_response(msgspec.json.encode({"objects": objects, "next": next_path}), page.result)
 
-    def _look(self, target: ObjectName, freshness: Freshness, tell: Callable[[Outcome], None]) -> None:
-        self._engine.ask(target, _LOOK, tell, freshness=freshness)
+    def _read_fields(
+        self, target: ObjectName, read_options: ReadOptions, on_result: Callable[[RequestResult], None]
+    ) -> None:
+        self._executor.submit_call(target, _READ_FIELDS, on_result, read_options=read_options)
 
-    # --- what there is -----------------------------------------------------------------------
+    # --- catalogue lookups -----------------------------------------------------------------------------
 
-    def _catalogue(self) -> Catalogue:
-        """Raises _Refused."""
-        catalogue = self._engine.catalogue
+    def _require_catalogue(self) -> Catalogue:
+        """Return the catalogue, or raise `_RequestError` if the code is not loaded."""
+        catalogue = self._executor.catalogue
         if catalogue is None:
-            raise _Refused("unavailable", "this node is still loading its classes, or cannot: its log says why")
+            raise _RequestError(
+                "unavailable", "this node has not loaded its classes yet; if this persists, see its log"
+            )
         return catalogue
 
-    def _check_allowed(self, kind: str, operation: str) -> None:
-        """Raise _Refused if the class disables this generic operation."""
-        if (kind, operation) in self._catalogue().disabled:
-            raise _Refused(
-                "forbidden", f"the class {kind} does not allow callers to {operation} objects: use its methods"
+    def _check_allowed(self, type_name: str, operation: str) -> None:
+        """Raise `_RequestError` if the class disables this built-in operation."""
+        if (type_name, operation) in self._require_catalogue().disabled:
+            raise _RequestError(
+                "forbidden", f"the class {type_name} does not allow callers to {operation} objects: use its methods"
             )
 
-    def _target(self, parts: list[str]) -> ObjectName:
-        """Raises _Refused."""
-        if parts[0] not in (known := (catalogue := self._catalogue()).kinds):
+    def _parse_target(self, parts: list[str]) -> ObjectName:
+        """Return the object that the path segments name. Raises `_RequestError` for an unknown class or invalid key."""
+        if parts[0] not in (available := (catalogue := self._require_catalogue()).type_names):
             if parts[0] in catalogue.transactions:
-                raise _Refused("not_found", f"{parts[0]} is a transaction: it is run with POST /{parts[0]}")
-            raise _Refused("not_found", f"there is no class {parts[0]}; there are {_names(known)}")
+                raise _RequestError("not_found", f"{parts[0]} is a transaction: run it with POST /{parts[0]}")
+            raise _RequestError("not_found", f"there is no class {parts[0]}; available: {_format_names(available)}")
         if not parts[1]:
-            raise _Refused("not_found", f"an object of {parts[0]} needs a key: /{parts[0]}/KEY")
-        if len(parts[1]) > MAX_KEY_BYTES // 4 and (size := len(parts[1].encode())) > MAX_KEY_BYTES:
-            raise _Refused("invalid", f"the key of an object has at most {MAX_KEY_BYTES} bytes, not {size}")
+            raise _RequestError("not_found", f"an object of {parts[0]} needs a key: /{parts[0]}/KEY")
+        if len(parts[1]) > MAX_KEY_BYTES // 4 and (size_bytes := len(parts[1].encode())) > MAX_KEY_BYTES:
+            raise _RequestError(
+                "invalid", f"an object's key can be at most {MAX_KEY_BYTES} bytes long, not {size_bytes}"
+            )
         return ObjectName(parts[0], parts[1])
 
 
-def _names(known: tuple[str, ...]) -> str:
-    return ", ".join(known) or "none"
+def _format_names(available: tuple[str, ...]) -> str:
+    return ", ".join(available) or "none"
 
 
-def _parts(path: str) -> list[str]:
-    """Raises _Refused."""
+def _split_path(path: str) -> list[str]:
+    """Split a path into percent-decoded segments. Raises `_RequestError` if they are not valid UTF-8."""
     parts = path.split("/")[1:]
     try:
         return [unquote(part, errors="strict") for part in parts] if "%" in path else parts
     except UnicodeDecodeError as error:
-        raise _Refused("invalid", f"{path}: what is percent-encoded must be UTF-8") from error
+        raise _RequestError("invalid", f"{path}: percent-encoded bytes must be valid UTF-8") from error
 
 
-def _request_id(request: Request) -> str:
-    """As the caller has it: the draft of the header wants quotes, and few programs send them.  Empty: there is none."""
+def _parse_request_id(request: Request) -> str:
+    """Return the idempotency key, or an empty string. The IETF draft requires quotes, but few clients send them."""
     return request.headers.get("idempotency-key", "").strip('"')
 
 
-def _is_repeated(request: Request) -> bool:
-    """Unless the client says that this is its first attempt, a key may have been here before."""
+def _is_retry(request: Request) -> bool:
+    """Return whether the key may have been sent before, which is assumed unless the client marks its first attempt."""
     return "idempotency-key" in request.headers and request.headers.get("quorate-attempt") != "1"
 
 
-def _timeout_s(request: Request) -> float:
-    """Raises _Refused."""
+def _parse_timeout_s(request: Request) -> float:
+    """Return the request's timeout in seconds. Raises `_RequestError` if the header is invalid."""
     text = request.headers.get("quorate-timeout")
-    return DEFAULT_TIMEOUT_S if text is None else _seconds("quorate-timeout", text, MAX_TIMEOUT_S)
+    return DEFAULT_TIMEOUT_S if text is None else _parse_seconds("quorate-timeout", text, MAX_TIMEOUT_S)
 
 
-def _freshness(request: Request) -> Freshness:
-    """Raises _Refused."""
-    level, max_age_ms = _level_of(request.headers.get("quorate-consistency", "strong"))
+def _parse_read_options(request: Request) -> ReadOptions:
+    """Parse the consistency level and the session token. Raises `_RequestError` if either is invalid."""
+    level, max_age_ms = _parse_consistency(request.headers.get("quorate-consistency", "strong"))
     token = request.headers.get("quorate-token", "0")
     if not token.isascii() or not token.isdigit() or len(token) > 19:
-        raise _Refused("invalid", f"quorate-token: {token}: must be what the last answer had")
-    return Freshness(level, max_age_ms, int(token))
+        raise _RequestError("invalid", f"quorate-token: {token}: must be the token from a previous response")
+    return ReadOptions(level, max_age_ms, int(token))
 
 
 @lru_cache(maxsize=64)
-def _level_of(text: str) -> tuple[Level, int]:
-    """(level, greatest age in milliseconds).  Raises _Refused."""
+def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
+    """Return the level and the maximum staleness in milliseconds. Raises `_RequestError` if the header is invalid."""
     name, _, option = (part.strip() for part in text.partition(";"))
     try:
-        level = Level(name)
+        level = ConsistencyLevel(name)
     except ValueError:
-        known = ", ".join(level.value for level in Level)
-        raise _Refused("invalid", f"quorate-consistency: {name}: there are {known}") from None
+        available = ", ".join(level.value for level in ConsistencyLevel)
+        raise _RequestError("invalid", f"quorate-consistency: {name}: must be one of {available}") from None
     max_age_ms = 0
-    if level is Level.BOUNDED:
+    if level is ConsistencyLevel.BOUNDED:
         if not option.startswith("max-age="):
-            raise _Refused("invalid", "quorate-consistency: bounded needs an age, as in `bounded; max-age=0.5`")
-        max_age_ms = int(_seconds("max-age", option.removeprefix("max-age="), 1e6) * 1000)
+            raise _RequestError(
+                "invalid", "quorate-consistency: bounded needs a maximum age, as in `bounded; max-age=0.5`"
+            )
+        max_age_ms = int(_parse_seconds("max-age", option.removeprefix("max-age="), 1e6) * 1000)
     return level, max_age_ms
 
 
-def _seconds(name: str, text: str, most: float) -> float:
+def _parse_seconds(name: str, text: str, max_s: float) -> float:
     try:
         value = float(text)
     except ValueError:
         value = -1.0
-    if not 0 <= value <= most:
-        raise _Refused("invalid", f"{name}: {text}: must be seconds, from 0 to {most:g}")
+    if not 0 <= value <= max_s:
+        raise _RequestError("invalid", f"{name}: {text}: must be a number of seconds from 0 to {max_s:g}")
     return value
 
 
-def _tell(coming: Coming, outcome: Outcome) -> None:
-    """Whoever has the outcome has other work: nothing is raised."""
+def _complete_response(pending: DeferredResponse, result: RequestResult) -> None:
+    """Complete a pending response. An encoding error becomes a 500 response, because the caller has other work to
+    finish.
+    """
     try:
-        answer = _answer_of(outcome)
+        response = _to_response(result)
     except Exception as error:
-        _log.error("an answer cannot be told: %r", outcome, exc_info=error)
-        answer = problem_answer(Problem("failed", type(error).__name__, "the answer cannot be told: the log says why"))
-    coming.tell(answer)
+        _log.error("cannot build a response for %r", result, exc_info=error)
+        response = problem_response(
+            Problem("failed", type(error).__name__, "cannot build the response; see the node's log")
+        )
+    pending.resolve(response)
 
 
-async def _told(coming: Awaitable[Outcome]) -> Answer:
+async def _await_response(pending: Awaitable[RequestResult]) -> Response:
     try:
-        return _answer_of(await coming)
+        return _to_response(await pending)
     except ValueError as error:
-        return _no_id(error)
+        return _invalid_id_response(error)
 
 
-def _no_id(error: ValueError) -> Answer:
-    return problem_answer(Problem("invalid", "BadRequest", f"idempotency-key: {error}"))
+def _invalid_id_response(error: ValueError) -> Response:
+    return problem_response(Problem("invalid", "BadRequest", f"idempotency-key: {error}"))
 
 
-def _answer_of(outcome: Outcome) -> Answer:
+def _to_response(result: RequestResult) -> Response:
     return (
-        _answer(outcome.answer, outcome) if outcome.problem is None else problem_answer(outcome.problem, outcome.token)
+        _ok_response(result.value, result) if result.problem is None else problem_response(result.problem, result.token)
     )
 
 
-def _answer(body: bytes, outcome: Outcome) -> Answer:
-    headers = _headers_of(outcome.token, outcome.level, outcome.age_ms, outcome.revision)
-    return Answer(HTTPStatus.OK, "application/json", (body or b"null") + b"\n", headers)
+def _ok_response(body: bytes, result: RequestResult) -> Response:
+    headers = _response_headers(result.token, result.level, result.age_ms, result.revision)
+    return Response(HTTPStatus.OK, "application/json", (body or b"null") + b"\n", headers)
 
 
 @lru_cache(maxsize=64)
-def _headers_of(token: int, level: Level, age_ms: int | None, revision: int) -> tuple[tuple[str, str], ...]:
-    """Calls that were committed together have the same."""
+def _response_headers(
+    token: int, level: ConsistencyLevel, age_ms: int | None, revision: int
+) -> tuple[tuple[str, str], ...]:
+    """Return the response headers. They are cached, because calls that were committed together share them."""
     age = "" if age_ms is None else f"; age={age_ms / 1000:g}"
     return (
         ("quorate-token", str(token)),
@@ -477,9 +518,9 @@ def _headers_of(token: int, level: Level, age_ms: int | None, revision: int) -> 
     )
 
 
-def problem_answer(problem: Problem, token: int = 0) -> Answer:
+def problem_response(problem: Problem, token: int = 0) -> Response:
     """Return an RFC 9457 error response. An error that is based on stored state has that state's session token."""
-    status = STATUS.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    status = STATUS_BY_CODE.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     document = {
         "type": f"urn:quorate:problem:{problem.code}",
         "title": status.phrase,
@@ -492,4 +533,4 @@ def problem_answer(problem: Problem, token: int = 0) -> Answer:
     headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token else ()
     if status is HTTPStatus.UNAUTHORIZED:
         headers += (("www-authenticate", "Bearer"),)
-    return Answer(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)
+    return Response(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)

@@ -1,5 +1,6 @@
-"""The ZooKeeper service: the wire protocol of ZooKeeper 3.8 over a replicated store.
+"""A ZooKeeper-compatible service that serves the ZooKeeper 3.8 protocol from a replicated store.
 
-`jute`, `protocol` and `errors` say what the bytes mean; `commands`, `tree` and `store` are
-the replicated state machine, pure; `door` and what it uses talk to clients.
+Start with `frontend`, which connects the parts. `store` is the deterministic state machine, `server` handles
+connections, sessions and watches, and `admin` implements the four-letter commands and the data browser. The wire format
+is in `quorate.wire.zookeeper`.
 """

@@ -1,7 +1,8 @@
-"""What clients of ZooKeeper read and write, for the audit log: paths, never data.
+"""Records the reads and writes of ZooKeeper clients in the audit log. Paths are logged, but data never is.
 
-A `Tap` stands between a client's socket and its connection, and only where somebody wants to know.  It reads both ways
-and changes nothing.  Replies come in the order of the requests, but for pings and events.
+If auditing is enabled, an `AuditProtocol` sits between each client's socket and its `Connection`. It observes both
+directions without changing them. It matches replies to requests by their order, which is the same except for pings and
+watch events.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, cast
 
-from quorate.services.api import Audit
+from quorate.services.api import AuditSink
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, Reader
@@ -27,13 +28,13 @@ from quorate.wire.zookeeper.protocol import (
     read_acl,
 )
 
-LISTED_MOST: Final = 20
-"""Operations of one multi."""
-FRAME_BYTES_MOST: Final = 256 << 20
-"""What seems longer is text: a four-letter word, or its answer."""
-_CREATES: Final = (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL)
+MAX_LOGGED_OPERATIONS: Final = 20
+"""Maximum number of operations that are logged for one multi."""
+MAX_FRAME_BYTES: Final = 256 << 20
+"""A larger length prefix means that the stream is text: a four-letter command or its response."""
+_CREATE_OPS: Final = (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL)
 
-READS: Final[Mapping[int, str]] = MappingProxyType(
+READ_OP_NAMES: Final[Mapping[int, str]] = MappingProxyType(
     {
         Op.EXISTS: "exists",
         Op.GET_DATA: "getData",
@@ -45,7 +46,7 @@ READS: Final[Mapping[int, str]] = MappingProxyType(
         Op.ADD_WATCH: "addWatch",
     }
 )
-WRITES: Final[Mapping[int, str]] = MappingProxyType(
+WRITE_OP_NAMES: Final[Mapping[int, str]] = MappingProxyType(
     {
         Op.CREATE: "create",
         Op.CREATE2: "create2",
@@ -59,50 +60,53 @@ WRITES: Final[Mapping[int, str]] = MappingProxyType(
 )
 
 
-class Tap(asyncio.Protocol):
-    """Of one connection."""
+class AuditProtocol(asyncio.Protocol):
+    """Wraps one ZooKeeper connection and writes its requests and their outcomes to the audit log."""
 
-    def __init__(self, connection: Connection, audit: Audit) -> None:
+    def __init__(self, connection: Connection, audit: AuditSink) -> None:
         self._connection = connection
         self._audit = audit
-        self._heard: _Heard
-        self._wanted = {**(READS if audit.reads else {}), **(WRITES if audit.writes else {})}
-        self._requests, self._replies = _Frames(), _Frames()
-        self._unanswered: deque[tuple[str, object] | None] = deque()
-        """(operation, paths) of each request; None where nobody wants to know."""
+        self._transport: _ObservedTransport
+        self._audited_ops = {
+            **(READ_OP_NAMES if audit.logs_reads else {}),
+            **(WRITE_OP_NAMES if audit.logs_writes else {}),
+        }
+        self._requests, self._replies = _FrameSplitter(), _FrameSplitter()
+        self._pending: deque[tuple[str, object] | None] = deque()
+        """(operation, paths) for each unanswered request, or `None` if the request is not audited."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._heard = _Heard(transport, self._hear)
-        self._connection.connection_made(cast(asyncio.Transport, self._heard))
+        self._transport = _ObservedTransport(transport, self._on_write)
+        self._connection.connection_made(cast(asyncio.Transport, self._transport))
 
     def data_received(self, data: bytes) -> None:
         for frame in self._requests.feed(data):
             op = REQUEST_HEADER.unpack_from(frame)[1] if len(frame) >= REQUEST_HEADER.size else Op.ERROR
             if op != Op.PING:
-                name = self._wanted.get(op)
-                self._unanswered.append(None if name is None else (name, _about(op, frame)))
+                name = self._audited_ops.get(op)
+                self._pending.append(None if name is None else (name, _describe_target(op, frame)))
         self._connection.data_received(data)
 
-    def _hear(self, data: bytes) -> None:
-        """What the client is told."""
+    def _on_write(self, data: bytes) -> None:
+        """Match the replies in the outgoing bytes to their requests, and record the outcomes."""
         for frame in self._replies.feed(data):
             xid, _, code = REPLY_HEADER.unpack_from(frame)
-            if xid in (NOTIFICATION_XID, PING_XID) or not self._unanswered:
+            if xid in (NOTIFICATION_XID, PING_XID) or not self._pending:
                 continue
-            asked = self._unanswered.popleft()
-            if asked is not None:
-                self._note(asked, _outcome(code or _failure(asked[0], frame)))
+            request = self._pending.popleft()
+            if request is not None:
+                self._record(request, _format_outcome(code or _multi_error(request[0], frame)))
 
-    def _note(self, asked: tuple[str, object], outcome: str) -> None:
-        who = self._connection.principal
-        self._audit.note("zookeeper", who, self._connection.peer, asked[0], asked[1], outcome)
+    def _record(self, request: tuple[str, object], outcome: str) -> None:
+        principal = self._connection.principal
+        self._audit.record("zookeeper", principal, self._connection.peer, request[0], request[1], outcome)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connection.connection_lost(exc)
-        self._heard.hear = lambda data: None  # breaks the reference cycle
-        for asked in self._unanswered:
-            if asked is not None:
-                self._note(asked, "unknown: the connection ended")
+        self._transport.on_write = lambda data: None  # Break the reference cycle.
+        for request in self._pending:
+            if request is not None:
+                self._record(request, "unknown: the connection ended")
 
     def eof_received(self) -> bool | None:
         return self._connection.eof_received()
@@ -114,31 +118,31 @@ class Tap(asyncio.Protocol):
         self._connection.resume_writing()
 
 
-class _Heard:
-    """A transport of which `hear` is told what is written."""
+class _ObservedTransport:
+    """A transport wrapper that passes all written bytes to a callback before it forwards them."""
 
-    def __init__(self, transport: asyncio.BaseTransport, hear: Callable[[bytes], None]) -> None:
+    def __init__(self, transport: asyncio.BaseTransport, on_write: Callable[[bytes], None]) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.hear = hear
+        self.on_write = on_write
 
     def write(self, data: bytes) -> None:
-        self.hear(data)
+        self.on_write(data)
         self._transport.write(data)
 
     def writelines(self, parts: Sequence[bytes]) -> None:
-        self.hear(b"".join(parts))
+        self.on_write(b"".join(parts))
         self._transport.writelines(parts)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
 
 
-class _Frames:
-    """Cuts frames out of one direction, but for the first, which opens the session."""
+class _FrameSplitter:
+    """Splits one direction of a connection into length-prefixed frames, and skips the initial handshake frame."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._has_begun = False
+        self._is_past_handshake = False
         self._is_text = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
@@ -147,65 +151,66 @@ class _Frames:
             buffer += data
         while len(buffer) >= 4:
             end = 4 + int.from_bytes(buffer[:4], "big")
-            if end > FRAME_BYTES_MOST:
+            if end > MAX_FRAME_BYTES:
                 self._is_text = True
                 buffer.clear()
             if len(buffer) < end:
                 return
             frame = bytes(buffer[4:end])
             del buffer[:end]
-            if self._has_begun:
+            if self._is_past_handshake:
                 yield frame
-            self._has_begun = True
+            self._is_past_handshake = True
 
 
-def _about(op: int, frame: bytes) -> object:
+def _describe_target(op: int, frame: bytes) -> object:
+    """Return the request's path, a list of operations for a multi, or `None` if the request is malformed."""
     reader = Reader(frame, REQUEST_HEADER.size)
     try:
         if op not in (Op.MULTI, Op.MULTI_READ):
-            return _text(reader.string("path"))
-        parts = list(islice(_parts(reader), LISTED_MOST + 1))
+            return _format_path(reader.string("path"))
+        operations = list(islice(_describe_operations(reader), MAX_LOGGED_OPERATIONS + 1))
     except JuteError:
-        return None  # the client hears of it
-    return [*parts[:LISTED_MOST], *(["..."] if len(parts) > LISTED_MOST else [])]
+        return None  # The connection reports the error to the client.
+    return [*operations[:MAX_LOGGED_OPERATIONS], *(["..."] if len(operations) > MAX_LOGGED_OPERATIONS else [])]
 
 
-def _parts(reader: Reader) -> Iterator[str]:
-    """Raises JuteError."""
+def _describe_operations(reader: Reader) -> Iterator[str]:
+    """Yield the name and path of each operation in a multi or multiRead. Raise `JuteError` if it is malformed."""
     while True:
         op, done = reader.int32("type"), reader.boolean("done")
         reader.int32("err")
         if done:
             return
-        yield f"{READS.get(op) or WRITES.get(op, 'check')} {_text(reader.string('path'))}"
+        yield f"{READ_OP_NAMES.get(op) or WRITE_OP_NAMES.get(op, 'check')} {_format_path(reader.string('path'))}"
         if op in (Op.GET_DATA, Op.GET_CHILDREN):
             reader.boolean("watch")
             continue
-        if op in (*_CREATES, Op.SET_DATA):
+        if op in (*_CREATE_OPS, Op.SET_DATA):
             reader.buffer("data")
-        if op in _CREATES:
+        if op in _CREATE_OPS:
             read_acl(reader)
         reader.int32("flags or version")
         if op == Op.CREATE_TTL:
             reader.int64("ttl")
 
 
-def _text(path: bytes) -> str:
+def _format_path(path: bytes) -> str:
     return path[:500].decode("utf-8", "backslashreplace")
 
 
-def _failure(name: str, frame: bytes) -> int:
-    """The error of a multi, which stands behind its header: that of the first operation that has one."""
-    at, size = REPLY_HEADER.size, MULTI_HEADER.size + 4
-    while name == "multi" and len(frame) >= at + size:
-        op, _, code = MULTI_HEADER.unpack_from(frame, at)
+def _multi_error(name: str, frame: bytes) -> int:
+    """Return the first error code in the body of a multi reply, or 0 if it succeeded or is not a multi."""
+    offset, size = REPLY_HEADER.size, MULTI_HEADER.size + 4
+    while name == "multi" and len(frame) >= offset + size:
+        op, _, code = MULTI_HEADER.unpack_from(frame, offset)
         if op != Op.ERROR or code:
             return int(code) if op == Op.ERROR else 0
-        at += size
+        offset += size
     return 0
 
 
-def _outcome(code: int) -> str:
+def _format_outcome(code: int) -> str:
     try:
         return ErrorCode(code).name.lower().replace("_", " ")
     except ValueError:

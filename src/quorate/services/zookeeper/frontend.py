@@ -1,20 +1,20 @@
-"""The ZooKeeper frontend of one node: accepts connections and delivers results and watch events to them.
+"""The ZooKeeper frontend of one node, which accepts connections and delivers results and watch events to them.
 
 The frontend connects these parts:
 
 - `Connection` parses requests and answers reads, using the shared `ServerContext`.
-- `Scheduler` batches the work of all connections once per event-loop iteration.
+- `Scheduler` batches the work of all connections once per event loop iteration.
 - `Submitter` submits writes to the replication group.
 - `ConnectionRegistry` tracks the open connections.
 - `SessionManager` opens, keeps alive and expires sessions.
 
-`applied` delivers the watch events and responses of a batch, result by result, before any later read is answered.
-A client is therefore notified of a change before it can read it. This requires the group to call `applied` in the same
-call in which the store applied the batch. If one command has very many events, the store delivers them in chunks
-before its result (`Store.tell`).
+`on_applied` delivers the watch events and responses of a batch, result by result, before any later read is answered. A
+client is therefore notified of a change before it can read it. This requires the group to call `on_applied` in the same
+call in which the store applied the batch. If one command has very many events, the store delivers them in batches
+before its result (`Store.on_events`).
 
-If the outcome of a write is unknown, or no leader accepts it, its connection is closed. The client sees
-ConnectionLoss, as with ZooKeeper.
+If the outcome of a write is unknown, or no leader accepts it, its connection is closed. The client sees ConnectionLoss,
+as with ZooKeeper.
 """
 
 from __future__ import annotations
@@ -26,18 +26,24 @@ from typing import Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.acceptor import listen, start_accepting
-from quorate.net.tls.server import Entrance
-from quorate.services.api import DoorConfig, Group, Refused
+from quorate.net.tls.server import TlsAcceptor
+from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
-from quorate.services.zookeeper.admin.browse import ZnodeShowcase
-from quorate.services.zookeeper.audit import Tap
+from quorate.services.zookeeper.admin.browse import ZnodeBrowser
+from quorate.services.zookeeper.audit import AuditProtocol
 from quorate.services.zookeeper.server import quota
-from quorate.services.zookeeper.server.connection import REPLY_HEAD, REPLY_HEADER_BYTES, Connection, Stall, Write
-from quorate.services.zookeeper.server.connection_registry import HANDSHAKE_MS, ConnectionRegistry
-from quorate.services.zookeeper.server.container_reaper import ContainerRounds
+from quorate.services.zookeeper.server.connection import (
+    REPLY_FRAME_HEADER,
+    REPLY_HEADER_BYTES,
+    Connection,
+    PauseReason,
+    PendingWrite,
+)
+from quorate.services.zookeeper.server.connection_registry import HANDSHAKE_TIMEOUT_MS, ConnectionRegistry
+from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import encode_event
-from quorate.services.zookeeper.server.pending_requests import Expiry, Opening, Waiter
+from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry, Waiter
 from quorate.services.zookeeper.server.scheduler import Scheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
 from quorate.services.zookeeper.server.submitter import Submitter
@@ -48,56 +54,61 @@ from quorate.services.zookeeper.store.tree import EventItem, Result
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import ConnectRequest
 
-REFUSED_CODES: Final[Mapping[Refused, ErrorCode | None]] = MappingProxyType(
+REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyType(
     {
-        # None: close the connection.  The client sees ConnectionLoss and looks for another server, which is
-        # what ZooKeeper does when it loses its quorum or stops.
-        Refused.NO_LEADER: None,
-        Refused.STOPPING: None,
-        # Certainly not done, and the connection is sound.  A full disk stops ZooKeeper.  Here reads go on, so the
-        # write gets an error that no recipe mistakes for something it knows.
-        Refused.DISK_FULL: ErrorCode.SYSTEM_ERROR,
+        # The client sees ConnectionLoss and tries another server, as it does when a ZooKeeper server loses its quorum
+        # or stops.
+        RejectReason.NO_LEADER: None,
+        RejectReason.STOPPING: None,
+        # The write was definitely not applied, and the connection is healthy. ZooKeeper stops when its disk is full,
+        # but this server continues to serve reads. The write therefore gets an error that no recipe treats specially.
+        RejectReason.DISK_FULL: ErrorCode.SYSTEM_ERROR,
     }
 )
-"""What a refused command's client gets; None where its connection is closed without an answer."""
+"""The error code for each reason to reject a command. `None` closes the connection without a reply."""
 
 
-class ZooKeeperDoor:
-    """Implements `quorate.services.api.Door` for the node, and `ConnectionHost` for client connections."""
+class ZooKeeperFrontend:
+    """Serves ZooKeeper clients on one node: accepts their connections and delivers results and watch events.
 
-    def __init__(self, store: Store, group: Group, config: DoorConfig, session_timeouts: SessionTimeouts) -> None:
+    It implements `quorate.services.api.Frontend` for the node, and `ConnectionHost` for the connections.
+    """
+
+    def __init__(self, store: Store, group: Group, config: FrontendConfig, session_timeouts: SessionTimeouts) -> None:
         self.store = store
-        store.tell = self._tell
+        store.on_events = self._on_events
         self.group = group
         self.config = config
         self.context: ServerContext[Connection] = ServerContext(store, group, config)
         self.watches = self.context.watches
         self.counters = self.context.counters
         self.pipeline = self.context.pipeline
-        self.scheduler = Scheduler(store, self.context.turns, self._submit_pending)
+        self.scheduler = Scheduler(store, self.context.input_scheduler, self._submit_pending)
         self.connections = ConnectionRegistry(self.context)
         self._submitter = Submitter(self.context)
         self.sessions = SessionManager(
             self.context, self.connections, self.scheduler, self._submitter, session_timeouts
         )
-        self.containers = ContainerRounds()
+        self.container_reaper = ContainerReaper()
         self.opened_ms = 0
-        """When it began to serve."""
+        """When the frontend began to accept connections."""
         self._server: asyncio.Server | None = None
-        self._entrance: Entrance | None = None
-        """Where it speaks TLS."""
+        self._tls_acceptor: TlsAcceptor | None = None
+        """Set only if the listener uses TLS."""
 
-    # --- the node's side: start, stop, tick ------------------------------------------------
+    # --- lifecycle, called by the node ---------------------------------------------------------------
 
     async def start(self) -> None:
         self.sessions.start()
-        arrive: Callable[[], asyncio.Protocol] = self._create_connection
-        if (audit := self.config.audit) is not None and (audit.reads or audit.writes):
-            arrive = lambda: Tap(self._create_connection(), audit)  # noqa: E731
+        protocol_factory: Callable[[], asyncio.Protocol] = self._create_connection
+        if (audit := self.config.audit) is not None and (audit.logs_reads or audit.logs_writes):
+            protocol_factory = lambda: AuditProtocol(self._create_connection(), audit)  # noqa: E731
         if self.config.credentials is not None:
-            self._entrance = Entrance(self.config.credentials, self.context.turns, arrive, HANDSHAKE_MS / 1000)
-            arrive = self._entrance.arrive
-        self._server = await listen(arrive, self.config.host, self.config.port, start_serving=False)
+            self._tls_acceptor = TlsAcceptor(
+                self.config.credentials, self.context.input_scheduler, protocol_factory, HANDSHAKE_TIMEOUT_MS / 1000
+            )
+            protocol_factory = self._tls_acceptor.create_protocol
+        self._server = await listen(protocol_factory, self.config.host, self.config.port, start_serving=False)
 
     async def open(self) -> None:
         assert self._server is not None
@@ -107,157 +118,163 @@ class ZooKeeperDoor:
     async def stop(self) -> None:
         if self._server is not None:
             self._server.close()
-        if self._entrance is not None:
-            self._entrance.close()
+        if self._tls_acceptor is not None:
+            self._tls_acceptor.close()
         for connection in list(self.connections):
             connection.close()
         self.scheduler.run()
         await self.connections.wait_closed()
 
     def tick(self, now_ms: int) -> None:
-        keeps_clock = self.sessions.has_clock
+        tracks_expiry = self.sessions.tracks_expiry
         self.sessions.tick(now_ms)
-        if keeps_clock:
-            self._propose_deletions(now_ms)
+        if tracks_expiry:
+            self._reap_containers(now_ms)
         self.connections.abort_overdue(now_ms)
         if self._submitter.large_writes:
             self.scheduler.wake()  # The client of the large write in flight may have disconnected.
         self.sessions.check_limits(now_ms)
 
-    def _propose_deletions(self, now_ms: int) -> None:
-        """Of containers that nobody needs any more.  One whose proposal is lost is found again in the next round."""
-        spent = self.containers.find_spent(self.store, now_ms)
-        if spent:
-            self.pipeline.submit([commands.delete_container(path) for path in spent], [None] * len(spent))
+    def _reap_containers(self, now_ms: int) -> None:
+        """Propose the deletion of empty containers. If a proposal is lost, the next scan finds the container again."""
+        paths = self.container_reaper.find_deletable(self.store, now_ms)
+        if paths:
+            self.pipeline.submit([commands.delete_container(path) for path in paths], [None] * len(paths))
 
-    def summary(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         return {
             "connections": len(self.connections),
             "requests": self.counters.requests,
             "in_flight": self.connections.outstanding(),
             "watches": self.watches.count(),
             "events": self.counters.events,
-            "alarm": int(quota.is_used_up(self.store.tree, self.config.quota_bytes)),
+            "alarm": int(quota.is_exceeded(self.store.tree, self.config.quota_bytes)),
         }
 
-    def showcase(self) -> ZnodeShowcase:
-        return ZnodeShowcase(self.store, self.watches, self._create_connection)
+    def data_browser(self) -> ZnodeBrowser:
+        return ZnodeBrowser(self.store, self.watches, self._create_connection)
 
     @property
     def port(self) -> int:
-        """Where it listens; of interest where the settings leave it to the system."""
+        """The port that the frontend listens on, which the operating system chooses if the configured port is 0."""
         assert self._server is not None
         port: int = self._server.sockets[0].getsockname()[1]
         return port
 
-    def leadership_changed(self, leadership: Leadership) -> None:
+    def on_leadership_change(self, leadership: Leadership) -> None:
         self.sessions.leadership_changed(leadership)
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        self.sessions.told(sender, note)
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        self.sessions.on_message(sender, message)
 
-    def relieved(self) -> None:
+    def on_drain(self) -> None:
         if self._submitter.large_writes:
             self.scheduler.wake()
-        self._submitter.resume_congested()
+        self._submitter.resume_paused()
 
     def expire(self, sessions: Iterable[int]) -> None:
-        """Expire these sessions as if they had timed out. Has no effect unless this node keeps the session clock."""
+        """Expire these sessions as if they had timed out. This has no effect unless this node is the leader that tracks
+        expiry.
+        """
         self.sessions.expire(sessions)
 
     def _submit_pending(self) -> None:
         """Submit the pending commands and report pings. The scheduler calls this before it flushes connections."""
         self._submitter.submit()
-        if self.context.touches.urgent:
-            self.sessions.report_touches(self.group.now_ms())
+        if self.context.keepalives.is_urgent:
+            self.sessions.report_keepalives(self.group.now_ms())
 
     # --- results -----------------------------------------------------------------------------
 
-    def applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
-        # Where nobody watches, only the events of sessions matter; one of those stands last among its result's.
-        unwatched = self.watches.is_empty()
+    def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+        # Without watches, only session events matter. A session event is always the last event of its result.
+        has_no_watches = self.watches.is_empty()
         scheduler = self.scheduler
         if waiters is None:
             for _, zxid, _, events in results:
-                if events and not (unwatched and events[-1][0] < commands.SESSION_OPENED):
+                if events and not (has_no_watches and events[-1][0] < commands.SESSION_OPENED):
                     self._publish(zxid, events)
-            if scheduler.after_change:
-                scheduler.resume_after_change()
+            if scheduler.store_waiters:
+                scheduler.resume_store_waiters()
             return
-        self.pipeline.answered(len(waiters))
-        pack = REPLY_HEAD.pack
+        self.pipeline.record_completed(len(waiters))
+        pack = REPLY_FRAME_HEADER.pack
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):
-            if events and not (unwatched and events[-1][0] < commands.SESSION_OPENED):
+            if events and not (has_no_watches and events[-1][0] < commands.SESSION_OPENED):
                 self._publish(zxid, events)
-            if not isinstance(waiter, Write):
-                self._finish(waiter, error, body)
+            if not isinstance(waiter, PendingWrite):
+                self._finish_session_command(waiter, error, body)
                 continue
             connection = waiter.connection
             in_flight = connection.in_flight
             if not in_flight or in_flight[0] is not waiter:
-                assert not connection.is_served(), "a result overtook that of an earlier write of its connection"
+                assert not connection.is_active(), (
+                    "a result arrived before the result of an earlier write on the same connection"
+                )
                 continue
             in_flight.popleft()
-            connection.out.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
+            connection.output.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
             if body:
-                connection.out.append(body)
+                connection.output.append(body)
             if in_flight:
                 if in_flight[0].reply is not None:
-                    connection.finish_ready()
-            elif connection.stalled:
-                connection.unstall(Stall.BEHIND_WRITES)
-            if not connection.queued:
+                    connection.release_ready_replies()
+            elif connection.pause_reasons:
+                connection.unpause(PauseReason.PENDING_WRITES)
+            if not connection.is_flush_scheduled:
                 scheduler.schedule(connection)
-        if scheduler.after_change:
-            scheduler.resume_after_change()
+        if scheduler.store_waiters:
+            scheduler.resume_store_waiters()
 
-    def _finish(self, waiter: Opening | Expiry | None, error: int, body: bytes) -> None:
-        if isinstance(waiter, Opening):
-            self.sessions.finish_opening(waiter, error, body)
-        elif isinstance(waiter, Expiry):
+    def _finish_session_command(self, waiter: PendingConnect | PendingExpiry | None, error: int, body: bytes) -> None:
+        if isinstance(waiter, PendingConnect):
+            self.sessions.finish_connect(waiter, error, body)
+        elif isinstance(waiter, PendingExpiry):
             self.sessions.finish_expiry(waiter.session, error)
 
-    def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
-        self.pipeline.answered(len(waiters))
-        code = REFUSED_CODES[why]
-        closed: dict[Connection, None] = {}
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        self.pipeline.record_completed(len(waiters))
+        code = REJECTION_CODES[reason]
+        to_close: dict[Connection, None] = {}
         for waiter in waiters:
-            if isinstance(waiter, Expiry):
+            if isinstance(waiter, PendingExpiry):
                 self.sessions.retry_expiry(waiter.session)
-            elif isinstance(waiter, Write) and code is not None:
-                waiter.connection.finish_out_of_turn(waiter, code)
+            elif isinstance(waiter, PendingWrite) and code is not None:
+                waiter.connection.reject_write(waiter, code)
             elif waiter is not None:
-                closed[waiter.connection] = None
-        self._break_off(closed, f"{len(waiters)} requests cannot be served: {why.value}")
+                to_close[waiter.connection] = None
+        self._abort_after_lost_writes(to_close, f"{len(waiters)} requests cannot be served: {reason.value}")
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
-        self.pipeline.answered(len(waiters))
-        closed: dict[Connection, None] = {}
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
+        self.pipeline.record_completed(len(waiters))
+        to_close: dict[Connection, None] = {}
         for waiter in waiters:
-            if isinstance(waiter, Expiry):
+            if isinstance(waiter, PendingExpiry):
                 self.sessions.retry_expiry(waiter.session)
             elif waiter is not None:
-                closed[waiter.connection] = None
-        self._break_off(closed, f"the outcome of {len(waiters)} requests is unknown")
+                to_close[waiter.connection] = None
+        self._abort_after_lost_writes(to_close, f"the outcome of {len(waiters)} requests is unknown")
 
-    def _break_off(self, connections: dict[Connection, None], why: str) -> None:
-        """A write of each was lost: nothing that came behind it may be done, also where the client hung up since."""
+    def _abort_after_lost_writes(self, connections: dict[Connection, None], reason: str) -> None:
+        """Abort connections that lost a write, and discard their later writes, even if the client has already
+        disconnected.
+        """
         self._submitter.discard_writes(connections)
-        self.connections.abort(connections, why)
+        self.connections.abort(connections, reason)
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         self.connections.abort(
-            self.connections, "the store was replaced by a snapshot, and their watches have missed what it holds"
+            self.connections, "a snapshot replaced the store, so their watches may have missed events"
         )
-        self.sessions.restored()
+        self.sessions.on_restored()
 
-    def _tell(self, events: Iterable[EventItem]) -> None:
-        """Some of very many that one command has; those of sessions are not among them."""
+    def _on_events(self, events: Iterable[EventItem]) -> None:
+        """Publish one batch of the events of a large command. Such batches contain no session events."""
         if not self.watches.is_empty():
             self._publish(0, events)
 
     def _publish(self, zxid: int, events: Iterable[EventItem]) -> None:
-        """Tell watchers; follow sessions."""
+        """Send watch events to their watchers, and pass session events to the session manager."""
         for event_type, path in events:
             if event_type == commands.SESSION_OPENED:
                 self.sessions.session_opened(commands.read_session_event(path), zxid)
@@ -268,7 +285,7 @@ class ZooKeeperDoor:
                 if watchers:
                     frame = encode_event(event_type, path)
                     for connection in watchers:
-                        connection.out.append(frame)
+                        connection.output.append(frame)
                         self.counters.events += 1
                         self.scheduler.schedule(connection)
 
@@ -282,22 +299,22 @@ class ZooKeeperDoor:
 
     def connection_lost(self, connection: Connection) -> None:
         self._submitter.connection_lost(connection)
-        self.context.unsent.note(connection, 0)
-        self.scheduler.begin(self.watches.forget(connection))
+        self.context.output_budget.update(connection, 0)
+        self.scheduler.start_task(self.watches.remove_watcher(connection))
         self.sessions.connection_lost(connection)
         self.connections.remove(connection)
 
-    def leaving(self, connection: Connection) -> None:
+    def connection_closing(self, connection: Connection) -> None:
         self.connections.start_close_timeout(connection)
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         self.sessions.open_session(connection, request)
 
-    def defer_large_write(self, command: bytes, write: Write) -> None:
+    def defer_large_write(self, command: bytes, write: PendingWrite) -> None:
         self._submitter.large_writes.add(command, write)
 
-    def answer_word(self, word: bytes) -> bytes | None:
-        if word not in four_letter.WORDS:
+    def run_four_letter_command(self, word: bytes) -> bytes | None:
+        if word not in four_letter.COMMANDS:
             return None
         server = four_letter.ServerView(
             store=self.store,
@@ -309,4 +326,4 @@ class ZooKeeperDoor:
             session_timeouts=self.sessions.timeouts,
             opened_ms=self.opened_ms,
         )
-        return four_letter.answer(word, server).encode()
+        return four_letter.run_command(word, server).encode()

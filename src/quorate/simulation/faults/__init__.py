@@ -1,70 +1,89 @@
-"""All faults by name, and how a run's faults are drawn from its seed."""
+"""The faults that the simulator can inject, with a registry of them by name.
+
+Read `base.py` first, which defines the `Fault` interface. The `scenarios` package combines faults into scripted
+sequences.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from quorate.simulation.faults.base import Fault, Setting
-from quorate.simulation.faults.client_burst import Hurry
+from quorate.simulation.faults.base import Fault, FaultContext
+from quorate.simulation.faults.client_burst import WriteBurst
 from quorate.simulation.faults.clocks import ClockJump, ClockSkew
-from quorate.simulation.faults.crashes import Crash, CrashAmidRead, Pause, PowerLoss, PowerLossInOperation, Stop
+from quorate.simulation.faults.crashes import Crash, CrashDuringRead, GracefulStop, Pause, PowerLoss, PowerLossDuringIo
 from quorate.simulation.faults.disks import (
     Corruption,
     FailingDisk,
     FullDisk,
-    LastingSlowDisk,
-    PowerLossAmidNames,
+    PersistentSlowDisk,
+    PowerLossAfterDirChange,
     SlowDisk,
 )
-from quorate.simulation.faults.leader_churn import Coup
+from quorate.simulation.faults.leader_churn import LeaderChurn
 from quorate.simulation.faults.members import MEMBER_FAULTS
-from quorate.simulation.faults.network import Delay, Duplication, Loss, MessageLoss, Reordering, Resets, SplitReads
-from quorate.simulation.faults.partitions import Bridge, ClientCut, Flapping, Halves, Isolation, OneWay
-from quorate.simulation.faults.snapshots import Snapshot
+from quorate.simulation.faults.network import (
+    ConnectionReset,
+    Delay,
+    Duplication,
+    MessageLoss,
+    PacketLoss,
+    Reordering,
+    SplitReads,
+)
+from quorate.simulation.faults.partitions import (
+    BridgePartition,
+    ClientPartition,
+    FlappingPartition,
+    HalvesPartition,
+    IsolationPartition,
+    OneWayPartition,
+)
+from quorate.simulation.faults.snapshots import ForcedSnapshot
 
 _ALL: tuple[Fault, ...] = (
     Delay(),
-    Loss(),
-    Resets(),
+    PacketLoss(),
+    ConnectionReset(),
     SplitReads(),
     MessageLoss(),
     Duplication(),
     Reordering(),
-    Halves(),
-    Isolation(),
-    OneWay(),
-    Bridge(),
-    Flapping(),
-    ClientCut(),
+    HalvesPartition(),
+    IsolationPartition(),
+    OneWayPartition(),
+    BridgePartition(),
+    FlappingPartition(),
+    ClientPartition(),
     Crash(),
     PowerLoss(),
-    PowerLossInOperation(),
-    PowerLossAmidNames(),
-    Stop(),
+    PowerLossDuringIo(),
+    PowerLossAfterDirChange(),
+    GracefulStop(),
     Pause(),
-    Coup(),
+    LeaderChurn(),
     SlowDisk(),
     FullDisk(),
     FailingDisk(),
     Corruption(),
     ClockSkew(),
     ClockJump(),
-    Snapshot(),
+    ForcedSnapshot(),
     *MEMBER_FAULTS,
-    CrashAmidRead(),
-    Hurry(),
-    LastingSlowDisk(),
+    CrashDuringRead(),
+    WriteBurst(),
+    PersistentSlowDisk(),
 )
 
 FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _ALL})
 
-CHANGES_OF_MEMBERS = frozenset(
+MEMBERSHIP_CHANGING_FAULTS = frozenset(
     {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig"}
 )
-"""Those that ask for other members, or after which a node can only come back as another one."""
+"""Faults that request a membership change, or after which a node can only return as a new incarnation."""
 
-ACCIDENTAL = frozenset({"crash-during-read", "write-burst"})
-"""Those that are drawn in `accidents` alone: by themselves they do little."""
+RARE_PATH_ONLY_FAULTS = frozenset({"crash-during-read", "write-burst"})
+"""Faults that have little effect on their own, and are generated only by `scenarios.rare_paths`."""
 
-__all__ = ["ACCIDENTAL", "CHANGES_OF_MEMBERS", "FAULTS", "Fault", "Setting"]
+__all__ = ["FAULTS", "MEMBERSHIP_CHANGING_FAULTS", "RARE_PATH_ONLY_FAULTS", "Fault", "FaultContext"]

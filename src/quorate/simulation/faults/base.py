@@ -1,7 +1,7 @@
-"""What a fault is, and what the faults have in common.
+"""The `Fault` interface, and helpers that the faults share.
 
-A fault is drawn before the run, as injections: when, for how long, against whom, how much of
-it.  During the run it begins, and what it hands back takes it away again.
+Before a run, each fault generates injections, which specify a start time, a duration, a target and an amount. During
+the run, `Fault.inject` starts an injection and returns a function that undoes it.
 """
 
 from __future__ import annotations
@@ -11,109 +11,120 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.plan import Injection
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
-    """What injections are drawn for.  All of them begin and end from `begin_s` to `end_s`."""
+class FaultContext:
+    """The cluster and the time window for which fault injections are generated.
+
+    All injections start and end between `begin_s` and `end_s`.
+    """
 
     nodes: int
     clients: int
     begin_s: float
     end_s: float
     protocols: frozenset[str] = frozenset()
-    """On which the cluster's groups run."""
-    clients_return: bool = False
-    """A client that was killed begins anew, so it may be killed."""
+    """The consensus protocols that the cluster's groups use."""
+    clients_can_restart: bool = False
+    """Whether clients can be killed and restarted."""
 
-    def injection(
-        self, random: Random, fault: str, length_s: tuple[float, float], target: str = "", amount: float = 0.0
+    def random_injection(
+        self, random: Random, fault: str, duration_range_s: tuple[float, float], target: str = "", amount: float = 0.0
     ) -> Injection:
-        """One that lies in the setting's time, and lasts as long as is drawn from `length_s` or as there is room."""
-        for_s = min(random.uniform(*length_s), self.end_s - self.begin_s)
+        """Return an injection with a random start and duration, shortened if necessary to fit the time window."""
+        for_s = min(random.uniform(*duration_range_s), self.end_s - self.begin_s)
         at_s = random.uniform(self.begin_s, self.end_s - for_s)
         return Injection(fault, at_s, for_s, target, amount)
 
-    def node(self, random: Random) -> str:
+    def random_node(self, random: Random) -> str:
         return str(random.randrange(self.nodes))
 
-    def client(self, random: Random) -> str:
-        """A client; where there is none, a node."""
-        return f"client-{random.randrange(self.clients)}" if self.clients else self.node(random)
+    def random_client(self, random: Random) -> str:
+        """Return a random client as a target, or a node if there are no clients."""
+        return f"client-{random.randrange(self.clients)}" if self.clients else self.random_node(random)
 
-    def victim(self, random: Random) -> str:
-        """A node; more often than chance would have it the leader."""
-        return random.choice(["leader", "leader", "follower", self.node(random)])
+    def random_victim(self, random: Random) -> str:
+        """Return a random single-node target, with a bias toward the leader."""
+        return random.choice(["leader", "leader", "follower", self.random_node(random)])
 
-    def victims(self, random: Random) -> str:
-        """One node, or several at once."""
-        return random.choice([self.victim(random), self.victim(random), self.victim(random), "majority", "all"])
+    def random_victims(self, random: Random) -> str:
+        """Return a random target of one or several nodes."""
+        return random.choice(
+            [self.random_victim(random), self.random_victim(random), self.random_victim(random), "majority", "all"]
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class FaultSequence:
-    """`draw` makes injections of the faults in `parts`, which need as much time as `length_s` says, at least.
+    """A scripted combination of faults whose order and timing provoke a specific situation.
 
-    With `protocol`, it is meant for groups that run on that one, and drawn where some group does.
+    Attributes:
+        faults: Names of the faults that the sequence uses.
+        duration_range_s: Range for the length of its time window. It needs at least the lower bound.
+        generate: Returns the injections for a time window.
+        protocol: If set, the sequence is used only when a group runs this protocol.
     """
 
-    parts: frozenset[str]
-    length_s: tuple[float, float]
-    draw: Callable[[Random, Setting], list[Injection]]
+    faults: frozenset[str]
+    duration_range_s: tuple[float, float]
+    generate: Callable[[Random, FaultContext], list[Injection]]
     protocol: str | None = None
 
-    def suits(self, setting: Setting) -> bool:
-        return self.protocol is None or self.protocol in setting.protocols
+    def applies_to(self, context: FaultContext) -> bool:
+        return self.protocol is None or self.protocol in context.protocols
 
 
 class Fault(Protocol):
-    """One way in which the world is unkind."""
+    """A type of failure that the simulator can schedule at random and inject into a run."""
 
     @property
     def name(self) -> str: ...
 
     @property
-    def about(self) -> str:
-        """In one line, for people."""
+    def description(self) -> str:
+        """A one-line description for users."""
         ...
 
     @property
-    def mild(self) -> tuple[float, float] | None:
-        """The amounts with which it may last for a whole run; None where a run could not bear that."""
+    def background_range(self) -> tuple[float, float] | None:
+        """The range of amounts at which the fault can last for a whole run, or None if it is too disruptive for
+        that.
+        """
         ...
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        """Injections that lie within the setting's time."""
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        """Return random injections of this fault within the time window of `context`."""
         ...
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Act; what ends it, or None where nothing has to be ended."""
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Start the injection, and return a function that ends it, or None if there is nothing to undo."""
         ...
 
 
-def all_of(ends: list[End]) -> End | None:
-    """What calls all of them, in order; None where there are none."""
-    if not ends:
+def combine_undos(undos: list[Undo]) -> Undo | None:
+    """Return a function that calls all `undos` in order, or None if the list is empty."""
+    if not undos:
         return None
 
-    def end() -> None:
-        for one in ends:
-            one()
+    def undo_all() -> None:
+        for undo in undos:
+            undo()
 
-    return end
+    return undo_all
 
 
-def again_and_again(world: World, random: Random, pause_s: float, act: Callable[[], None]) -> End:
-    """Call `act` now and after every pause, half of `pause_s` up to half more, until the end."""
-    going = [True]
+def repeat(world: World, random: Random, interval_s: float, action: Callable[[], None]) -> Undo:
+    """Call `action` now and then every 0.5 to 1.5 times `interval_s`, until the returned function is called."""
+    active = [True]
 
-    def turn() -> None:
-        if going:
-            act()
-            world.simulation.after(pause_s * random.uniform(0.5, 1.5), turn)
+    def tick() -> None:
+        if active:
+            action()
+            world.simulation.after(interval_s * random.uniform(0.5, 1.5), tick)
 
-    turn()
-    return going.clear
+    tick()
+    return active.clear

@@ -1,26 +1,29 @@
-"""Clients that do not wait: so much may be under way to a leader when it is cut off."""
+"""The `write-burst` fault, which puts many writes in flight to a leader that may then be cut off."""
 
 from __future__ import annotations
 
 from random import Random
 
-from quorate.simulation.faults.base import Setting
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
-from quorate.simulation.harness.workload import HURRY
+from quorate.simulation.harness.workload import WRITE_BURST
 from quorate.simulation.runtime.plan import Injection
 
 
-class Hurry:
-    """The clients know from the plan when they are in a hurry."""
+class WriteBurst:
+    """Makes half of the clients write without waiting for responses.
 
-    name = HURRY
-    about = "half of the clients write without waiting for answers"
-    mild = None
+    The clients read the times from the plan, so injecting this fault only records it.
+    """
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.2, 1.0), "all")]
+    name = WRITE_BURST
+    description = "half of the clients write without waiting for responses"
+    background_range = None
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        world.acted(injection, "clients do not wait for answers")
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (0.2, 1.0), "all")]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        world.record_fault(injection, "clients do not wait for responses")
         return None

@@ -1,152 +1,168 @@
-"""Nodes that are killed, lose their power, are stopped in order, or stand still."""
+"""Faults that kill, power off, gracefully stop or pause nodes and clients."""
 
 from __future__ import annotations
 
 from functools import partial
 from random import Random
 
-from quorate.simulation.faults.base import Setting, all_of
-from quorate.simulation.harness.cluster import host_of
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext, combine_undos
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.plan import Injection
 
-DOWN_S = (0.05, 5.0)
-AT_ONCE_S = 0.01
-CLIENT_SHARE = 0.4
-"""How often a client is meant, where clients come back."""
+DOWNTIME_S = (0.05, 5.0)
+QUICK_RESTART_S = 0.01
+CLIENT_TARGET_PROBABILITY = 0.4
+"""Probability that a crash targets a client, if clients can restart."""
 
 
-def _names(nodes: list[int]) -> str:
+def _format_nodes(nodes: list[int]) -> str:
     return ", ".join(f"node-{node}" for node in nodes)
 
 
-def _draw(random: Random, setting: Setting, name: str) -> list[Injection]:
-    is_client = setting.clients_return and random.random() < CLIENT_SHARE
-    return [setting.injection(random, name, DOWN_S, setting.client(random) if is_client else setting.victims(random))]
+def _generate_crash(random: Random, context: FaultContext, name: str) -> list[Injection]:
+    is_client = context.clients_can_restart and random.random() < CLIENT_TARGET_PROBABILITY
+    return [
+        context.random_injection(
+            random, name, DOWNTIME_S, context.random_client(random) if is_client else context.random_victims(random)
+        )
+    ]
 
 
-def _crash_clients(world: World, injection: Injection, *, power_loss: bool) -> list[End]:
-    hosts = {host: world.crash_client(host, power_loss=power_loss) for host in world.clients_of(injection)}
-    ends = {host: end for host, end in hosts.items() if end is not None}
-    if ends:
-        world.acted(injection, ", ".join(ends))
-    return [*ends.values()]
+def _crash_clients(world: World, injection: Injection, *, power_loss: bool) -> list[Undo]:
+    undo_by_host = {host: world.crash_client(host, power_loss=power_loss) for host in world.target_clients(injection)}
+    undos = {host: undo for host, undo in undo_by_host.items() if undo is not None}
+    if undos:
+        world.record_fault(injection, ", ".join(undos))
+    return [*undos.values()]
 
 
 class Crash:
+    """Kills processes as SIGKILL does, and restarts them when the fault ends."""
+
     name = "crash"
-    about = "processes are killed between two turns of their loops, and started again"
-    mild = None
+    description = "processes are killed between event loop iterations, and restarted"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return _draw(random, setting, self.name)
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return _generate_crash(random, context, self.name)
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = [node for node in world.resolve(injection) if world.cluster.is_up(node)]
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = [node for node in world.target_nodes(injection) if world.cluster.is_up(node)]
         if nodes:
-            world.acted(injection, _names(nodes))
-        ends = [world.crash(node) for node in nodes]
-        return all_of(ends + _crash_clients(world, injection, power_loss=False))
+            world.record_fault(injection, _format_nodes(nodes))
+        undos = [world.crash(node) for node in nodes]
+        return combine_undos(undos + _crash_clients(world, injection, power_loss=False))
 
 
-class CrashAmidRead:
+class CrashDuringRead:
+    """Kills and quickly restarts a follower each time it requests a read index from the leader."""
+
     name = "crash-during-read"
-    about = "a node is killed whenever it has just asked its leader for a read barrier, and started again"
-    mild = None
+    description = "a node is killed and restarted whenever it has just requested a read index from its leader"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (1.0, 4.0), setting.node(random), 0.02)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (1.0, 4.0), context.random_node(random), 0.02)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Within `amount` seconds after that."""
-        random, listeners = world.random_of(injection), world.observer.on_forwarded_barrier
-        victims = world.resolve(injection)
-        struck: dict[Machine, None] = {}
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Kill the target within `amount` seconds after each request."""
+        random, listeners = world.random_for(injection), world.observer.on_forwarded_read
+        victims = world.target_nodes(injection)
+        scheduled: dict[Machine, None] = {}
 
-        def asked(node: int) -> None:
+        def on_read_index_request(node: int) -> None:
             machine = world.cluster.machine(node)
-            if node in victims and machine not in struck:
-                struck[machine] = None
-                world.simulation.after(random.uniform(0.0, injection.amount), strike, node, machine)
+            if node in victims and machine not in scheduled:
+                scheduled[machine] = None
+                world.simulation.after(random.uniform(0.0, injection.amount), crash_node, node, machine)
 
-        def strike(node: int, machine: Machine) -> None:
-            if machine.alive and asked in listeners:
-                world.acted(injection, f"node-{node}")
-                world.simulation.after(AT_ONCE_S, world.crash(node))
+        def crash_node(node: int, machine: Machine) -> None:
+            if machine.alive and on_read_index_request in listeners:
+                world.record_fault(injection, f"node-{node}")
+                world.simulation.after(QUICK_RESTART_S, world.crash(node))
 
-        listeners.append(asked)
-        return lambda: listeners.remove(asked)
+        listeners.append(on_read_index_request)
+        return lambda: listeners.remove(on_read_index_request)
 
 
 class PowerLoss:
+    """Cuts the power of machines, which can lose their unsynced writes, and restarts them when the fault ends."""
+
     name = "power-loss"
-    about = "machines lose their power, and with it what was not synced"
-    mild = None
+    description = "machines lose power, which can discard unsynced writes"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return _draw(random, setting, self.name)
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return _generate_crash(random, context, self.name)
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = world.resolve(injection)
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = world.target_nodes(injection)
         if nodes:
-            world.acted(injection, _names(nodes))
-        ends = [world.crash(node, power_loss=True) for node in nodes]
-        return all_of(ends + _crash_clients(world, injection, power_loss=True))
+            world.record_fault(injection, _format_nodes(nodes))
+        undos = [world.crash(node, power_loss=True) for node in nodes]
+        return combine_undos(undos + _crash_clients(world, injection, power_loss=True))
 
 
-class PowerLossInOperation:
+class PowerLossDuringIo:
+    """Cuts the power of nodes in the middle of a sequence of disk operations."""
+
     name = "power-loss-during-io"
-    about = "machines lose their power in the middle of an operation on their disks"
-    mild = None
+    description = "machines lose power during a disk operation"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         operations = float(int(random.uniform(0, 5) ** 3))
-        return [setting.injection(random, self.name, (0.5, 5.0), setting.victims(random), operations)]
+        return [context.random_injection(random, self.name, (0.5, 5.0), context.random_victims(random), operations)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """After `amount` more operations; with several machines, each after a few more or less."""
-        random = world.random_of(injection)
-        nodes = world.resolve(injection)
-        ends = []
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Cut the power after `amount` more operations. With several targets, each gets up to three extra ones."""
+        random = world.random_for(injection)
+        nodes = world.target_nodes(injection)
+        undos = []
         for node in nodes:
             operations = int(injection.amount) + (random.randrange(4) if len(nodes) > 1 else 0)
-            end = world.cut_power_after(node, operations, partial(world.acted, injection, f"node-{node}"))
-            if end is not None:
-                ends.append(end)
-        return all_of(ends)
+            undo = world.cut_power_after(node, operations, partial(world.record_fault, injection, f"node-{node}"))
+            if undo is not None:
+                undos.append(undo)
+        return combine_undos(undos)
 
 
-class Stop:
+class GracefulStop:
+    """Stops nodes as SIGTERM does, and restarts them when the fault ends."""
+
     name = "graceful-stop"
-    about = "nodes are stopped in order (SIGTERM), and started again"
-    mild = None
+    description = "nodes are stopped gracefully (SIGTERM) and restarted"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.3, 4.0), setting.victims(random))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (0.3, 4.0), context.random_victims(random))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = [node for node in world.resolve(injection) if world.cluster.is_up(node)]
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = [node for node in world.target_nodes(injection) if world.cluster.is_up(node)]
         if nodes:
-            world.acted(injection, _names(nodes))
-        return all_of([world.stop(node) for node in nodes])
+            world.record_fault(injection, _format_nodes(nodes))
+        return combine_undos([world.stop(node) for node in nodes])
 
 
 class Pause:
+    """Suspends nodes or clients as SIGSTOP does, and resumes them when the fault ends."""
+
     name = "pause"
-    about = "processes stand still for a while (SIGSTOP), clients too"
-    mild = None
+    description = "nodes or clients are paused for a while (SIGSTOP)"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        length_s = random.choice([(0.05, 0.5), (0.3, 2.0), (1.0, 6.0)])
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        duration_range_s = random.choice([(0.05, 0.5), (0.3, 2.0), (1.0, 6.0)])
         if random.random() < 0.3:
-            return [setting.injection(random, self.name, (0.5, 15.0), setting.client(random))]
-        return [setting.injection(random, self.name, length_s, setting.victims(random))]
+            return [context.random_injection(random, self.name, (0.5, 15.0), context.random_client(random))]
+        return [context.random_injection(random, self.name, duration_range_s, context.random_victims(random))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        hosts = [*map(host_of, world.resolve(injection)), *world.clients_of(injection)]
-        ends = [end for host in hosts if (end := world.conditions.pause(host)) is not None]
-        if ends:
-            world.acted(injection, ", ".join(hosts))
-        return all_of(ends)
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        hosts = [*map(node_host, world.target_nodes(injection)), *world.target_clients(injection)]
+        undos = [undo for host in hosts if (undo := world.fault_state.pause(host)) is not None]
+        if undos:
+            world.record_fault(injection, ", ".join(hosts))
+        return combine_undos(undos)

@@ -1,4 +1,4 @@
-"""Disks that are slow, full or failing, and data that is damaged."""
+"""Faults that make disks slow, full or failing, lose power after directory changes, or corrupt files."""
 
 from __future__ import annotations
 
@@ -6,157 +6,174 @@ import math
 from functools import partial
 from random import Random
 
-from quorate.simulation.faults.base import Setting, all_of
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext, combine_undos
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.plan import Injection
-from quorate.storage.datadir.metadata import FILE_NAME as IDENTITY_FILE
-from quorate.storage.wal.format import Block, SegmentHeader, durable_claims_after
-from quorate.storage.wal.segments import read_segment_header, read_whole, segment_path, segment_sequences, walk
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME as IDENTITY_FILE
+from quorate.storage.wal.format import Block, SegmentHeader, scan_block_headers
+from quorate.storage.wal.segments import iter_blocks, read_file, read_segment_header, segment_path, segment_sequences
 
-LOG_FOLDER, SNAPSHOT_FOLDER = "log", "snapshots"
+LOG_DIRECTORY, SNAPSHOT_DIRECTORY = "log", "snapshots"
 
 
 class SlowDisk:
+    """Makes syncs on the target nodes take up to `amount` seconds."""
+
     name = "slow-disk"
-    about = "syncs take milliseconds up to half a second"
-    mild = (0.001, 0.004)
+    description = "syncs take from milliseconds up to half a second"
+    background_range = (0.001, 0.004)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        longest_s = math.exp(random.uniform(math.log(0.002), math.log(0.5)))
-        return [setting.injection(random, self.name, (0.5, 6.0), setting.victims(random), longest_s)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        max_sync_s = math.exp(random.uniform(math.log(0.002), math.log(0.5)))
+        return [context.random_injection(random, self.name, (0.5, 6.0), context.random_victims(random), max_sync_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = world.resolve(injection)
-        world.acted(injection, f"up to {injection.amount * 1000:.0f} ms on {nodes}")
-        return all_of([world.conditions.slow_syncs(node, injection.amount) for node in nodes])
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = world.target_nodes(injection)
+        world.record_fault(injection, f"up to {injection.amount * 1000:.0f} ms on {nodes}")
+        return combine_undos([world.fault_state.slow_syncs(node, injection.amount) for node in nodes])
 
 
-class LastingSlowDisk:
-    """It outlasts the run: whoever has nothing but slow disks must have a leader too, and get on, slowly."""
+class PersistentSlowDisk:
+    """Makes syncs slow for the rest of the run, including the healing phase.
+
+    A cluster whose only problem is slow disks must still elect a leader and make progress.
+    """
 
     name = "persistent-slow-disk"
-    about = "syncs take a tenth of a second up to a whole one, and go on to when all other faults are over"
-    mild = None
+    description = "syncs take from a tenth of a second up to a second, even after all other faults have ended"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        longest_s = math.exp(random.uniform(math.log(0.1), math.log(1.0)))
-        target = random.choice(["all", "all", "majority", setting.node(random)])
-        return [Injection(self.name, setting.begin_s, setting.end_s - setting.begin_s, target, longest_s)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        max_sync_s = math.exp(random.uniform(math.log(0.1), math.log(1.0)))
+        target = random.choice(["all", "all", "majority", context.random_node(random)])
+        return [Injection(self.name, context.begin_s, context.end_s - context.begin_s, target, max_sync_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = world.resolve(injection)
-        world.acted(injection, f"up to {injection.amount * 1000:.0f} ms on {nodes}, from now on")
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = world.target_nodes(injection)
+        world.record_fault(injection, f"up to {injection.amount * 1000:.0f} ms on {nodes}, from now on")
         for node in nodes:
-            world.conditions.slow_syncs(node, injection.amount)
+            world.fault_state.slow_syncs(node, injection.amount)
         return None
 
 
 class FullDisk:
+    """Leaves only `amount` bytes of free space on the disks of the target nodes."""
+
     name = "full-disk"
-    about = "no space is left, or hardly any"
-    mild = None
+    description = "little or no disk space is left"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        room_bytes = float(random.choice([0, 0, random.randrange(1 << 12), random.randrange(1 << 17)]))
-        return [setting.injection(random, self.name, (1.0, 6.0), setting.victims(random), room_bytes)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        free_bytes = float(random.choice([0, 0, random.randrange(1 << 12), random.randrange(1 << 17)]))
+        return [context.random_injection(random, self.name, (1.0, 6.0), context.random_victims(random), free_bytes)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = world.resolve(injection)
-        world.acted(injection, f"{injection.amount:.0f} bytes of room on {nodes}")
-        return all_of([world.conditions.fill_disk(node, injection.amount) for node in nodes])
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = world.target_nodes(injection)
+        world.record_fault(injection, f"{injection.amount:.0f} bytes free on {nodes}")
+        return combine_undos([world.fault_state.fill_disk(node, injection.amount) for node in nodes])
 
 
 class FailingDisk:
+    """Makes syncs on the target nodes fail with an I/O error."""
+
     name = "failing-disk"
-    about = "syncs report errors"
-    mild = None
+    description = "syncs fail with I/O errors"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.05, 2.5), setting.victims(random))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (0.05, 2.5), context.random_victims(random))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        nodes = world.resolve(injection)
-        world.acted(injection, str(nodes))
-        return all_of([world.conditions.fail_syncs(node) for node in nodes])
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = world.target_nodes(injection)
+        world.record_fault(injection, str(nodes))
+        return combine_undos([world.fault_state.fail_syncs(node) for node in nodes])
 
 
-class PowerLossAmidNames:
-    """What recovery must cope with lies around changes of names: of them there are few, and many other operations."""
+class PowerLossAfterDirChange:
+    """Cuts the power of nodes shortly after a file is created, renamed or removed.
+
+    These are the hard cases for recovery, but they are too rare among other disk operations to be hit at random.
+    """
 
     name = "power-loss-after-dir-change"
-    about = "machines lose their power soon after a file has appeared, was renamed or is gone"
-    mild = None
+    description = "machines lose power soon after a file is created, renamed or removed"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         changes = float(random.randint(1, 6))
-        return [setting.injection(random, self.name, (0.5, 5.0), setting.victims(random), changes)]
+        return [context.random_injection(random, self.name, (0.5, 5.0), context.random_victims(random), changes)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """With one of the operations that follow the change of a name that `amount` counts down to."""
-        random = world.random_of(injection)
-        ends = []
-        for node in world.resolve(injection):
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Cut the power within a few operations after `amount` more directory changes."""
+        random = world.random_for(injection)
+        undos = []
+        for node in world.target_nodes(injection):
             operations = random.choice([0, 0, 0, 1, 1, 2, 3, 5])
-            acted = partial(world.acted, injection, f"node-{node}")
-            end = world.cut_power_after(node, operations, acted, name_changes=int(injection.amount))
-            if end is not None:
-                ends.append(end)
-        return all_of(ends)
+            on_power_loss = partial(world.record_fault, injection, f"node-{node}")
+            undo = world.cut_power_after(node, operations, on_power_loss, dir_changes=int(injection.amount))
+            if undo is not None:
+                undos.append(undo)
+        return combine_undos(undos)
 
 
 class Corruption:
-    """Flips bits in files of a node that is down, where the design promises to notice or not to care.
+    """Flips bits in the files of a stopped node, wherever the design guarantees to detect or tolerate it.
 
-    A node that notices sets its folder aside and has to be filled again.  Until it votes again the others must do.
+    A node that detects the corruption quarantines its data directory and must be resynced. Until it votes again, the
+    other nodes must form a quorum without it.
     """
 
     name = "corruption"
-    about = "bits flip in the files of a node that is down; never on a majority at a time, never in a log's last write"
-    mild = None
+    description = (
+        "bits flip in the files of a stopped node, but never on a majority at once or in the last write of a WAL"
+    )
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         flips = float(random.choice([1, 1, 1, 2, 8]))
-        return [setting.injection(random, self.name, (0.1, 3.0), setting.victim(random), flips)]
+        return [context.random_injection(random, self.name, (0.1, 3.0), context.random_victim(random), flips)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """`amount` bits flip in one file, while the node is down."""
-        ends = []
-        random = world.random_of(injection)
-        for node in world.resolve(injection):
-            if not world.operator.may_lose(node):
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Crash the target, and flip `amount` bits in one of its files."""
+        undos = []
+        random = world.random_for(injection)
+        for node in world.target_nodes(injection):
+            if not world.operator.can_lose_data(node):
                 continue
-            ends.append(world.crash(node, power_loss=random.random() < 0.5))
-            spots = noticeable_bits(world.cluster.disks[node])
-            if not spots:
+            undos.append(world.crash(node, power_loss=random.random() < 0.5))
+            bits_by_path = corruptible_bits(world.cluster.disks[node])
+            if not bits_by_path:
                 continue
-            path, bits = random.choice(sorted(spots.items()))
+            path, bits = random.choice(sorted(bits_by_path.items()))
             flips = [random.randrange(bits) for _ in range(int(injection.amount))]
             for bit in flips:
-                world.damage(node, path, bit)
-            world.acted(injection, f"node-{node}: {path}, bits {flips}")
-        return all_of(ends)
+                world.corrupt(node, path, bit)
+            world.record_fault(injection, f"node-{node}: {path}, bits {flips}")
+        return combine_undos(undos)
 
 
-def noticeable_bits(disk: SimulatedDisk) -> dict[str, int]:
-    """Of each file how many bits, from its start, may be damaged: what `Log.open` or a restore then finds.
+def corruptible_bits(disk: SimulatedDisk) -> dict[str, int]:
+    """Return, for each file, the length in bits of the prefix in which corruption is detectable.
 
-    Of the log's last segment that is only what later blocks vouch for (docs/storage.md, "What
-    cannot be told apart").
+    `WriteAheadLog.open` or a snapshot restore detects it. In the last WAL segment, the prefix covers only the bytes
+    that later blocks confirm as durable, because corruption after them looks like a torn write (see docs/storage.md).
     """
-    found = {f"{SNAPSHOT_FOLDER}/{name}": 0 for name in disk.list(SNAPSHOT_FOLDER) if name.endswith(".snapshot")}
+    bits_by_path = {
+        f"{SNAPSHOT_DIRECTORY}/{name}": 0 for name in disk.list(SNAPSHOT_DIRECTORY) if name.endswith(".snapshot")
+    }
     if disk.exists(IDENTITY_FILE):
-        found[IDENTITY_FILE] = 0
-    found = {path: 8 * len(disk.read(path)) for path in found}
+        bits_by_path[IDENTITY_FILE] = 0
+    bits_by_path = {path: 8 * len(disk.read(path)) for path in bits_by_path}
     previous_end = 0
-    for sequence in reversed(segment_sequences(disk, LOG_FOLDER)):
-        path = segment_path(LOG_FOLDER, sequence)
-        data = read_whole(disk, path)
-        vouched_bytes = max([previous_end, *(durable for _, durable in durable_claims_after(data, sequence, 0))])
-        if vouched_bytes:
-            found[path] = 8 * vouched_bytes
+    for sequence in reversed(segment_sequences(disk, LOG_DIRECTORY)):
+        path = segment_path(LOG_DIRECTORY, sequence)
+        data = read_file(disk, path)
+        confirmed_bytes = max([previous_end, *(durable for _, durable in scan_block_headers(data, sequence, 0))])
+        if confirmed_bytes:
+            bits_by_path[path] = 8 * confirmed_bytes
         header = read_segment_header(path, data, sequence)
-        begun = isinstance(header, SegmentHeader) and isinstance(next(walk(data, sequence)), Block)
-        previous_end = header.previous_end if isinstance(header, SegmentHeader) and begun else 0
-    return found
+        has_first_block = isinstance(header, SegmentHeader) and isinstance(next(iter_blocks(data, sequence)), Block)
+        previous_end = header.previous_end if isinstance(header, SegmentHeader) and has_first_block else 0
+    return bits_by_path

@@ -1,7 +1,7 @@
-"""Leaders that fall as soon as they lead.
+"""The `leader-churn` fault, which deposes each leader shortly after its election.
 
-Logs come to differ in more than one term only where leaderships are short: figure 8 of the Raft paper needs four of
-them, none of which gets anything done.  Dates that are drawn before the run cannot follow elections so closely.
+Logs diverge across several terms only if leaderships are short. Figure 8 of the Raft paper needs four leaders, none of
+which commits anything. Faults whose times are fixed before the run cannot follow elections that closely.
 """
 
 from __future__ import annotations
@@ -11,83 +11,87 @@ from collections import deque
 from random import Random
 
 from quorate.consensus.api.replica import Role
-from quorate.simulation.faults.base import Setting, again_and_again
-from quorate.simulation.harness.cluster import host_of
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext, repeat
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.plan import Injection
 
-LOOK_S = 0.01
+POLL_INTERVAL_S = 0.01
 
 
-class Coup:
+class LeaderChurn:
+    """Isolates, pauses or kills each new leader shortly after it is elected."""
+
     name = "leader-churn"
-    about = "whoever is elected is soon cut off, paused or killed, and comes back when its successor falls"
-    mild = None
+    description = "each new leader is soon isolated, paused or killed, and returns when a successor is deposed"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        longest_s = math.exp(random.uniform(math.log(0.005), math.log(0.5)))
-        return [setting.injection(random, self.name, (1.0, 5.0), "", longest_s)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        max_tenure_s = math.exp(random.uniform(math.log(0.005), math.log(0.5)))
+        return [context.random_injection(random, self.name, (1.0, 5.0), "", max_tenure_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """`amount` is the longest time that a leader is left, in seconds."""
-        if _most(world) == 0:
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Depose each new leader within `amount` seconds."""
+        if _max_deposed(world) == 0:
             return None
-        random = world.random_of(injection)
-        fallen: deque[End] = deque()
-        newest = [0]
-        going = [True]
+        random = world.random_for(injection)
+        deposed: deque[Undo] = deque()
+        latest_term = [0]
+        active = [True]
 
-        def look() -> None:
-            generation, node = _newest_leader(world)
-            if generation > newest[0]:
-                newest[0] = generation
-                world.simulation.after(random.uniform(0.0, injection.amount), strike, node)
+        def poll() -> None:
+            term, node = _latest_leader(world)
+            if term > latest_term[0]:
+                latest_term[0] = term
+                world.simulation.after(random.uniform(0.0, injection.amount), depose_leader, node)
 
-        def strike(node: int) -> None:
-            if not going:
+        def depose_leader(node: int) -> None:
+            if not active:
                 return
-            # Its predecessor is back at this very moment, so that a majority can elect another one.
-            while fallen and len(fallen) >= _most(world):
-                fallen.popleft()()
-            fallen.append(_depose(world, injection, random, node))
+            # Restore an earlier leader at the same moment, so that a majority remains to elect the next one.
+            while deposed and len(deposed) >= _max_deposed(world):
+                deposed.popleft()()
+            deposed.append(_depose(world, injection, random, node))
 
-        stop = again_and_again(world, random, LOOK_S, look)
+        stop_polling = repeat(world, random, POLL_INTERVAL_S, poll)
 
-        def end() -> None:
-            stop()
-            going.clear()
-            while fallen:
-                fallen.popleft()()
+        def undo() -> None:
+            stop_polling()
+            active.clear()
+            while deposed:
+                deposed.popleft()()
 
-        return end
+        return undo
 
 
-def _most(world: World) -> int:
-    """How many may have fallen at a time: a minority."""
+def _max_deposed(world: World) -> int:
+    """Return the size of the largest minority, which is how many nodes may be deposed at once."""
     return (len(world.in_service) - 1) // 2
 
 
-def _newest_leader(world: World) -> tuple[int, int]:
-    """The highest generation in which a node believes that it leads, and the node; generation 0 where none does."""
-    found = (0, 0)
+def _latest_leader(world: World) -> tuple[int, int]:
+    """Return the highest term in which a node considers itself the leader, and that node. The term is 0 if there is
+    none.
+    """
+    latest = (0, 0)
     for node in world.cluster.nodes:
-        # Looked at every few milliseconds: a node's whole status would take a quarter of a run's time.
+        # This runs every few milliseconds. Building each node's full status would take a quarter of the run time.
         group = world.cluster.group(node)
         if group is not None and group.leadership.role is Role.LEADER:
-            found = max(found, (group.leadership.generation, node))
-    return found
+            latest = max(latest, (group.leadership.term, node))
+    return latest
 
 
-def _depose(world: World, injection: Injection, random: Random, node: int) -> End:
-    way = random.choice(["cut", "cut", "pause", "crash", "power-loss"])
-    world.acted(injection, f"{way} of node-{node}")
-    host = host_of(node)
-    if way == "cut":
+def _depose(world: World, injection: Injection, random: Random, node: int) -> Undo:
+    method = random.choice(["cut", "cut", "pause", "crash", "power-loss"])
+    world.record_fault(injection, f"{method} of node-{node}")
+    host = node_host(node)
+    if method == "cut":
         others = [other for other in world.node_hosts() if other != host]
-        return world.conditions.cut([link for other in others for link in ((host, other), (other, host))])
-    if way == "pause":
-        end = world.conditions.pause(host)
-        if end is not None:
-            return end
-    return world.crash(node, power_loss=way == "power-loss")
+        return world.fault_state.cut([link for other in others for link in ((host, other), (other, host))])
+    if method == "pause":
+        undo = world.fault_state.pause(host)
+        if undo is not None:
+            return undo
+    return world.crash(node, power_loss=method == "power-loss")

@@ -1,4 +1,4 @@
-"""What a fault can be asked for by a plan that somebody has edited."""
+"""Validates the fault names, targets and amounts in a plan, which may have been edited by hand."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from types import MappingProxyType
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.runtime.plan import Injection
 
-NO_TARGET = frozenset({"leader-churn", "add-member", "write-burst"})
-"""They find their victims themselves."""
-SHORTEST_PAUSE_S = 0.001
-"""What acts again and again without a pause would never let time pass."""
+UNTARGETED_FAULTS = frozenset({"leader-churn", "add-member", "write-burst"})
+"""Faults that choose their own targets."""
+MIN_INTERVAL_S = 0.001
+"""A fault that repeats with an interval of zero would stop virtual time from advancing."""
 
-AMOUNTS: Mapping[str, tuple[float, float]] = MappingProxyType(
+AMOUNT_RANGES: Mapping[str, tuple[float, float]] = MappingProxyType(
     {
         "delay": (0.0, 10_000.0),
         "packet-loss": (0.0, 0.99),
-        "connection-reset": (SHORTEST_PAUSE_S, 1_000.0),
+        "connection-reset": (MIN_INTERVAL_S, 1_000.0),
         "split-reads": (0.0, 1.0),
         "message-loss": (0.0, 1.0),
         "duplication": (0.0, 1.0),
@@ -26,7 +26,7 @@ AMOUNTS: Mapping[str, tuple[float, float]] = MappingProxyType(
         "partition-halves": (0.0, 1.0),
         "partition-isolation": (0.0, 1.0),
         "partition-one-way": (0.0, 1.0),
-        "partition-flapping": (SHORTEST_PAUSE_S, 1_000.0),
+        "partition-flapping": (MIN_INTERVAL_S, 1_000.0),
         "partition-client": (0.0, 2.0),
         "power-loss-during-io": (0.0, 1_000_000.0),
         "power-loss-after-dir-change": (0.0, 1_000_000.0),
@@ -35,7 +35,7 @@ AMOUNTS: Mapping[str, tuple[float, float]] = MappingProxyType(
         "persistent-slow-disk": (0.0, 1.0),
         "full-disk": (0.0, 1e12),
         "corruption": (1.0, 1_000.0),
-        "leader-transfer": (SHORTEST_PAUSE_S, 1_000.0),
+        "leader-transfer": (MIN_INTERVAL_S, 1_000.0),
         "add-member": (0.0, 1.0),
         "remove-member": (0.0, 1.0),
         "wipe": (0.0, 1.0),
@@ -45,16 +45,18 @@ AMOUNTS: Mapping[str, tuple[float, float]] = MappingProxyType(
         "clock-jump": (-1e10, 1e10),
     }
 )
-"""The least and the most, far beyond what is drawn.  Others bear any amount, or do not heed it."""
+"""Minimum and maximum amount for each fault, much wider than the generated values. Other faults accept or ignore any
+amount.
+"""
 
 
-def problem_of_injection(injection: Injection) -> str:
-    """Why there can be no such injection, in any plan; "" where there can."""
+def find_injection_error(injection: Injection) -> str:
+    """Return why the injection is invalid regardless of its plan, or "" if it is valid."""
     if injection.fault not in FAULTS:
-        return f"there is no fault {injection.fault!r}; known are: {', '.join(FAULTS)}"
-    if not injection.target and injection.fault not in NO_TARGET:
+        return f"unknown fault {injection.fault!r}; expected one of: {', '.join(FAULTS)}"
+    if not injection.target and injection.fault not in UNTARGETED_FAULTS:
         return f"{injection.fault} needs a target"
-    least, most = AMOUNTS.get(injection.fault, (-math.inf, math.inf))
-    if not least <= injection.amount <= most:
-        return f"the amount of {injection.fault} is {injection.amount}; it must be from {least:g} to {most:g}"
+    minimum, maximum = AMOUNT_RANGES.get(injection.fault, (-math.inf, math.inf))
+    if not minimum <= injection.amount <= maximum:
+        return f"the amount of {injection.fault} is {injection.amount}; it must be from {minimum:g} to {maximum:g}"
     return ""

@@ -1,7 +1,7 @@
-"""Members that come and go, leaderships that are handed over, and folders that are lost.
+"""Faults that change the membership, transfer leadership or wipe data directories.
 
-What is asked for is asked as a person would (`simulation.harness.operator`), again and again until it is done or the
-fault is over.  A change that was decided goes on by itself after that, as it does in production.
+Changes are requested through `simulation.harness.operator` as an administrator would, and are retried until they take
+effect or the fault ends. Once committed, a change completes on its own, as it does in production.
 """
 
 from __future__ import annotations
@@ -11,228 +11,246 @@ from random import Random
 from quorate.consensus.api.membership import Configuration
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.membership.commands import Add, Promote, Remove
-from quorate.simulation.faults.base import Setting, again_and_again, all_of
-from quorate.simulation.harness.cluster import SERVICE_GROUP, host_of
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
+from quorate.simulation.harness.cluster import SERVICE_GROUP, node_host
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.plan import Injection
 
-ASK_AGAIN_S = 0.3
-CHANGE_S = (3.0, 12.0)
-PROMOTED, FORCED, WITHOUT_POWER = 1.0, 1.0, 1.0
-"""As amounts."""
+RETRY_INTERVAL_S = 0.3
+CHANGE_DURATION_S = (3.0, 12.0)
+PROMOTED, FORCED, WITH_POWER_LOSS = 1.0, 1.0, 1.0
+"""Values of `Injection.amount` that select a variant of a fault."""
 
 
-class Transfer:
+class LeaderTransfer:
+    """Repeatedly transfers the leadership of the service group, the cluster group or both."""
+
     name = "leader-transfer"
-    about = "groups' leaders hand over, to any voter or to the one that is furthest behind"
-    mild = None
+    description = "leaders transfer leadership to any voter, or to the one that is furthest behind"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        pause_s = random.choice([0.05, 0.3, 1.0, 3.0])
-        return [setting.injection(random, self.name, (0.1, 5.0), "all", pause_s)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        interval_s = random.choice([0.05, 0.3, 1.0, 3.0])
+        return [context.random_injection(random, self.name, (0.1, 5.0), "all", interval_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """`amount` is the time from one transfer to the next, in seconds."""
-        random, operator = world.random_of(injection), world.operator
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Start a transfer about every `amount` seconds."""
+        random, operator = world.random_for(injection), world.operator
 
-        def act() -> None:
+        def attempt() -> None:
             for group in random.choice([(SERVICE_GROUP,), (CLUSTER_GROUP,), (SERVICE_GROUP, CLUSTER_GROUP)]):
                 voters = operator.voters(group)
                 target = random.choice([None, voters[0], random.choice(voters)]) if voters else None
-                if operator.hand_over(group, target):
-                    world.acted(injection, f"group {group} to {'anyone' if target is None else f'node-{target}'}")
+                if operator.transfer_leadership(group, target):
+                    world.record_fault(
+                        injection, f"group {group} to {'any voter' if target is None else f'node-{target}'}"
+                    )
 
-        return again_and_again(world, random, injection.amount, act)
+        return repeat(world, random, injection.amount, attempt)
 
 
 class AddMember:
+    """Starts a spare node, adds it as a learner and usually promotes it."""
+
     name = "add-member"
-    about = "a spare node is started and added as a learner, and most often promoted"
-    mild = None
+    description = "a spare node is started, added as a learner and usually promoted"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         promoted = PROMOTED if random.random() < 0.8 else 0.0
-        return [setting.injection(random, self.name, CHANGE_S, "", promoted)]
+        return [context.random_injection(random, self.name, CHANGE_DURATION_S, "", promoted)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Amount 1: it is promoted."""
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Add a spare node, and promote it if `amount` is 1."""
         operator = world.operator
-        spare = world.bring_spare()
+        spare = world.start_spare()
         if spare is None:
             return None
-        seen: list[bool] = []
+        added: list[bool] = []
 
-        def act() -> None:
-            newest = operator.newest()
-            member = newest.members.get(spare) if newest is not None else None
-            if member is None and not seen:
-                operator.ask(Add(0, spare, world.cluster.peer_address(spare)))
-            elif not seen:
-                seen.append(True)
-                world.acted(injection, f"node-{spare}")
+        def attempt() -> None:
+            latest = operator.latest_members()
+            member = latest.members.get(spare) if latest is not None else None
+            if member is None and not added:
+                operator.request_change(Add(0, spare, world.cluster.peer_address(spare)))
+            elif not added:
+                added.append(True)
+                world.record_fault(injection, f"node-{spare}")
             if member is not None and not member.voter and injection.amount == PROMOTED:
-                operator.ask(Promote(0, spare))
+                operator.request_change(Promote(0, spare))
 
-        return again_and_again(world, world.random_of(injection), ASK_AGAIN_S, act)
+        return repeat(world, world.random_for(injection), RETRY_INTERVAL_S, attempt)
 
 
 class RemoveMember:
+    """Removes a member from the cluster, sometimes overriding the safety check."""
+
     name = "remove-member"
-    about = "a member is removed; now and then also where that leaves no failure to be borne"
-    mild = None
+    description = "a member is removed, sometimes even if the cluster can then tolerate no failure"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         forced = FORCED if random.random() < 0.3 else 0.0
-        return [setting.injection(random, self.name, CHANGE_S, setting.victim(random), forced)]
+        return [context.random_injection(random, self.name, CHANGE_DURATION_S, context.random_victim(random), forced)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Amount 1: it is forced."""
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Remove the targets, with a forced change if `amount` is 1."""
         operator = world.operator
-        leaving = dict.fromkeys(world.resolve(injection))
+        leaving = dict.fromkeys(world.target_nodes(injection))
 
-        def act() -> None:
-            newest = operator.newest()
-            if newest is None:
+        def attempt() -> None:
+            latest = operator.latest_members()
+            if latest is None:
                 return
             for node in [*leaving]:
-                if node in newest.members:
-                    operator.ask(Remove(0, node), forced=injection.amount == FORCED)
+                if node in latest.members:
+                    operator.request_change(Remove(0, node), forced=injection.amount == FORCED)
                 else:
                     del leaving[node]
-                    world.acted(injection, f"node-{node}")
+                    world.record_fault(injection, f"node-{node}")
 
-        return again_and_again(world, world.random_of(injection), ASK_AGAIN_S, act)
+        return repeat(world, world.random_for(injection), RETRY_INTERVAL_S, attempt)
 
 
 class ReplaceMember:
+    """Adds a spare node that replaces an existing member once it has caught up."""
+
     name = "replace-member"
-    about = "a spare node is added, to vote in the place of a member as soon as it has caught up"
-    mild = None
+    description = "a spare node is added, and replaces a member as a voter once it has caught up"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, CHANGE_S, setting.victim(random))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, CHANGE_DURATION_S, context.random_victim(random))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
+    def inject(self, world: World, injection: Injection) -> Undo | None:
         operator = world.operator
-        targets = world.resolve(injection)
-        spare = world.bring_spare() if targets else None
+        targets = world.target_nodes(injection)
+        spare = world.start_spare() if targets else None
         if spare is None:
             return None
-        seen: list[bool] = []
+        added: list[bool] = []
 
-        def act() -> None:
-            newest = operator.newest()
-            if newest is None or seen:
+        def attempt() -> None:
+            latest = operator.latest_members()
+            if latest is None or added:
                 return
-            if spare in newest.members:
-                seen.append(True)
-                world.acted(injection, f"node-{spare} in the place of node-{targets[0]}")
-            elif targets[0] in newest.members:
-                operator.ask(Add(0, spare, world.cluster.peer_address(spare), replaces=targets[0]))
+            if spare in latest.members:
+                added.append(True)
+                world.record_fault(injection, f"node-{spare} replaces node-{targets[0]}")
+            elif targets[0] in latest.members:
+                operator.request_change(Add(0, spare, world.cluster.peer_address(spare), replaces=targets[0]))
 
-        return again_and_again(world, world.random_of(injection), ASK_AGAIN_S, act)
+        return repeat(world, world.random_for(injection), RETRY_INTERVAL_S, attempt)
 
 
 class Wipe:
+    """Crashes a node and erases its data directory, provided that an intact quorum remains."""
+
     name = "wipe"
-    about = "a node's folder is lost while it is down; never of so many at a time that the rest were no quorum"
-    mild = None
+    description = "a stopped node loses its data directory, but an intact quorum always remains"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        how = WITHOUT_POWER if random.random() < 0.5 else 0.0
-        return [setting.injection(random, self.name, (0.05, 3.0), setting.victim(random), how)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        amount = WITH_POWER_LOSS if random.random() < 0.5 else 0.0
+        return [context.random_injection(random, self.name, (0.05, 3.0), context.random_victim(random), amount)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Amount 1: by a loss of power."""
-        ends = []
-        for node in world.resolve(injection):
-            if world.operator.may_lose(node):
-                ends.append(world.crash(node, power_loss=injection.amount == WITHOUT_POWER))
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Crash and wipe the targets. The crash is a power loss if `amount` is 1."""
+        undos = []
+        for node in world.target_nodes(injection):
+            if world.operator.can_lose_data(node):
+                undos.append(world.crash(node, power_loss=injection.amount == WITH_POWER_LOSS))
                 world.wipe(node)
-                world.acted(injection, f"node-{node}")
-        return all_of(ends)
+                world.record_fault(injection, f"node-{node}")
+        return combine_undos(undos)
 
 
-class CrashAmidChange:
-    """The moments in which two sets of voters decide are too short for dates that are drawn before the run."""
+class CrashDuringReconfig:
+    """Crashes the leader or a learner as soon as a membership change starts.
+
+    Joint consensus is too brief to be hit by faults whose times are fixed before the run.
+    """
 
     name = "crash-during-reconfig"
-    about = "as soon as members change, a leader goes, or a learner that is being filled"
-    mild = None
+    description = "the leader, or a learner that is catching up, crashes as soon as the membership changes"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        longest_s = random.choice([0.0, 0.002, 0.02, 0.3])
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        max_delay_s = random.choice([0.0, 0.002, 0.02, 0.3])
         target = random.choice(["leader", "leader", "follower"])
-        return [setting.injection(random, self.name, CHANGE_S, target, longest_s)]
+        return [context.random_injection(random, self.name, CHANGE_DURATION_S, target, max_delay_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Within `amount` seconds after the change: the leader where voters change, "follower" means the learner.
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Crash a node within `amount` seconds after each configuration change.
 
-        The number of a node means that this one is away until then: see `_sleep_until_a_refill`.
+        The target "leader" crashes the leader of a joint configuration, and "follower" crashes the learners. A node
+        number selects the variant in `_keep_down_until_resync`.
         """
         if injection.target.isdigit():
-            return _sleep_until_a_refill(world, injection, int(injection.target))
-        random, listeners = world.random_of(injection), world.observer.on_configuration
-        struck: dict[bytes, None] = {}
-        down: list[End] = []
+            return _keep_down_until_resync(world, injection, int(injection.target))
+        random, listeners = world.random_for(injection), world.observer.on_configuration
+        seen_configurations: dict[bytes, None] = {}
+        releases: list[Undo] = []
 
-        def configured(node: int, configuration: Configuration) -> None:
-            wanted = configuration.is_joint if injection.target == "leader" else bool(configuration.learners)
+        def on_configuration(node: int, configuration: Configuration) -> None:
+            is_trigger = configuration.is_joint if injection.target == "leader" else bool(configuration.learners)
             key = configuration.encode()
-            if wanted and key not in struck:
-                struck[key] = None
-                world.simulation.after(random.uniform(0.0, injection.amount), strike, node, configuration)
+            if is_trigger and key not in seen_configurations:
+                seen_configurations[key] = None
+                world.simulation.after(random.uniform(0.0, injection.amount), trigger, node, configuration)
 
-        def strike(node: int, configuration: Configuration) -> None:
+        def trigger(node: int, configuration: Configuration) -> None:
             victims = [node] if injection.target == "leader" else [*configuration.learners]
             for victim in victims:
-                if configured in listeners and world.cluster.is_up(victim):
-                    world.acted(injection, f"node-{victim} at {configuration.version}")
+                if on_configuration in listeners and world.cluster.is_up(victim):
+                    world.record_fault(injection, f"node-{victim} at version {configuration.version}")
                     release = world.crash(victim, power_loss=random.random() < 0.5)
                     world.simulation.after(random.uniform(0.1, 2.0), release)
-                    down.append(release)
+                    releases.append(release)
 
-        listeners.append(configured)
+        listeners.append(on_configuration)
 
-        def end() -> None:
-            listeners.remove(configured)
-            for release in down:
+        def undo() -> None:
+            listeners.remove(on_configuration)
+            for release in releases:
                 release()
 
-        return end
+        return undo
 
 
-def _sleep_until_a_refill(world: World, injection: Injection, sleeper: int) -> End:
-    """A voter is away while others come to vote.  When one of these has lost its folder, the old guard meets again.
+def _keep_down_until_resync(world: World, injection: Injection, stale_voter: int) -> Undo:
+    """Keep a voter down while new voters are added, and bring it back when a wiped voter starts to resync.
 
-    That is: the leader goes as it begins to refill the lost one, later voters stand still, and the sleeper is back,
-    who has never heard of any of them.
+    At that moment, the leader crashes and the new voters are paused. Only the initial members are left, and
+    `stale_voter` knows nothing about the new ones.
     """
     listeners = world.observer.on_configuration
-    ends = [world.crash(sleeper)]
-    first = world.cluster.members
+    undos = [world.crash(stale_voter)]
+    initial_members = world.cluster.initial_members
 
-    def configured(node: int, configuration: Configuration) -> None:
-        refilled = configuration.old_voters.keys() & configuration.learners.keys()
-        if refilled and configured in listeners:
-            listeners.remove(configured)
-            world.simulation.after(0.0, strike, node, [voter for voter in configuration.voters if voter not in first])
+    def on_configuration(node: int, configuration: Configuration) -> None:
+        resyncing = configuration.old_voters.keys() & configuration.learners.keys()
+        if resyncing and on_configuration in listeners:
+            listeners.remove(on_configuration)
+            world.simulation.after(
+                0.0, trigger, node, [voter for voter in configuration.voters if voter not in initial_members]
+            )
 
-    def strike(leader: int, later: list[int]) -> None:
-        world.acted(injection, f"node-{leader} goes, node-{sleeper} is back")
-        ends.pop()()
-        ends.append(world.crash(leader))
-        ends.extend(end for node in later if (end := world.conditions.pause(host_of(node))) is not None)
+    def trigger(leader: int, new_voters: list[int]) -> None:
+        world.record_fault(injection, f"node-{leader} crashes, node-{stale_voter} returns")
+        undos.pop()()
+        undos.append(world.crash(leader))
+        undos.extend(undo for node in new_voters if (undo := world.fault_state.pause(node_host(node))) is not None)
 
-    def end() -> None:
-        if configured in listeners:
-            listeners.remove(configured)
-        for release in ends:
+    def undo() -> None:
+        if on_configuration in listeners:
+            listeners.remove(on_configuration)
+        for release in undos:
             release()
 
-    listeners.append(configured)
-    return end
+    listeners.append(on_configuration)
+    return undo
 
 
-MEMBER_FAULTS = (Transfer(), AddMember(), RemoveMember(), ReplaceMember(), Wipe(), CrashAmidChange())
+MEMBER_FAULTS = (LeaderTransfer(), AddMember(), RemoveMember(), ReplaceMember(), Wipe(), CrashDuringReconfig())

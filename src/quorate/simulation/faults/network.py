@@ -1,4 +1,4 @@
-"""Connections that are slow, lossy or broken, reads that find half, messages that come twice, late or never."""
+"""Faults that delay, lose or split TCP traffic, reset connections, or drop, duplicate and reorder messages."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ import math
 from collections.abc import Iterator
 from random import Random
 
-from quorate.simulation.faults.base import Setting, again_and_again, all_of
-from quorate.simulation.harness.cluster import host_of
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.plan import Injection
 
 
-def _drawn_evenly_by_size(random: Random, low: float, high: float) -> float:
+def _log_uniform(random: Random, low: float, high: float) -> float:
     return math.exp(random.uniform(math.log(low), math.log(high)))
 
 
-def _links(world: World, injection: Injection) -> Iterator[tuple[str, str]]:
-    """Every direction between a host that is meant and a node, or between a node that is meant and any host."""
-    nodes, everyone = world.node_hosts(), [*world.node_hosts(), *world.client_hosts()]
+def _target_links(world: World, injection: Injection) -> Iterator[tuple[str, str]]:
+    """Yield both directions of each link between a target node and any host, or a target client and any node."""
+    nodes, all_hosts = world.node_hosts(), [*world.node_hosts(), *world.client_hosts()]
     seen: set[tuple[str, str]] = set()
-    meant = [*((host_of(node), everyone) for node in world.resolve(injection)),
-             *((client, nodes) for client in world.clients_of(injection))]  # fmt: skip
-    for host, others in meant:
+    targets = [*((node_host(node), all_hosts) for node in world.target_nodes(injection)),
+             *((client, nodes) for client in world.target_clients(injection))]  # fmt: skip
+    for host, others in targets:
         for other in others:
             for link in ((host, other), (other, host)):
                 if host != other and link not in seen:
@@ -31,120 +31,134 @@ def _links(world: World, injection: Injection) -> Iterator[tuple[str, str]]:
                     yield link
 
 
-def _host(random: Random, setting: Setting) -> str:
-    return random.choice(["all", "all", setting.victim(random), setting.client(random)])
+def _random_target(random: Random, context: FaultContext) -> str:
+    return random.choice(["all", "all", context.random_victim(random), context.random_client(random)])
 
 
 class Delay:
+    """Multiplies the latency of the target's links by `amount`."""
+
     name = "delay"
-    about = "packets take many times as long"
-    mild = (2.0, 10.0)
+    description = "network latency increases many times over"
+    background_range = (2.0, 10.0)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        factor = _drawn_evenly_by_size(random, 5, 300)
-        return [setting.injection(random, self.name, (0.2, 6.0), _host(random, setting), factor)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        factor = _log_uniform(random, 5, 300)
+        return [context.random_injection(random, self.name, (0.2, 6.0), _random_target(random, context), factor)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        links = list(_links(world, injection))
-        world.acted(injection, f"{len(links)} links are {injection.amount:.0f} times as slow")
-        return all_of([world.conditions.delay_packets(*link, injection.amount) for link in links])
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        links = list(_target_links(world, injection))
+        world.record_fault(injection, f"latency x{injection.amount:.0f} on {len(links)} links")
+        return combine_undos([world.fault_state.delay_packets(*link, injection.amount) for link in links])
 
 
-class Loss:
+class PacketLoss:
+    """Loses packets on the target's links with probability `amount`, which causes retransmission delays."""
+
     name = "packet-loss"
-    about = "packets are lost, and sent again by TCP after a while"
-    mild = (0.001, 0.01)
+    description = "packets are lost, and TCP retransmits them after a delay"
+    background_range = (0.001, 0.01)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        share = _drawn_evenly_by_size(random, 0.005, 0.2)
-        return [setting.injection(random, self.name, (0.2, 6.0), _host(random, setting), share)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        rate = _log_uniform(random, 0.005, 0.2)
+        return [context.random_injection(random, self.name, (0.2, 6.0), _random_target(random, context), rate)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        links = list(_links(world, injection))
-        world.acted(injection, f"{injection.amount:.1%} on {len(links)} links")
-        return all_of([world.conditions.lose_packets(*link, injection.amount) for link in links])
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        links = list(_target_links(world, injection))
+        world.record_fault(injection, f"{injection.amount:.1%} on {len(links)} links")
+        return combine_undos([world.fault_state.lose_packets(*link, injection.amount) for link in links])
 
 
-class Resets:
+class ConnectionReset:
+    """Resets the connections on one of the target's links about every `amount` seconds."""
+
     name = "connection-reset"
-    about = "connections break, with what is under way on them"
-    mild = None
+    description = "connections are reset, and their data in flight is lost"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        pause_s = _drawn_evenly_by_size(random, 0.02, 1.0)
-        return [setting.injection(random, self.name, (0.0, 4.0), _host(random, setting), pause_s)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        interval_s = _log_uniform(random, 0.02, 1.0)
+        return [context.random_injection(random, self.name, (0.0, 4.0), _random_target(random, context), interval_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        random = world.random_of(injection)
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        random = world.random_for(injection)
         network = world.simulation.network
-        # Either end breaks both directions.
-        pairs = [(source, target) for source, target in _links(world, injection) if source < target]
+        # A reset affects both directions, so keep each pair only once.
+        pairs = [(source, target) for source, target in _target_links(world, injection) if source < target]
         if not pairs:
             return None
 
         def reset() -> None:
             source, target = random.choice(pairs)
             if network.reset(source, target):
-                world.acted(injection, f"connections between {source} and {target}")
+                world.record_fault(injection, f"connections between {source} and {target}")
 
-        return again_and_again(world, random, injection.amount, reset)
+        return repeat(world, random, injection.amount, reset)
 
 
 class SplitReads:
+    """Makes socket reads return only part of the available data, with probability `amount`."""
+
     name = "split-reads"
-    about = "a read finds only a part of what has arrived"
-    mild = (0.05, 0.5)
+    description = "reads return only part of the data that has arrived"
+    background_range = (0.05, 0.5)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (1.0, 8.0), "all", random.uniform(0.1, 0.9))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (1.0, 8.0), "all", random.uniform(0.1, 0.9))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        world.acted(injection, f"{injection.amount:.0%} of reads")
-        return world.conditions.split_reads(injection.amount)
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        world.record_fault(injection, f"{injection.amount:.0%} of reads")
+        return world.fault_state.split_reads(injection.amount)
 
 
 class MessageLoss:
+    """Drops individual consensus messages with probability `amount`."""
+
     name = "message-loss"
-    about = "messages of the consensus protocol are lost one by one"
-    mild = (0.001, 0.02)
+    description = "individual consensus messages are lost"
+    background_range = (0.001, 0.02)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.5, 6.0), "all", _drawn_evenly_by_size(random, 0.01, 0.3))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (0.5, 6.0), "all", _log_uniform(random, 0.01, 0.3))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        end = world.conditions.drop_messages(injection.amount)
-        if end is not None:
-            world.acted(injection, f"{injection.amount:.1%} of messages")
-        return end
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        undo = world.fault_state.drop_messages(injection.amount)
+        if undo is not None:
+            world.record_fault(injection, f"{injection.amount:.1%} of messages")
+        return undo
 
 
 class Duplication:
+    """Delivers consensus messages a second time after a delay, with probability `amount`."""
+
     name = "duplication"
-    about = "messages of the consensus protocol come a second time, later"
-    mild = (0.005, 0.05)
+    description = "consensus messages are delivered a second time after a delay"
+    background_range = (0.005, 0.05)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.5, 6.0), "all", _drawn_evenly_by_size(random, 0.02, 0.3))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (0.5, 6.0), "all", _log_uniform(random, 0.02, 0.3))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        longest_s = _drawn_evenly_by_size(world.random_of(injection), 0.002, 2.0)
-        end = world.conditions.duplicate_messages(injection.amount, longest_s)
-        if end is not None:
-            world.acted(injection, f"{injection.amount:.1%} of messages, within {longest_s:.3f} s")
-        return end
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        max_delay_s = _log_uniform(world.random_for(injection), 0.002, 2.0)
+        undo = world.fault_state.duplicate_messages(injection.amount, max_delay_s)
+        if undo is not None:
+            world.record_fault(injection, f"{injection.amount:.1%} of messages, within {max_delay_s:.3f} s")
+        return undo
 
 
 class Reordering:
+    """Delays consensus messages with probability `amount`, so that later ones overtake them."""
+
     name = "reordering"
-    about = "messages of the consensus protocol overtake one another"
-    mild = (0.005, 0.05)
+    description = "consensus messages are delivered out of order"
+    background_range = (0.005, 0.05)
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.5, 6.0), "all", _drawn_evenly_by_size(random, 0.02, 0.4))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (0.5, 6.0), "all", _log_uniform(random, 0.02, 0.4))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        longest_s = _drawn_evenly_by_size(world.random_of(injection), 0.002, 0.5)
-        end = world.conditions.delay_messages(injection.amount, longest_s)
-        if end is not None:
-            world.acted(injection, f"{injection.amount:.1%} of messages, by up to {longest_s:.3f} s")
-        return end
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        max_delay_s = _log_uniform(world.random_for(injection), 0.002, 0.5)
+        undo = world.fault_state.delay_messages(injection.amount, max_delay_s)
+        if undo is not None:
+            world.record_fault(injection, f"{injection.amount:.1%} of messages, by up to {max_delay_s:.3f} s")
+        return undo

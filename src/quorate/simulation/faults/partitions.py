@@ -1,7 +1,7 @@
-"""Partitions: some hosts do not hear some others for a while.
+"""Network partitions: faults that block traffic between some hosts for a while.
 
-Clients stay on both sides of a partition among nodes, or are on one side only: then a node
-that is cut off from its peers still talks to some, or to none.
+During a partition between nodes, clients either reach both sides or are on one side only. A node that is cut off from
+its peers may therefore still serve some clients, or none.
 """
 
 from __future__ import annotations
@@ -9,158 +9,179 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import Random
 
-from quorate.simulation.faults.base import Setting, again_and_again
-from quorate.simulation.harness.cluster import host_of
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext, repeat
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.plan import Injection
 
-LENGTH_S = (0.3, 7.0)
+DURATION_S = (0.3, 7.0)
 WITH_CLIENTS = 1.0
-"""As an amount: clients are on one side only."""
+"""The value of `Injection.amount` that puts each client on one side of the partition."""
 
 
-def _apart(one: Iterable[str], other: Iterable[str]) -> list[tuple[str, str]]:
-    others = list(other)
-    return [link for a in one for b in others for link in ((a, b), (b, a))]
+def _links_between(left: Iterable[str], right: Iterable[str]) -> list[tuple[str, str]]:
+    right_hosts = list(right)
+    return [link for a in left for b in right_hosts for link in ((a, b), (b, a))]
 
 
-def _begin(world: World, injection: Injection, pairs: list[tuple[str, str]], text: str) -> End | None:
+def _start_partition(world: World, injection: Injection, pairs: list[tuple[str, str]], text: str) -> Undo | None:
     if not pairs:
         return None
-    world.acted(injection, text)
+    world.record_fault(injection, text)
     world.coverage["partitions"] += 1
-    return world.conditions.cut(pairs)
+    return world.fault_state.cut(pairs)
 
 
 def _maybe_with_clients(random: Random) -> float:
     return WITH_CLIENTS if random.random() < 0.3 else 0.0
 
 
-class Halves:
+class HalvesPartition:
+    """Splits the nodes into two groups that cannot communicate."""
+
     name = "partition-halves"
-    about = "the nodes fall into two parts that do not hear each other"
-    mild = None
+    description = "the nodes split into two groups that cannot communicate"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        size = random.randint(1, max(1, setting.nodes // 2))
-        part = ",".join(map(str, sorted(random.sample(range(setting.nodes), size))))
-        return [setting.injection(random, self.name, LENGTH_S, part, _maybe_with_clients(random))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        size = random.randint(1, max(1, context.nodes // 2))
+        part = ",".join(map(str, sorted(random.sample(range(context.nodes), size))))
+        return [context.random_injection(random, self.name, DURATION_S, part, _maybe_with_clients(random))]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        part = [host_of(node) for node in world.resolve(injection)]
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        part = [node_host(node) for node in world.target_nodes(injection)]
         rest = [host for host in world.node_hosts() if host not in part]
         if injection.amount == WITH_CLIENTS:
-            random = world.random_of(injection)
+            random = world.random_for(injection)
             for client in world.client_hosts():
                 (part if random.random() < 0.5 else rest).append(client)
-        return _begin(world, injection, _apart(part, rest), f"{', '.join(part)} from {', '.join(rest)}")
-
-
-class Isolation:
-    name = "partition-isolation"
-    about = "one node hears nobody, and nobody hears it"
-    mild = None
-
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        amount = _maybe_with_clients(random)
-        return [setting.injection(random, self.name, LENGTH_S, setting.victim(random), amount)]
-
-    def begin(self, world: World, injection: Injection) -> End | None:
-        alone = [host_of(node) for node in world.resolve(injection)]
-        rest = [host for host in world.node_hosts() if host not in alone]
-        if injection.amount == WITH_CLIENTS:
-            rest += world.client_hosts()
-        return _begin(world, injection, _apart(alone, rest), f"{', '.join(alone)} from {', '.join(rest)}")
-
-
-class OneWay:
-    name = "partition-one-way"
-    about = "one node hears the others and is not heard, or the other way round"
-    mild = None
-
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        deaf = float(random.random() < 0.5)
-        return [setting.injection(random, self.name, LENGTH_S, setting.victim(random), deaf)]
-
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Amount 0: it is mute; 1: it is deaf."""
-        nodes = [host_of(node) for node in world.resolve(injection)]
-        rest = [host for host in world.node_hosts() if host not in nodes]
-        pairs = [(node, other) if injection.amount == 0 else (other, node) for node in nodes for other in rest]
-        how = "mute" if injection.amount == 0 else "deaf"
-        return _begin(world, injection, pairs, f"{', '.join(nodes)} is {how}")
-
-
-class Bridge:
-    name = "partition-bridge"
-    about = "two parts hear each other only through one node in between"
-    mild = None
-
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, LENGTH_S, setting.victim(random))]
-
-    def begin(self, world: World, injection: Injection) -> End | None:
-        bridge = world.resolve(injection)
-        others = [host_of(node) for node in sorted(world.in_service) if node not in bridge]
-        world.random_of(injection).shuffle(others)
-        one, other = others[: len(others) // 2], others[len(others) // 2 :]
-        return _begin(
-            world, injection, _apart(one, other), f"{', '.join(one)} from {', '.join(other)}, but for a bridge"
+        return _start_partition(
+            world, injection, _links_between(part, rest), f"{', '.join(part)} from {', '.join(rest)}"
         )
 
 
-class Flapping:
+class IsolationPartition:
+    """Cuts one node off from all other nodes, and sometimes from the clients."""
+
+    name = "partition-isolation"
+    description = "one node is cut off from all other nodes"
+    background_range = None
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        amount = _maybe_with_clients(random)
+        return [context.random_injection(random, self.name, DURATION_S, context.random_victim(random), amount)]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        isolated = [node_host(node) for node in world.target_nodes(injection)]
+        rest = [host for host in world.node_hosts() if host not in isolated]
+        if injection.amount == WITH_CLIENTS:
+            rest += world.client_hosts()
+        return _start_partition(
+            world, injection, _links_between(isolated, rest), f"{', '.join(isolated)} from {', '.join(rest)}"
+        )
+
+
+class OneWayPartition:
+    """Blocks either the inbound or the outbound traffic between one node and its peers."""
+
+    name = "partition-one-way"
+    description = "one node can receive from its peers but not send to them, or the reverse"
+    background_range = None
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        blocks_inbound = float(random.random() < 0.5)
+        return [context.random_injection(random, self.name, DURATION_S, context.random_victim(random), blocks_inbound)]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Block the target's outbound traffic if `amount` is 0, and its inbound traffic otherwise."""
+        nodes = [node_host(node) for node in world.target_nodes(injection)]
+        rest = [host for host in world.node_hosts() if host not in nodes]
+        pairs = [(node, other) if injection.amount == 0 else (other, node) for node in nodes for other in rest]
+        blocked_action = "send" if injection.amount == 0 else "receive"
+        return _start_partition(world, injection, pairs, f"{', '.join(nodes)} cannot {blocked_action}")
+
+
+class BridgePartition:
+    """Splits the nodes into two groups, except for one bridge node that can reach both."""
+
+    name = "partition-bridge"
+    description = "two groups of nodes are cut off from each other, but one node can reach both"
+    background_range = None
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, DURATION_S, context.random_victim(random))]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        bridge = world.target_nodes(injection)
+        others = [node_host(node) for node in sorted(world.in_service) if node not in bridge]
+        world.random_for(injection).shuffle(others)
+        left, right = others[: len(others) // 2], others[len(others) // 2 :]
+        return _start_partition(
+            world,
+            injection,
+            _links_between(left, right),
+            f"{', '.join(left)} from {', '.join(right)}, with a bridge node",
+        )
+
+
+class FlappingPartition:
+    """Repeatedly isolates and reconnects one node."""
+
     name = "partition-flapping"
-    about = "one node is cut off and back again, over and over"
-    mild = None
+    description = "one node is repeatedly cut off and reconnected"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        pause_s = random.uniform(0.05, 1.0)
-        return [setting.injection(random, self.name, (1.0, 8.0), setting.victim(random), pause_s)]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        interval_s = random.uniform(0.05, 1.0)
+        return [context.random_injection(random, self.name, (1.0, 8.0), context.random_victim(random), interval_s)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """`amount` is the time from one change to the next, in seconds."""
-        alone = [host_of(node) for node in world.resolve(injection)]
-        pairs = _apart(alone, [host for host in world.node_hosts() if host not in alone])
-        mending: list[End] = []
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Toggle the partition about every `amount` seconds."""
+        isolated = [node_host(node) for node in world.target_nodes(injection)]
+        pairs = _links_between(isolated, [host for host in world.node_hosts() if host not in isolated])
+        undos: list[Undo] = []
 
         def flap() -> None:
-            if mending:
-                mending.pop()()
+            if undos:
+                undos.pop()()
             else:
                 world.coverage["partitions"] += 1
-                mending.append(world.conditions.cut(pairs))
+                undos.append(world.fault_state.cut(pairs))
 
-        world.acted(injection, f"{', '.join(alone)} every {injection.amount:.2f} s")
-        stop = again_and_again(world, world.random_of(injection), injection.amount, flap)
+        world.record_fault(injection, f"{', '.join(isolated)} every {injection.amount:.2f} s")
+        stop_flapping = repeat(world, world.random_for(injection), injection.amount, flap)
 
-        def end() -> None:
-            stop()
-            while mending:
-                mending.pop()()
+        def undo() -> None:
+            stop_flapping()
+            while undos:
+                undos.pop()()
 
-        return end
+        return undo
 
 
-class ClientCut:
+class ClientPartition:
+    """Blocks traffic between one client and some nodes, in one or both directions."""
+
     name = "partition-client"
-    about = "a client does not hear some nodes, or they do not hear it"
-    mild = None
+    description = "a client is cut off from some nodes, in one or both directions"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        nodes = random.choice(["all", "all", "leader", "follower", setting.node(random)])
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        nodes = random.choice(["all", "all", "leader", "follower", context.random_node(random)])
         direction = float(random.randrange(3))
-        target = f"{setting.client(random)},{nodes}"
-        return [setting.injection(random, self.name, (0.5, 12.0), target, direction)]
+        target = f"{context.random_client(random)},{nodes}"
+        return [context.random_injection(random, self.name, (0.5, 12.0), target, direction)]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
-        """Amount 0: neither direction works; 1: the client is not heard; 2: it hears nothing."""
-        clients = world.clients_of(injection)
-        nodes = [host_of(node) for node in world.resolve(injection)]
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Block both directions if `amount` is 0, traffic from the client if it is 1, and traffic to the client if it
+        is 2.
+        """
+        clients = world.target_clients(injection)
+        nodes = [node_host(node) for node in world.target_nodes(injection)]
         pairs = []
         if injection.amount != 2:
             pairs += [(client, node) for client in clients for node in nodes]
         if injection.amount != 1:
             pairs += [(node, client) for client in clients for node in nodes]
-        return _begin(world, injection, pairs, f"{', '.join(clients)} from {', '.join(nodes)}")
+        return _start_partition(world, injection, pairs, f"{', '.join(clients)} from {', '.join(nodes)}")

@@ -1,33 +1,39 @@
-"""Snapshots in the middle of everything else."""
+"""The `snapshot` fault, which makes nodes take snapshots at arbitrary moments."""
 
 from __future__ import annotations
 
 from random import Random
 
 from quorate.node.node import Node
-from quorate.simulation.faults.base import Setting
-from quorate.simulation.harness.fault_state import End
+from quorate.simulation.faults.base import FaultContext
+from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.plan import Injection
 
 
-class Snapshot:
+class ForcedSnapshot:
+    """Makes the target nodes take a snapshot of all their groups."""
+
     name = "snapshot"
-    about = "nodes take a snapshot, as POST /snapshot asks for"
-    mild = None
+    description = "nodes take a snapshot, as if requested with POST /snapshot"
+    background_range = None
 
-    def draw(self, random: Random, setting: Setting) -> list[Injection]:
-        return [setting.injection(random, self.name, (0.0, 0.0), random.choice(["all", setting.victim(random)]))]
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [
+            context.random_injection(
+                random, self.name, (0.0, 0.0), random.choice(["all", context.random_victim(random)])
+            )
+        ]
 
-    def begin(self, world: World, injection: Injection) -> End | None:
+    def inject(self, world: World, injection: Injection) -> Undo | None:
         cluster = world.cluster
-        for number in world.resolve(injection):
-            node = cluster.nodes.get(number)
-            if node is not None and number not in cluster.starting:
-                cluster.machine(number).loop.call_soon(_take, world, injection, number, node)
+        for node_id in world.target_nodes(injection):
+            node = cluster.nodes.get(node_id)
+            if node is not None and node_id not in cluster.starting:
+                cluster.machine(node_id).loop.call_soon(_request_snapshot, world, injection, node_id, node)
         return None
 
 
-def _take(world: World, injection: Injection, number: int, node: Node) -> None:
-    if node.snapshotter.ask():
-        world.acted(injection, f"node-{number}")
+def _request_snapshot(world: World, injection: Injection, node_id: int, node: Node) -> None:
+    if node.snapshotter.request_all():
+        world.record_fault(injection, f"node-{node_id}")

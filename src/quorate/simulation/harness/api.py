@@ -1,4 +1,4 @@
-"""What a run needs to know of a service: its observed store, and clients that use it and know what is right."""
+"""The interfaces that a service implements to be simulated: an observed store and a checked workload."""
 
 from __future__ import annotations
 
@@ -8,84 +8,84 @@ from typing import Protocol
 
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import Service
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
 
 
 class Workload(Protocol):
-    """The clients of one run.  They know nothing of faults."""
+    """The clients of one run, which issue operations and check the results. They are unaware of faults."""
 
     @property
     def coverage(self) -> Counter[str]:
-        """What they did and saw."""
+        """Counts of the operations and events that the clients exercised."""
         ...
 
     def start(self) -> None:
-        """Boot the clients' machines and let them work."""
+        """Boot the client machines and start issuing operations."""
         ...
 
     def completed(self) -> int:
-        """Operations that were answered so far."""
+        """Return the number of operations that have received a response."""
         ...
 
-    def is_content(self) -> bool:
-        """Every client has come on since `demand_progress`."""
+    def has_progressed(self) -> bool:
+        """Return whether every client has made progress since `require_progress` was called."""
         ...
 
-    def demand_progress(self) -> None:
-        """The faults are over: from now on every client must come on."""
+    def require_progress(self) -> None:
+        """Signal that the faults have ended, so that every client must now make progress."""
         ...
 
     def stop(self) -> None:
-        """Begin nothing more.  What must be seen in the end is looked at now, by fresh clients."""
+        """Stop issuing operations, and start the final checks with fresh clients."""
         ...
 
     def is_done(self) -> bool:
-        """Everything after `stop` is done."""
+        """Return whether all the work that follows `stop` has finished."""
         ...
 
     def violations(self) -> Iterable[Violation]:
-        """Check all that was recorded.  Called once, at the end; may take a while."""
+        """Check everything that was recorded. This is called once at the end of the run, and can be slow."""
         ...
 
 
-class WatchedService(Protocol):
-    """A service whose stores are observed."""
+class ObservedService(Protocol):
+    """A service whose stores are instrumented so that the simulator can compare replicas."""
 
     name: str
 
-    def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
-        """The service for one node, whose stores tell the agreement what they come to."""
+    def service(self, node: NodeId, checker: StateHashChecker) -> Service:
+        """Return the service for `node`, with stores that report their state to `checker`."""
         ...
 
-    def look(self, store: object) -> None:
-        """Show the whole state of one of the service's stores to its agreement."""
+    def check_state(self, store: object) -> None:
+        """Report the complete state of `store` to its `StateHashChecker`."""
         ...
 
-    def position(self, store: object) -> int:
-        """A number that identifies the state; equal for equally many commands applied."""
+    def state_version(self, store: object) -> int:
+        """Return a number that identifies the state. Stores that applied the same commands return the same number."""
         ...
 
     def describe(self, data: bytes, from_client: bool) -> str:
-        """Bytes between a client and a door in a few words, for traces."""
+        """Return a short trace label for bytes exchanged between a client and a frontend."""
         ...
 
 
-class ServiceUnderTest(WatchedService, Protocol):
-    """A service with its workload."""
+class ServiceUnderTest(ObservedService, Protocol):
+    """An observed service together with the workload that exercises it."""
 
-    clients_return: bool
-    """Its clients bear to be killed, and begin anew."""
+    clients_can_restart: bool
+    """Whether clients can be killed and restarted."""
 
     def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload: ...
 
 
 class CampaignService(ServiceUnderTest, Protocol):
-    """A service of which there are campaigns."""
+    """A service under test that supports campaigns, which run many seeds and require coverage."""
 
-    clients_hurry: bool
-    """The fault `write-burst` makes some of them write without waiting for answers."""
+    supports_write_burst: bool
+    """Whether the `write-burst` fault makes some clients write without waiting for responses."""
     required_coverage: tuple[str, ...]
-    """What the clients of a campaign with all faults must have done and seen."""
+    """Coverage counters that the clients must reach in a campaign with all faults."""

@@ -1,7 +1,7 @@
-"""A cluster of whole nodes on simulated machines, and all that may be done to it.
+"""A cluster of real nodes on simulated machines, with operations to start, stop, kill and inspect them.
 
-Each node is a machine with a disk of its own.  Nothing of the node knows: it gets a loop, an `Environment` and its
-configuration, as in production.
+Each node has its own machine and disk. The node's code is unaware of the simulation: it gets an event loop, an
+`Environment` and a configuration, as in production.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig, StorageConfig
-from quorate.node.host.environment import ApplyPace, Environment
+from quorate.node.host.environment import ApplyLimits, Environment
 from quorate.node.node import HostedService, Node
 from quorate.node.rejoin import start_node
 from quorate.node.replication.group import ReplicatedGroup
@@ -24,15 +24,15 @@ from quorate.services.api import Service
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
-from quorate.storage.datadir.atomic_rename import REASON_NAME
+from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 
 CLIENT_PORT, PEER_PORT, ADMIN_PORT = 2181, 3181, 4181
 SERVICE_GROUP = 1
-COMMANDS_APPLIED_AT_ONCE = 4
-"""Few, so that much comes between the pieces of an entry."""
+APPLY_BATCH_SIZE = 4
+"""Small, so that many other events interleave with the application of one entry."""
 
 
-def host_of(node: int) -> str:
+def node_host(node: int) -> str:
     return f"10.0.0.{node + 1}"
 
 
@@ -42,19 +42,19 @@ def client_host(client: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """What a simulated cluster is made of.
+    """The size, service, protocol and storage settings of a simulated cluster.
 
-    Small segments and snapshots, so that short runs see many of them, and a short tail in memory, so that a
-    follower which was away for some seconds needs a snapshot.
+    Segments and snapshot thresholds are small, so that short runs produce many segments and snapshots. The log cache is
+    small, so that a follower which is down for a few seconds needs a snapshot.
     """
 
     nodes: int
-    """First members."""
+    """Number of initial members."""
     service: Service
     protocol: str | None = "raft"
-    """As in `NodeConfig`."""
+    """Consensus protocol as in `NodeConfig`."""
     spares: int = 0
-    """Nodes more, which belong to no cluster until they are added to one."""
+    """Number of additional nodes, which are not members until they are added."""
     limits: LimitsConfig = field(default_factory=lambda: LimitsConfig(max_log_cache_bytes=1 << 11))
     storage: StorageConfig = field(
         default_factory=lambda: StorageConfig(segment_bytes=1 << 14, snapshot_threshold_bytes=1 << 16)
@@ -62,7 +62,10 @@ class ClusterSettings:
 
 
 class SimulatedCluster:
-    """Nodes by id.  `start`, `kill` and `start` again at will; between two calls, let the simulation go on."""
+    """Starts, stops, kills and inspects the nodes of a simulated cluster by ID.
+
+    The methods do not advance time, so run the simulation between calls.
+    """
 
     def __init__(
         self,
@@ -75,34 +78,34 @@ class SimulatedCluster:
         self.simulation = simulation
         self.settings = settings
         self.nodes: dict[int, Node] = {}
-        """Those that run.  One that is starting is in `starting`."""
+        """Nodes whose process is running. A node that is still starting is also in `starting`."""
         self.starting: dict[int, asyncio.Task[None]] = {}
-        self.members = range(settings.nodes)
-        """The first ones."""
-        self.known = range(settings.nodes + settings.spares)
-        """Every node that there may be, spares behind the first members."""
-        self.disks = {node: SimulatedDisk(f"{simulation.seed}/{node}") for node in self.known}
-        self.on_end: Callable[[int, BaseException, bool], None] | None = None
-        """Told of a node whose process ended by itself, why, and whether it had come to serve.
+        self.initial_members = range(settings.nodes)
+        """IDs of the nodes that bootstrap the cluster."""
+        self.all_node_ids = range(settings.nodes + settings.spares)
+        """IDs of the initial members, followed by those of the spares."""
+        self.disks = {node: SimulatedDisk(f"{simulation.seed}/{node}") for node in self.all_node_ids}
+        self.on_exit: Callable[[int, BaseException, bool], None] | None = None
+        """Called when a node's process exits on its own, with the node, the error and whether it had started serving.
 
-        Without it, that ends the simulation's run.
+        If this is not set, such an exit ends the run.
         """
         self.on_power_loss: Callable[[int, int], None] | None = None
-        """Told of a node that lost its power in the middle of an operation, and of how many unsynced changes."""
-        self.on_set_aside: Callable[[int, str], None] | None = None
-        """Told of a node that found its folder damaged, set it aside for this reason, and begins anew."""
+        """Called when a node loses power during an operation, with the node and the number of unsynced changes."""
+        self.on_quarantine: Callable[[int, str], None] | None = None
+        """Called with the node and the reason when a node quarantines its corrupt data directory and starts again."""
         self._random = Random(f"{simulation.seed}/cluster")
         self._protocols = protocols or (lambda _: PROTOCOLS)
         self._service = service or (lambda _: settings.service)
-        for node in self.known:
-            # Nothing runs there yet, and the kernel says so at once to whoever connects.
-            simulation.powered[host_of(node)] = None
+        for node in self.all_node_ids:
+            # The host is powered although no node runs yet, so connections are refused immediately.
+            simulation.powered_hosts[node_host(node)] = None
 
     def config(self, node: int) -> NodeConfig:
-        """Of the first members each names all of them; a spare joins them."""
-        host = host_of(node)
-        named = sorted({*self.members, node})
-        members = {member: Address(host_of(member), PEER_PORT) for member in named}
+        """Return the configuration of `node`. It lists all initial members, which a spare joins."""
+        host = node_host(node)
+        member_ids = sorted({*self.initial_members, node})
+        members = {member: Address(node_host(member), PEER_PORT) for member in member_ids}
         listen = ListenConfig(Address(host, PEER_PORT), Address(host, ADMIN_PORT), Address(host, CLIENT_PORT))
         return NodeConfig(
             "simulated",
@@ -111,113 +114,124 @@ class SimulatedCluster:
             members,
             listen,
             protocol=self.settings.protocol,
-            join=node not in self.members or None,
+            join=node not in self.initial_members or None,
             limits=self.settings.limits,
             storage=self.settings.storage,
         )
 
     def client_addresses(self) -> list[str]:
-        """Of all nodes that there may be: a client that knew the first members alone would lose touch."""
-        return [f"{host_of(node)}:{CLIENT_PORT}" for node in self.known]
+        """Return the addresses of all nodes including spares, so that clients survive membership changes."""
+        return [f"{node_host(node)}:{CLIENT_PORT}" for node in self.all_node_ids]
 
     def peer_address(self, node: int) -> str:
-        return f"{host_of(node)}:{PEER_PORT}"
+        return f"{node_host(node)}:{PEER_PORT}"
 
-    # --- lives -------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------
 
     def start(self, node: int) -> None:
-        """Switch a node's machine on; it serves a little later."""
-        machine = self.simulation.boot(host_of(node), f"node-{node}")
-        machine.on_death = lambda: self._died(node)
+        """Boot the node's machine. The node starts serving a little later."""
+        machine = self.simulation.boot(node_host(node), f"node-{node}")
+        machine.on_death = lambda: self._on_machine_death(node)
         self.disks[node].attach(machine)
-        task = self.simulation.start(machine, self._begin(node, machine), "node")
+        task = self.simulation.start(machine, self._run_startup(node, machine), "node")
         self.starting[node] = task
-        task.add_done_callback(lambda done: self._started(node, machine, done))
+        task.add_done_callback(lambda done: self._on_startup_done(node, machine, done))
 
-    async def _begin(self, node: int, machine: Machine) -> None:
+    async def _run_startup(self, node: int, machine: Machine) -> None:
         random = Random(self._random.getrandbits(64))
-        # Virtual time does not pass within a turn: every piece of an entry is applied in a turn of its own.
-        pace = ApplyPace(commands=COMMANDS_APPLIED_AT_ONCE, entry_s=0.0)
-        environment = Environment(self.disks[node], machine.wall_ms, machine.clock, random, watch_loop=False, pace=pace)
-        hosted = HostedService(SERVICE_GROUP, self._service(node), host_of(node), CLIENT_PORT)
+        # Virtual time does not pass within an iteration, so use a zero budget to apply one batch per iteration.
+        apply_limits = ApplyLimits(batch_size=APPLY_BATCH_SIZE, time_budget_s=0.0)
+        environment = Environment(
+            self.disks[node], machine.wall_ms, machine.clock, random, monitor_loop_lag=False, apply_limits=apply_limits
+        )
+        hosted = HostedService(SERVICE_GROUP, self._service(node), node_host(node), CLIENT_PORT)
         attempts: list[int] = []
 
-        def make(config: NodeConfig) -> Node:
-            if attempts and self.on_set_aside is not None:
-                self.on_set_aside(node, self._newest_reason(node))
+        def create_node(config: NodeConfig) -> Node:
+            if attempts and self.on_quarantine is not None:
+                self.on_quarantine(node, self._last_quarantine_reason(node))
             attempts.append(node)
-            began = self.nodes[node] = Node(config, environment, [hosted], self._protocols(node))
-            began.failed.add_done_callback(lambda failed: self._failed(node, machine, failed.result(), served=True))
-            return began
+            instance = self.nodes[node] = Node(config, environment, [hosted], self._protocols(node))
+            instance.failed.add_done_callback(
+                lambda failed: self._on_failure(node, machine, failed.result(), served=True)
+            )
+            return instance
 
-        await start_node(self.config(node), self.disks[node], make)
+        await start_node(self.config(node), self.disks[node], create_node)
 
-    def _started(self, node: int, machine: Machine, task: asyncio.Task[None]) -> None:
+    def _on_startup_done(self, node: int, machine: Machine, task: asyncio.Task[None]) -> None:
         if self.starting.get(node) is task:
             del self.starting[node]
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self._failed(node, machine, error, served=False)
+            self._on_failure(node, machine, error, served=False)
 
-    def _newest_reason(self, node: int) -> str:
+    def _last_quarantine_reason(self, node: int) -> str:
         disk = self.disks[node]
-        folders = [name for name in disk.list("") if name.startswith("damaged-")]
-        newest = max(folders, key=lambda name: int(name.removeprefix("damaged-")))
-        return disk.read(f"{newest}/{REASON_NAME}").decode(errors="replace").strip()
+        directories = [name for name in disk.list("") if name.startswith("damaged-")]
+        newest = max(directories, key=lambda name: int(name.removeprefix("damaged-")))
+        return disk.read(f"{newest}/{REASON_FILE_NAME}").decode(errors="replace").strip()
 
-    def stop(self, node: int, done: Callable[[], None]) -> None:
-        """Ask a node to stop in order, as SIGTERM does.  Once its process has ended, `done` is called."""
+    def stop(self, node: int, on_stopped: Callable[[], None]) -> None:
+        """Stop a node gracefully as SIGTERM does, and call `on_stopped` when its process has exited."""
         machine = self.machine(node)
-        task = self.simulation.start(machine, self._leave(node), "stop")
-        task.add_done_callback(lambda left: self.simulation.after(0.0, self._left, node, machine, left, done))
+        task = self.simulation.start(machine, self._run_shutdown(node), "stop")
+        task.add_done_callback(
+            lambda stop_task: self.simulation.after(0.0, self._on_shutdown_done, node, machine, stop_task, on_stopped)
+        )
 
-    async def _leave(self, node: int) -> None:
+    async def _run_shutdown(self, node: int) -> None:
         starting = self.starting.get(node)
         if starting is not None:
             await asyncio.wait([starting])
         await self.nodes[node].stop()
 
-    def _left(self, node: int, machine: Machine, left: asyncio.Task[None], done: Callable[[], None]) -> None:
-        error = left.exception()
+    def _on_shutdown_done(
+        self, node: int, machine: Machine, task: asyncio.Task[None], on_stopped: Callable[[], None]
+    ) -> None:
+        error = task.exception()
         if error is not None:
-            self._end(node, machine, error, served=True)
+            self._exit_process(node, machine, error, served=True)
         elif machine.alive:
             self.kill(node)
-            done()
+            on_stopped()
 
-    def _failed(self, node: int, machine: Machine, error: BaseException, *, served: bool) -> None:
-        """A node cannot go on: its process ends, as `quorate node` does."""
+    def _on_failure(self, node: int, machine: Machine, error: BaseException, *, served: bool) -> None:
+        """End the process of a node that hit a fatal error, as `quorate node` does."""
         if not machine.alive:
             return
-        self.simulation.after(0.0, lambda: self._end(node, machine, error, served=served))
+        self.simulation.after(0.0, lambda: self._exit_process(node, machine, error, served=served))
 
-    def _end(self, node: int, machine: Machine, error: BaseException, *, served: bool) -> None:
+    def _exit_process(self, node: int, machine: Machine, error: BaseException, *, served: bool) -> None:
         if not machine.alive:
             return
         self.kill(node)
-        if self.on_end is None:
+        if self.on_exit is None:
             raise error
-        self.on_end(node, error, served)
+        self.on_exit(node, error, served)
 
-    def _died(self, node: int) -> None:
-        """The machine lost its power in the middle of what it did."""
-        lost = self.buried(node, power_loss=True)
+    def _on_machine_death(self, node: int) -> None:
+        """Handle a power loss that occurred in the middle of an operation."""
+        unsynced_count = self.clean_up_dead_node(node, power_loss=True)
         if self.on_power_loss is not None:
-            self.on_power_loss(node, lost)
+            self.on_power_loss(node, unsynced_count)
 
     def is_up(self, node: int) -> bool:
-        return host_of(node) in self.simulation.machines
+        return node_host(node) in self.simulation.machines
 
     def machine(self, node: int) -> Machine:
-        return self.simulation.machines[host_of(node)]
+        return self.simulation.machines[node_host(node)]
 
     def kill(self, node: int, *, power_loss: bool = False) -> int:
-        """SIGKILL, or a loss of power, in which what was not synced may be gone; how many changes that were."""
-        self.simulation.kill(host_of(node), power_loss=power_loss)
-        return self.buried(node, power_loss=power_loss)
+        """Kill a node with SIGKILL or a power loss, and return the number of unsynced changes put at risk."""
+        self.simulation.kill(node_host(node), power_loss=power_loss)
+        return self.clean_up_dead_node(node, power_loss=power_loss)
 
-    def buried(self, node: int, *, power_loss: bool) -> int:
-        """The node's machine is dead: forget the node and settle its disk.  How many changes were not synced."""
+    def clean_up_dead_node(self, node: int, *, power_loss: bool) -> int:
+        """Remove a node whose machine is dead, and detach its disk.
+
+        Return the number of unsynced changes after a power loss, and 0 otherwise.
+        """
         self.nodes.pop(node, None)
         self.starting.pop(node, None)
         if power_loss:
@@ -226,36 +240,37 @@ class SimulatedCluster:
         return 0
 
     def wipe(self, node: int) -> None:
-        """Empty the disk of a node that is down: who starts there next has forgotten everything."""
-        assert not self.is_up(node), f"node {node} runs"
+        """Erase the disk of a node that is down, so that it restarts without any state."""
+        assert not self.is_up(node), f"cannot wipe node {node} while it is running"
         self.disks[node].wipe()
 
-    # --- looking -----------------------------------------------------------------------------
+    # --- inspection ------------------------------------------------------------------------------------
 
     def group(self, node: int, group_id: int = SERVICE_GROUP) -> ReplicatedGroup | None:
-        """A group on a node that runs and belongs to a cluster."""
+        """Return a group of `node`, or None if the node is down, starting or not in a cluster."""
         running = self.nodes.get(node)
         if running is None or node in self.starting:
             return None
         return next((group for group in running.groups() if group.group_id == group_id), None)
 
     def leader(self, group_id: int = SERVICE_GROUP) -> int | None:
-        """The node that leads a group, where it is ready and a quorum of its voters agrees."""
+        """Return the group's leader if it is ready and a quorum of voters recognizes it."""
         groups = {node: group for node in self.nodes if (group := self.group(node, group_id)) is not None}
         for node, group in groups.items():
-            if group.leads():
-                agreeing = [other for other, seen in groups.items() if seen.leadership.leader == node]
+            if group.is_ready_leader():
+                agreeing = [other for other, other_group in groups.items() if other_group.leadership.leader == node]
                 if group.replica.configuration().quorum().is_quorum(agreeing):
                     return node
         return None
 
-    def applied(self, node: int) -> int:
-        """0 where it belongs to no cluster yet."""
+    def applied_index(self, node: int) -> int:
+        """Return the node's applied index, or 0 if it is down or not in a cluster yet."""
         group = self.group(node)
-        return group.applied_position if group is not None else 0
+        return group.applied_index if group is not None else 0
 
     def describe(self) -> dict[int, tuple[str, int | None, int, int]]:
+        """Return the role, leader, term and applied index of each running node."""
         return {
-            node: (status["role"], status["leader"], status["term"], self.applied(node))
+            node: (status["role"], status["leader"], status["term"], self.applied_index(node))
             for node, status in ((node, running.status()) for node, running in self.nodes.items())
         }

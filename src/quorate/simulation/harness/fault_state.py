@@ -1,7 +1,7 @@
-"""What may be wrong with networks, disks and clocks, where several faults may want it at a time.
+"""Applies and undoes faults on the network, disks and clocks, and combines faults that overlap.
 
-Each method brings something about and returns what takes it away again.  As long as two
-faults want one thing, the worse of the two holds; when the last one ends, all is well again.
+Each method starts a fault and returns a function that undoes it. While two faults affect the same setting, the more
+severe one applies, except that clock faults accumulate. The setting returns to normal when the last fault ends.
 """
 
 from __future__ import annotations
@@ -12,143 +12,146 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TypeAlias
 
-from quorate.simulation.harness.cluster import SimulatedCluster, host_of
-from quorate.simulation.runtime.disk import SYNC_S, WRITE_S
+from quorate.simulation.harness.cluster import SimulatedCluster, node_host
+from quorate.simulation.runtime.disk import SYNC_LATENCY_S, WRITE_LATENCY_S
 from quorate.simulation.runtime.machine import Machine
-from quorate.simulation.runtime.message_faults import MailboxFaults, MailboxRates
+from quorate.simulation.runtime.message_faults import MessageFaultRates, MessageFaults
 from quorate.simulation.runtime.scheduler import Simulation
 
-End: TypeAlias = Callable[[], None]
-"""Takes away what a fault brought.  A second call does nothing."""
+Undo: TypeAlias = Callable[[], None]
+"""Ends a fault. Calling it again has no effect."""
 
 
-class Claims:
-    """One number that several faults want changed: what holds is combined of those that still want it."""
+class CombinedSetting:
+    """A numeric setting whose effective value combines the values of all faults that are active on it."""
 
     def __init__(self, combine: Callable[[Iterable[float]], float], apply: Callable[[float], None]) -> None:
-        """`combine` of nothing is the value without faults."""
+        """`combine` must return the fault-free value for an empty input. `apply` receives each new value."""
         self._combine = combine
         self._apply = apply
         self._values: dict[int, float] = {}
-        self._numbers = 0
+        self._last_id = 0
 
-    def add(self, value: float) -> End:
-        self._numbers += 1
-        number = self._numbers
-        self._values[number] = value
+    def add(self, value: float) -> Undo:
+        self._last_id += 1
+        value_id = self._last_id
+        self._values[value_id] = value
         self._apply(self._combine(self._values.values()))
-        return lambda: self._drop(number)
+        return lambda: self._remove(value_id)
 
-    def _drop(self, number: int) -> None:
-        if self._values.pop(number, None) is not None:
+    def _remove(self, value_id: int) -> None:
+        if self._values.pop(value_id, None) is not None:
             self._apply(self._combine(self._values.values()))
 
 
-class Conditions:
-    """See the module's head.  Hosts are addresses, nodes are numbers, shares are from 0 to 1."""
+class FaultState:
+    """The faults that are currently active on a cluster's network, machines and disks.
 
-    def __init__(self, simulation: Simulation, cluster: SimulatedCluster, mailbox: MailboxFaults | None) -> None:
-        self.failed_syncs: set[int] = set()
-        """Nodes whose syncs reported errors at some time of their present life."""
-        self.was_full: set[int] = set()
-        """Nodes whose disks were full at some time of their present life."""
+    Hosts are IP addresses, nodes are IDs, and rates of loss or duplication are probabilities from 0 to 1.
+    """
+
+    def __init__(self, simulation: Simulation, cluster: SimulatedCluster, message_faults: MessageFaults | None) -> None:
+        self.had_failing_syncs: set[int] = set()
+        """Nodes whose syncs were set to fail at some time since they last started."""
+        self.had_full_disk: set[int] = set()
+        """Nodes whose disk was filled at some time since they last started."""
         self._simulation = simulation
         self._cluster = cluster
-        self._mailbox = mailbox
-        self._claims: dict[tuple[str, ...], Claims] = {}
+        self._message_faults = message_faults
+        self._settings: dict[tuple[str, ...], CombinedSetting] = {}
         self._pauses: Counter[Machine] = Counter()
-        self._rates: dict[str, float] = {}
-        self._jumps_ms: dict[str, float] = {}
+        self._clock_rates: dict[str, float] = {}
+        self._wall_offsets_ms: dict[str, float] = {}
 
-    def started(self, node: int) -> None:
-        """A node's machine has just been switched on."""
+    def on_node_started(self, node: int) -> None:
+        """Reset the disk fault records of a node that has just booted, and apply its clock faults."""
         disk = self._cluster.disks[node]
         if not disk.failing_syncs:
-            self.failed_syncs.discard(node)
+            self.had_failing_syncs.discard(node)
         if disk.capacity_bytes is None:
-            self.was_full.discard(node)
-        self.set_clocks(host_of(node))
+            self.had_full_disk.discard(node)
+        self.apply_clock_faults(node_host(node))
 
-    def set_clocks(self, host: str) -> None:
-        """What is wrong with a host's clocks holds for the machine that runs there now."""
+    def apply_clock_faults(self, host: str) -> None:
+        """Apply the host's clock faults to the machine that currently runs on it."""
         machine = self._simulation.machines.get(host)
         if machine is not None:
-            machine.wall_jump_ms = int(self._jumps_ms.get(host, 0))
-            machine.set_clock_rate(self._rates.get(host, 1.0))
+            machine.wall_offset_ms = int(self._wall_offsets_ms.get(host, 0))
+            machine.set_clock_rate(self._clock_rates.get(host, 1.0))
 
     # --- network -----------------------------------------------------------------------------
 
-    def lose_packets(self, source: str, target: str, share: float) -> End:
-        """Of what goes from one host to another a share is lost, and sent again by TCP."""
-        quality = self._simulation.network.quality(source, target)
+    def lose_packets(self, source: str, target: str, rate: float) -> Undo:
+        """Lose packets from `source` to `target` with probability `rate`. TCP retransmits them."""
+        link = self._simulation.network.link(source, target)
 
         def apply(loss: float) -> None:
-            quality.loss = loss
+            link.loss = loss
 
-        return self._claim(("loss", source, target), _largest_or(0.0), apply, share)
+        return self._add_setting(("loss", source, target), _max_or(0.0), apply, rate)
 
-    def delay_packets(self, source: str, target: str, factor: float) -> End:
-        """What goes from one host to another takes so many times as long."""
-        quality = self._simulation.network.quality(source, target)
+    def delay_packets(self, source: str, target: str, factor: float) -> Undo:
+        """Multiply the latency from `source` to `target` by `factor`."""
+        link = self._simulation.network.link(source, target)
 
         def apply(delay_factor: float) -> None:
-            quality.delay_factor = delay_factor
+            link.delay_factor = delay_factor
 
-        return self._claim(("delay", source, target), _largest_or(1.0), apply, factor)
+        return self._add_setting(("delay", source, target), _max_or(1.0), apply, factor)
 
-    def split_reads(self, share: float) -> End:
-        """A share of reads finds only a part of what has arrived."""
+    def split_reads(self, rate: float) -> Undo:
+        """Make reads return only part of the available data with probability `rate`."""
         network = self._simulation.network
 
-        def apply(split_share: float) -> None:
-            network.split_share = split_share
+        def apply(partial_read_rate: float) -> None:
+            network.partial_read_rate = partial_read_rate
 
-        return self._claim(("split reads",), _largest_or(0.0), apply, share)
+        return self._add_setting(("split reads",), _max_or(0.0), apply, rate)
 
-    def cut(self, pairs: Iterable[tuple[str, str]]) -> End:
-        """Hold back everything that goes from the first to the second host of each pair."""
+    def cut(self, pairs: Iterable[tuple[str, str]]) -> Undo:
+        """Block all traffic for each (source, target) pair of hosts."""
         network = self._simulation.network
         cuts = list(pairs)
         for source, target in cuts:
             network.cut(source, target)
 
-        def end() -> None:
+        def undo() -> None:
             for source, target in cuts:
-                network.mend(source, target)
+                network.heal(source, target)
             cuts.clear()
 
-        return end
+        return undo
 
     # --- consensus messages ------------------------------------------------------------------
 
-    def drop_messages(self, share: float) -> End | None:
-        """None where messages are not observed."""
-        return self._disturb("dropped", share)
+    def drop_messages(self, rate: float) -> Undo | None:
+        """Drop consensus messages with probability `rate`. Return None if messages are not observed."""
+        return self._set_message_fault("dropped", rate)
 
-    def duplicate_messages(self, share: float, longest_delay_s: float) -> End | None:
-        return _both(self._disturb("duplicated", share), self._disturb("longest_delay_s", longest_delay_s))
+    def duplicate_messages(self, rate: float, max_delay_s: float) -> Undo | None:
+        return _both(self._set_message_fault("duplicated", rate), self._set_message_fault("max_delay_s", max_delay_s))
 
-    def delay_messages(self, share: float, longest_delay_s: float) -> End | None:
-        """So that others overtake them."""
-        return _both(self._disturb("delayed", share), self._disturb("longest_delay_s", longest_delay_s))
+    def delay_messages(self, rate: float, max_delay_s: float) -> Undo | None:
+        """Delay consensus messages with probability `rate`, so that later ones overtake them."""
+        return _both(self._set_message_fault("delayed", rate), self._set_message_fault("max_delay_s", max_delay_s))
 
-    def _disturb(self, what: str, amount: float) -> End | None:
-        mailbox = self._mailbox
-        if mailbox is None:
+    def _set_message_fault(self, field_name: str, amount: float) -> Undo | None:
+        message_faults = self._message_faults
+        if message_faults is None:
             return None
 
         def apply(combined: float) -> None:
-            calm = MailboxRates()
-            rates = mailbox.rates or calm
-            rates = replace(rates, **{what: combined})
-            mailbox.rates = None if rates == calm else rates
+            no_faults = MessageFaultRates()
+            rates = message_faults.rates or no_faults
+            rates = replace(rates, **{field_name: combined})
+            message_faults.rates = None if rates == no_faults else rates
 
-        return self._claim(("messages", what), _largest_or(0.0), apply, amount)
+        return self._add_setting(("messages", field_name), _max_or(0.0), apply, amount)
 
     # --- machines ----------------------------------------------------------------------------
 
-    def pause(self, host: str) -> End | None:
-        """SIGSTOP; None where nothing runs."""
+    def pause(self, host: str) -> Undo | None:
+        """Pause a host as SIGSTOP does. Return None if nothing runs on it."""
         machine = self._simulation.machines.get(host)
         if machine is None:
             return None
@@ -156,102 +159,102 @@ class Conditions:
         pauses[machine] += 1
         machine.pause()
 
-        def end() -> None:
+        def undo() -> None:
             pauses[machine] -= 1
             if machine.alive and not pauses[machine]:
                 machine.resume()
 
-        return _once(end)
+        return _once(undo)
 
-    def skew(self, host: str, rate: float) -> End:
-        """A host's clocks run so many times as fast as true time, in its later lives too."""
-
-        def apply(combined: float) -> None:
-            self._rates[host] = combined
-            self.set_clocks(host)
-
-        return self._claim(("rate", host), math.prod, apply, rate)
-
-    def jump(self, host: str, milliseconds: float) -> End:
-        """A host's wall clock is set forward, or back, in its later lives too."""
+    def skew_clock(self, host: str, rate: float) -> Undo:
+        """Make a host's clocks run `rate` times as fast as true time, across restarts."""
 
         def apply(combined: float) -> None:
-            self._jumps_ms[host] = combined
-            self.set_clocks(host)
+            self._clock_rates[host] = combined
+            self.apply_clock_faults(host)
 
-        return self._claim(("jump", host), math.fsum, apply, milliseconds)
+        return self._add_setting(("rate", host), math.prod, apply, rate)
+
+    def jump_clock(self, host: str, offset_ms: float) -> Undo:
+        """Move a host's wall clock forward or backward by `offset_ms`, across restarts."""
+
+        def apply(combined: float) -> None:
+            self._wall_offsets_ms[host] = combined
+            self.apply_clock_faults(host)
+
+        return self._add_setting(("jump", host), math.fsum, apply, offset_ms)
 
     # --- disks -------------------------------------------------------------------------------
 
-    def slow_syncs(self, node: int, longest_s: float) -> End:
-        """A node's syncs take from a quarter of `longest_s` up to all of it.
+    def slow_syncs(self, node: int, max_sync_s: float) -> Undo:
+        """Make a node's syncs take between a quarter of `max_sync_s` and `max_sync_s`.
 
-        Writes take a fiftieth: a kernel makes those wait who write faster than the device takes it.
+        Writes take a fiftieth of it, because a kernel throttles processes that write faster than the device.
         """
         disk = self._cluster.disks[node]
 
-        def apply(longest_s: float) -> None:
-            disk.sync_s = (longest_s / 4, longest_s) if longest_s else SYNC_S
-            disk.write_s = max(WRITE_S, longest_s / 50)
+        def apply(max_sync_s: float) -> None:
+            disk.sync_s = (max_sync_s / 4, max_sync_s) if max_sync_s else SYNC_LATENCY_S
+            disk.write_s = max(WRITE_LATENCY_S, max_sync_s / 50)
 
-        return self._claim(("slow disk", str(node)), _largest_or(0.0), apply, longest_s)
+        return self._add_setting(("slow disk", str(node)), _max_or(0.0), apply, max_sync_s)
 
-    def fail_syncs(self, node: int) -> End:
-        """A node's syncs report errors."""
+    def fail_syncs(self, node: int) -> Undo:
+        """Make a node's syncs fail."""
         disk = self._cluster.disks[node]
-        self.failed_syncs.add(node)
+        self.had_failing_syncs.add(node)
 
         def apply(failing: float) -> None:
             disk.failing_syncs = bool(failing)
 
-        return self._claim(("failing disk", str(node)), _largest_or(0), apply, 1)
+        return self._add_setting(("failing disk", str(node)), _max_or(0), apply, 1)
 
-    def fill_disk(self, node: int, room_bytes: float) -> End:
-        """Only so much room is left on a node's disk."""
+    def fill_disk(self, node: int, free_bytes: float) -> Undo:
+        """Limit a node's disk so that only `free_bytes` remain."""
         disk = self._cluster.disks[node]
-        self.was_full.add(node)
+        self.had_full_disk.add(node)
 
         def apply(capacity_bytes: float) -> None:
             disk.capacity_bytes = None if capacity_bytes == math.inf else int(capacity_bytes)
 
         smallest = lambda values: min(values, default=math.inf)  # noqa: E731
-        return self._claim(("full disk", str(node)), smallest, apply, disk.used_bytes() + room_bytes)
+        return self._add_setting(("full disk", str(node)), smallest, apply, disk.used_bytes() + free_bytes)
 
-    # --- inside ------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
-    def _claim(
+    def _add_setting(
         self,
-        what: tuple[str, ...],
+        key: tuple[str, ...],
         combine: Callable[[Iterable[float]], float],
         apply: Callable[[float], None],
         value: float,
-    ) -> End:
-        if what not in self._claims:
-            self._claims[what] = Claims(combine, apply)
-        return self._claims[what].add(value)
+    ) -> Undo:
+        if key not in self._settings:
+            self._settings[key] = CombinedSetting(combine, apply)
+        return self._settings[key].add(value)
 
 
-def _largest_or(calm: float) -> Callable[[Iterable[float]], float]:
-    return lambda values: max(values, default=calm)
+def _max_or(default: float) -> Callable[[Iterable[float]], float]:
+    return lambda values: max(values, default=default)
 
 
-def _both(first: End | None, second: End | None) -> End | None:
+def _both(first: Undo | None, second: Undo | None) -> Undo | None:
     if first is None or second is None:
         return None
-    ends = (first, second)
+    undos = (first, second)
 
-    def end() -> None:
-        for one in ends:
-            one()
+    def undo() -> None:
+        for undo_part in undos:
+            undo_part()
 
-    return end
+    return undo
 
 
-def _once(end: End) -> End:
-    left = [end]
+def _once(undo: Undo) -> Undo:
+    pending = [undo]
 
     def call() -> None:
-        if left:
-            left.pop()()
+        if pending:
+            pending.pop()()
 
     return call

@@ -1,7 +1,7 @@
-"""The client of a replicated state machine.
+"""The simulated client for a user's replicated state machine.
 
-It never sends a command twice.  Whether doing something again is safe only its caller can know, so a call whose
-outcome is unknown says so.
+It never retries a command, because only the caller knows whether a retry is safe. A call that may or may not have been
+applied raises `OutcomeUnknown`.
 """
 
 from __future__ import annotations
@@ -13,126 +13,136 @@ from typing import Final, cast
 
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.harness.framed_wire import REPLY_HEAD, BadFrame, Frames, Status, encode_request
+from quorate.simulation.harness.framed_wire import REPLY_HEADER, FrameDecoder, FrameError, Status, encode_request
 
-CONNECT_LIMIT_S: Final = 1.0
-"""For one server.  Then the next one is tried."""
+CONNECT_TIMEOUT_S: Final = 1.0
+"""Timeout for connecting to one server, after which the next one is tried."""
 RETRY_DELAY_S: Final = 0.05
 
 
 class StateMachineClient:
-    """`servers` are "host:port".  Calls may run side by side; their commands are sent in the order of the calls.
+    """Sends commands to a replicated state machine, and fails over between servers.
 
-    After a refusal, a lost connection or `timeout_s` without an answer the next server in turn is used.  Reads no
-    clock but the loop's.
+    Calls can run concurrently, and their commands are sent in the order of the calls. The client moves to the next
+    server after a rejection, a lost connection or a timeout. It reads only the event loop's clock.
+
+    Args:
+        servers: Server addresses as "host:port".
+        random: Chooses the first server.
+        timeout_s: Seconds to wait for each response.
     """
 
     def __init__(self, servers: Sequence[str], random: RandomSource, timeout_s: float = 2.0) -> None:
         if not servers:
             raise ValueError("servers: expected at least one host:port")
-        self._servers = [_address(server) for server in servers]
-        self._next = random.randrange(0, len(servers))
+        self._servers = [_parse_address(server) for server in servers]
+        self._next_server = random.randrange(0, len(servers))
         self._timeout_s = timeout_s
-        self._link: _Link | None = None
-        self._connecting = asyncio.Lock()
-        self._has_met_one = False
+        self._connection: _Connection | None = None
+        self._connect_lock = asyncio.Lock()
+        self._has_connected = False
         self._request_id = 0
 
     async def call(self, command: bytes) -> bytes:
-        """What the state machine answers to the command.
+        """Submit `command` and return the state machine's result.
 
-        Raises Refused: it is certainly not done (no server can be reached, or the cluster has no leader).
-        Raises OutcomeUnknown: it may have been done, or may yet be.
+        Raises:
+            Refused: The command was definitely not applied, because no server is reachable or the cluster has no
+                leader.
+            OutcomeUnknown: The command may have been applied, or may still be.
         """
-        link = await self._connected()
+        connection = await self._ensure_connected()
         self._request_id += 1
-        answer = link.send(self._request_id, command)
+        response = connection.send(self._request_id, command)
         try:
             async with asyncio.timeout(self._timeout_s):
-                status, result = await answer
+                status, result = await response
         except TimeoutError:
-            self._leave(link)
-            raise OutcomeUnknown(f"no answer within {self._timeout_s:g} s") from None
+            self._retire_connection(connection)
+            raise OutcomeUnknown(f"no response within {self._timeout_s:g} s") from None
         if status is Status.REFUSED:
-            self._leave(link)
+            self._retire_connection(connection)
             raise Refused(result.decode(errors="replace"))
         if status is Status.UNKNOWN:
-            self._leave(link)
-            raise OutcomeUnknown("the server lost sight of the command")
+            self._retire_connection(connection)
+            raise OutcomeUnknown("the server does not know whether the command was applied")
         return result
 
     def close(self) -> None:
-        """The outcome of calls under way is unknown."""
-        if self._link is not None:
-            self._link.transport.abort()
-            self._link = None
+        """Abort the connection. Calls in flight on it raise `OutcomeUnknown`."""
+        if self._connection is not None:
+            self._connection.transport.abort()
+            self._connection = None
 
     async def __aenter__(self) -> StateMachineClient:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
-    async def _connected(self) -> _Link:
-        """Raises Refused where no server can be reached.  Before the first success it tries until the time limit."""
-        async with self._connecting:
-            if self._link is not None and self._link.is_open:
-                return self._link
+    async def _ensure_connected(self) -> _Connection:
+        """Return an open connection, or raise `Refused` if no server is reachable.
+
+        Until the client has connected for the first time, it retries for `timeout_s`.
+        """
+        async with self._connect_lock:
+            if self._connection is not None and self._connection.is_open:
+                return self._connection
             loop = asyncio.get_running_loop()
-            until_s = loop.time() + self._timeout_s
+            deadline_s = loop.time() + self._timeout_s
             while True:
                 for _ in self._servers:
-                    host, port = self._servers[self._next]
-                    self._next = (self._next + 1) % len(self._servers)
+                    host, port = self._servers[self._next_server]
+                    self._next_server = (self._next_server + 1) % len(self._servers)
                     try:
-                        async with asyncio.timeout(CONNECT_LIMIT_S):
-                            _, link = await loop.create_connection(_Link, host, port)
+                        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                            _, connection = await loop.create_connection(_Connection, host, port)
                     except (OSError, TimeoutError):
                         continue
-                    self._link = link
-                    self._has_met_one = True
-                    return link
-                if self._has_met_one or loop.time() >= until_s:
+                    self._connection = connection
+                    self._has_connected = True
+                    return connection
+                if self._has_connected or loop.time() >= deadline_s:
                     raise Refused("no server can be reached")
-                # They may have just started.
+                # The servers may still be starting.
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    def _leave(self, link: _Link) -> None:
-        """Send nothing more there; what is under way may still be answered."""
-        link.retire()
-        if self._link is link:
-            self._link = None
+    def _retire_connection(self, connection: _Connection) -> None:
+        """Stop sending on `connection`. Requests in flight can still receive their responses."""
+        connection.retire()
+        if self._connection is connection:
+            self._connection = None
 
 
-class _Link(asyncio.Protocol):
-    """One connection."""
+class _Connection(asyncio.Protocol):
+    """A connection to one server, which matches responses to requests by ID."""
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
         self.is_open = False
-        self._frames = Frames(REPLY_HEAD)
-        self._waiting: dict[int, asyncio.Future[tuple[Status, bytes]]] = {}
+        self._decoder = FrameDecoder(REPLY_HEADER)
+        self._pending: dict[int, asyncio.Future[tuple[Status, bytes]]] = {}
         self._retired = False
 
     def send(self, request_id: int, command: bytes) -> asyncio.Future[tuple[Status, bytes]]:
-        answer: asyncio.Future[tuple[Status, bytes]] = asyncio.get_running_loop().create_future()
-        self._waiting[request_id] = answer
-        answer.add_done_callback(lambda _: self._done(request_id))
+        response: asyncio.Future[tuple[Status, bytes]] = asyncio.get_running_loop().create_future()
+        self._pending[request_id] = response
+        response.add_done_callback(lambda _: self._on_request_done(request_id))
         self.transport.write(encode_request(request_id, command))
-        return answer
+        return response
 
     def retire(self) -> None:
-        """Close once nothing is under way."""
+        """Close the connection once no requests are in flight."""
         self._retired = True
-        if not self._waiting:
+        if not self._pending:
             self.transport.close()
 
-    def _done(self, request_id: int) -> None:
-        del self._waiting[request_id]
-        if self._retired and not self._waiting:
+    def _on_request_done(self, request_id: int) -> None:
+        del self._pending[request_id]
+        if self._retired and not self._pending:
             self.transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -140,23 +150,23 @@ class _Link(asyncio.Protocol):
         self.is_open = True
 
     def data_received(self, data: bytes) -> None:
-        self._frames.feed(data)
+        self._decoder.feed(data)
         try:
-            while (body := self._frames.take()) is not None:
-                request_id, status = REPLY_HEAD.unpack_from(body)
-                answer = self._waiting.get(request_id)
-                if answer is not None and not answer.done():
-                    answer.set_result((Status(status), body[REPLY_HEAD.size :]))
-        except (BadFrame, ValueError):
+            while (body := self._decoder.next_frame()) is not None:
+                request_id, status = REPLY_HEADER.unpack_from(body)
+                response = self._pending.get(request_id)
+                if response is not None and not response.done():
+                    response.set_result((Status(status), body[REPLY_HEADER.size :]))
+        except (FrameError, ValueError):
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_open = False
-        for answer in self._waiting.values():
-            if not answer.done():
-                answer.set_exception(OutcomeUnknown("the connection was lost"))
+        for response in self._pending.values():
+            if not response.done():
+                response.set_exception(OutcomeUnknown("the connection was lost"))
 
 
-def _address(server: str) -> tuple[str, int]:
+def _parse_address(server: str) -> tuple[str, int]:
     host, _, port = server.rpartition(":")
     return host, int(port)

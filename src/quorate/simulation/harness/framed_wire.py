@@ -1,10 +1,12 @@
-"""How a client talks to the door of a state machine: frames of four bytes of length and a body.
+"""The length-prefixed wire protocol between simulated clients and a state machine's frontend.
+
+Each frame consists of a four-byte length and a body:
 
     request   id (8 bytes), command
-    reply     id (8 bytes), status (1 byte), result; where the command was refused, the reason as text
+    reply     id (8 bytes), status (1 byte), result (or the reason for a rejection, as text)
 
-Replies come in any order; the id, which the client chooses, says which request is meant.  Numbers are big-endian and
-unsigned.
+Replies can arrive in any order, and carry the ID that the client chose for the request. Integers are unsigned and
+big-endian.
 """
 
 from __future__ import annotations
@@ -14,80 +16,82 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
-LENGTH: Final = Struct(">I")
-REQUEST_HEAD: Final = Struct(">Q")
-REPLY_HEAD: Final = Struct(">QB")
+LENGTH_PREFIX: Final = Struct(">I")
+REQUEST_HEADER: Final = Struct(">Q")
+REPLY_HEADER: Final = Struct(">QB")
 
 
 class Status(enum.IntEnum):
+    """The outcome of a command, as reported in a reply."""
+
     DONE = 0
     REFUSED = 1
-    """The command certainly was not applied, and never will be."""
+    """The command was not applied, and never will be."""
     UNKNOWN = 2
-    """It may have been applied, or may yet be."""
+    """The command may have been applied, or may still be."""
 
 
-class BadFrame(ValueError):
-    """The other end does not speak this protocol."""
+class FrameError(ValueError):
+    """The peer sent a frame with an invalid length."""
 
 
 def encode_request(request_id: int, command: bytes) -> bytes:
-    return LENGTH.pack(REQUEST_HEAD.size + len(command)) + REQUEST_HEAD.pack(request_id) + command
+    return LENGTH_PREFIX.pack(REQUEST_HEADER.size + len(command)) + REQUEST_HEADER.pack(request_id) + command
 
 
 def encode_reply(request_id: int, status: Status, result: bytes) -> bytes:
-    return LENGTH.pack(REPLY_HEAD.size + len(result)) + REPLY_HEAD.pack(request_id, status) + result
+    return LENGTH_PREFIX.pack(REPLY_HEADER.size + len(result)) + REPLY_HEADER.pack(request_id, status) + result
 
 
-class Frames:
-    """Cuts a stream into the bodies of its frames.
+class FrameDecoder:
+    """Splits a byte stream into frame bodies.
 
-    What was fed lies here until somebody takes it, so whoever does not take stops reading from the socket.
+    The buffer is unbounded, so a caller that stops taking frames must also stop reading from the socket.
     """
 
-    def __init__(self, head: Struct, max_frame_bytes: int | None = None) -> None:
+    def __init__(self, header: Struct, max_frame_bytes: int | None = None) -> None:
         self._buffer = bytearray()
-        self._least_bytes = head.size
+        self._min_frame_bytes = header.size
         self._max_frame_bytes = max_frame_bytes
 
     def feed(self, data: bytes) -> None:
         self._buffer += data
 
-    def take(self) -> bytes | None:
-        """The next whole body, or None.  Raises BadFrame."""
+    def next_frame(self) -> bytes | None:
+        """Return the next complete body, or None if there is none yet. Raises `FrameError` for an invalid length."""
         buffer = self._buffer
-        if len(buffer) < LENGTH.size:
+        if len(buffer) < LENGTH_PREFIX.size:
             return None
-        (length,) = LENGTH.unpack_from(buffer)
-        if length < self._least_bytes:
-            raise BadFrame(f"a frame of {length} bytes: expected at least {self._least_bytes}")
+        (length,) = LENGTH_PREFIX.unpack_from(buffer)
+        if length < self._min_frame_bytes:
+            raise FrameError(f"frame of {length} bytes is too short: expected at least {self._min_frame_bytes}")
         if self._max_frame_bytes is not None and length > self._max_frame_bytes:
-            raise BadFrame(f"a frame of {length} bytes: the limit is {self._max_frame_bytes}")
-        end = LENGTH.size + length
+            raise FrameError(f"frame of {length} bytes is too long: the limit is {self._max_frame_bytes}")
+        end = LENGTH_PREFIX.size + length
         if len(buffer) < end:
             return None
-        body = bytes(buffer[LENGTH.size : end])
+        body = bytes(buffer[LENGTH_PREFIX.size : end])
         del buffer[:end]
         return body
 
 
 def describe(data: bytes, from_client: bool) -> str:
-    """Bytes on the wire in a few words, for traces."""
+    """Return a short trace label for the frames in `data`."""
     return ", ".join(_labels(data, from_client))
 
 
 def _labels(data: bytes, from_client: bool) -> Iterator[str]:
-    head = REQUEST_HEAD if from_client else REPLY_HEAD
-    frames = Frames(head)
-    frames.feed(data)
+    header = REQUEST_HEADER if from_client else REPLY_HEADER
+    decoder = FrameDecoder(header)
+    decoder.feed(data)
     try:
-        while (body := frames.take()) is not None:
+        while (body := decoder.next_frame()) is not None:
             if from_client:
-                (request_id,) = head.unpack_from(body)
-                yield f"call #{request_id} {body[head.size :]!r}"
+                (request_id,) = header.unpack_from(body)
+                yield f"call #{request_id} {body[header.size :]!r}"
             else:
-                request_id, status = head.unpack_from(body)
-                yield f"{Status(status).name.lower()} #{request_id} {body[head.size :]!r}"
+                request_id, status = header.unpack_from(body)
+                yield f"{Status(status).name.lower()} #{request_id} {body[header.size :]!r}"
     except ValueError:
-        # The middle of something larger.
+        # The data starts in the middle of a frame.
         yield f"{len(data)} bytes"

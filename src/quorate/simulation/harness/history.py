@@ -1,10 +1,11 @@
-"""What clients record of what they do: operations of `quorate.checking.history`.
+"""Records the operations of simulated clients as a history for the linearizability checker.
 
     with world.history.operation("increment") as operation:
         operation.ok(int(await counter.call(b"increment")))
 
-An operation that certainly was not done is in no list.  Where an exception leaves the block, that is known of
-`Refused`; any other leaves the outcome unknown, and the exception goes on its way.
+The operations are those of `quorate.checking.history`. An operation that definitely failed is omitted. If an exception
+leaves the block, `Refused` counts as a definite failure, and any other exception as an unknown outcome. The exception
+propagates in both cases.
 """
 
 from __future__ import annotations
@@ -20,67 +21,77 @@ from quorate.errors import Refused
 from quorate.simulation.runtime.machine import Machine
 
 
-class Note(Protocol):
-    """Notes an event in the run's trace, where it has one."""
+class TraceRecorder(Protocol):
+    """A callback that records an event in the run's trace, if the run is traced."""
 
     def __call__(self, machine: Machine, kind: str, text: str) -> None: ...
 
 
 class RunHistory:
-    """What all clients of one run recorded."""
+    """The operations that all clients of one run have recorded."""
 
-    def __init__(self, coverage: Counter[str], note: Note) -> None:
+    def __init__(self, coverage: Counter[str], record_trace: TraceRecorder) -> None:
         self.coverage = coverage
-        self.note = note
-        self.numbers = 0
+        self.record_trace = record_trace
+        self.last_number = 0
         self.operations: list[Operation] = []
-        """All but those that certainly were not done, in the order in which their outcomes were known."""
-        self.open: dict[int, OpenOperation] = {}
-        """By number: those under way, of which the outcome is unknown where they never end."""
+        """Finished operations in order of completion, except those that definitely failed."""
+        self.in_flight: dict[int, OpenOperation] = {}
+        """Unfinished operations by number. If one never finishes, its outcome is unknown."""
 
-    def all(self) -> list[Operation]:
-        """By invocation."""
-        unended = [operation.as_operation(None) for operation in self.open.values()]
-        return sorted([*self.operations, *unended], key=lambda operation: operation.line)
+    def all_operations(self) -> list[Operation]:
+        """Return the finished and unfinished operations in order of invocation."""
+        unfinished = [operation.as_operation(None) for operation in self.in_flight.values()]
+        return sorted([*self.operations, *unfinished], key=lambda operation: operation.line)
 
 
 class ClientHistory:
-    """One client's part.  `progress` is called for every operation that was done."""
+    """Records one client's operations in the run's history.
+
+    `progress` is called for each operation that succeeds.
+    """
 
     def __init__(self, run: RunHistory, machine: Machine, progress: Callable[[], None]) -> None:
         self.run = run
         self.machine = machine
         self.progress = progress
         self._free_processes: list[str] = []
-        self._processes = 0
+        self._process_count = 0
 
     def operation(self, f: str, argument: JsonValue = None, *, key: str | None = None) -> OpenOperation:
-        """An operation that begins where the `with` block does.  The model says what it may be called.
+        """Return a context manager that records one operation, which is invoked when the block is entered.
 
-        Operations of one client may overlap: those that do are told apart as if different clients did them.
+        A client's operations can overlap. Those that do are recorded as if different clients had made them.
+
+        Args:
+            f: Name of the operation. The model defines the valid names.
+            argument: The operation's input.
+            key: The key that the operation accesses, if any.
         """
         return OpenOperation(self, f, argument, key)
 
     def take_process(self) -> str:
-        """A process that does nothing at this moment."""
+        """Return a process name that has no operation in flight."""
         if self._free_processes:
             return self._free_processes.pop()
-        self._processes += 1
+        self._process_count += 1
         name = self.machine.name
-        return name if self._processes == 1 else f"{name}/{self._processes}"
+        return name if self._process_count == 1 else f"{name}/{self._process_count}"
 
     def give_back_process(self, process: str) -> None:
         self._free_processes.append(process)
 
 
-class _End(enum.Enum):
+class _Outcome(enum.Enum):
+    """How an operation ended: success, definite failure or unknown."""
+
     OK = "ok"
     FAIL = "fail"
     UNKNOWN = "unknown"
 
 
 class OpenOperation:
-    """One operation: say `ok`, `fail` or `unknown` once, before the block ends."""
+    """An operation in progress. Call `ok`, `fail` or `unknown` exactly once before the block ends."""
 
     def __init__(self, client: ClientHistory, f: str, argument: JsonValue, key: str | None) -> None:
         self._client = client
@@ -91,37 +102,37 @@ class OpenOperation:
         self._number = 0
         self._invoked_at_s = 0.0
         self._result: JsonValue = None
-        self._end: _End | None = None
+        self._outcome: _Outcome | None = None
 
     def __enter__(self) -> OpenOperation:
         client, run = self._client, self._client.run
-        run.numbers += 1
-        self._number = run.numbers
+        run.last_number += 1
+        self._number = run.last_number
         self._process = client.take_process()
         self._invoked_at_s = client.machine.true_s()
-        run.open[self._number] = self
-        run.note(client.machine, "invoke", self._describe())
+        run.in_flight[self._number] = self
+        run.record_trace(client.machine, "invoke", self._describe())
         return self
 
     def ok(self, result: JsonValue = None) -> None:
-        """It was done, with this result."""
-        self._finish(_End.OK, result)
+        """Record that the operation succeeded with `result`."""
+        self._finish(_Outcome.OK, result)
 
     def fail(self) -> None:
-        """It certainly was not done, and never will be."""
-        self._finish(_End.FAIL)
+        """Record that the operation did not take effect, and never will."""
+        self._finish(_Outcome.FAIL)
 
     def unknown(self) -> None:
-        """It may have been done, or may yet be."""
-        self._finish(_End.UNKNOWN)
+        """Record that the operation may have taken effect, or may still do so."""
+        self._finish(_Outcome.UNKNOWN)
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if self._end is None:
-            if kind is None:
+        if self._outcome is None:
+            if exc_type is None:
                 raise RuntimeError(f"{self._describe()}: the block ended without ok(), fail() or unknown()")
-            self._finish(_End.FAIL if issubclass(kind, Refused) else _End.UNKNOWN)
+            self._finish(_Outcome.FAIL if issubclass(exc_type, Refused) else _Outcome.UNKNOWN)
 
     def as_operation(self, returned_at_s: float | None) -> Operation:
         return Operation(
@@ -135,23 +146,25 @@ class OpenOperation:
             self._number,
         )
 
-    def _finish(self, end: _End, result: JsonValue = None) -> None:
-        if self._end is not None:
-            raise RuntimeError(f"{self._describe()}: the outcome is said twice, {self._end.value} and {end.value}")
-        self._end, self._result = end, result
+    def _finish(self, outcome: _Outcome, result: JsonValue = None) -> None:
+        if self._outcome is not None:
+            raise RuntimeError(
+                f"{self._describe()}: the outcome was recorded twice, as {self._outcome.value} and {outcome.value}"
+            )
+        self._outcome, self._result = outcome, result
         if not self._client.machine.alive:
-            # The run is over, and what it left is being collected.
+            # The run is over, and its abandoned coroutines are being garbage-collected.
             return
         client, run = self._client, self._client.run
-        del run.open[self._number]
-        shown = end.value if result is None else f"{end.value} {result!r}"
-        run.note(client.machine, "return", f"{self._describe()}: {shown}")
-        if end is _End.UNKNOWN:
+        del run.in_flight[self._number]
+        outcome_text = outcome.value if result is None else f"{outcome.value} {result!r}"
+        run.record_trace(client.machine, "return", f"{self._describe()}: {outcome_text}")
+        if outcome is _Outcome.UNKNOWN:
             run.operations.append(self.as_operation(None))
             run.coverage["unknown outcomes"] += 1
             return
         client.give_back_process(self._process)
-        if end is _End.FAIL:
+        if outcome is _Outcome.FAIL:
             run.coverage["failed operations"] += 1
             return
         run.operations.append(self.as_operation(client.machine.true_s()))

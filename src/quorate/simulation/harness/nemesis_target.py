@@ -1,14 +1,13 @@
-"""What faults act upon: the cluster, its clients, and whoever keeps the nodes running.
+"""The object through which faults act on the cluster and its clients, and which restarts nodes.
 
-The world knows which nodes are down and for how many reasons at once, lets faults overlap
-without their ends undoing one another, and is the supervisor that `quorate up` is in
-production: a node that ends for a reason that some fault explains is started again, and one
-that was removed from its cluster is left alone.  One that ends for no such reason has a bug.
+`World` tracks which nodes are down and for how many reasons, so that the end of one fault does not undo another. It is
+also the supervisor, like `quorate up` in production. A node that exits for a reason that a fault explains is restarted,
+and a node that was removed from the cluster stays down. Any other exit is a bug.
 
     world = World(simulation, cluster, observer, clients=10, on_violation=...)
     world.start()
     world.schedule(plan.injections, FAULTS)
-    simulation.pass_until(plan.duration_s)
+    simulation.run_until(plan.duration_s)
     world.heal()
 """
 
@@ -19,38 +18,38 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Protocol
 
-from quorate.node.membership.peer_admission import RemovedFromCluster
-from quorate.node.replication.snapshotter import DamagedData
-from quorate.simulation.harness.cluster import SimulatedCluster, client_host, host_of
-from quorate.simulation.harness.fault_state import Conditions, End
+from quorate.node.membership.peer_admission import RemovedFromClusterError
+from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.simulation.harness.cluster import SimulatedCluster, client_host, node_host
+from quorate.simulation.harness.fault_state import FaultState, Undo
 from quorate.simulation.harness.operator import Operator, members_of
 from quorate.simulation.invariants.observer import Observer
-from quorate.simulation.runtime.message_faults import MailboxFaults
+from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.plan import RENAMED_FAULTS, Injection
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
-from quorate.simulation.tracing.trace import FAULTS as FAULTS_PLACE
-from quorate.storage.datadir.metadata import DamagedIdentity
-from quorate.storage.snapshots import CorruptSnapshot
-from quorate.storage.wal.errors import CorruptLog
+from quorate.simulation.tracing.trace import FAULTS_PLACE
+from quorate.storage.datadir.metadata import CorruptIdentityError
+from quorate.storage.snapshots import CorruptSnapshotError
+from quorate.storage.wal.errors import CorruptWalError
 
-RESTART_S = (0.25, 2.0)
-"""How long the supervisor waits before it starts a node again."""
+RESTART_DELAY_S = (0.25, 2.0)
+"""Minimum and maximum time that the supervisor waits before it restarts a node."""
 
-REFUSES_DAMAGE = (CorruptLog, CorruptSnapshot, DamagedData, DamagedIdentity)
-"""How a node says that it does not go on with its data.  Never does it take damage for another release's format."""
+CORRUPTION_ERRORS = (CorruptWalError, CorruptSnapshotError, CorruptDataError, CorruptIdentityError)
+"""Errors with which a node may reject corrupt data. It must never mistake corruption for another release's format."""
 
-OPERATOR_LOOKS_S = 0.25
+MEMBERSHIP_POLL_INTERVAL_S = 0.25
 
 
-class BeginsFaults(Protocol):
-    """A fault as the world sees it."""
+class InjectableFault(Protocol):
+    """The part of the fault interface that `World` needs to inject a fault."""
 
-    def begin(self, world: World, injection: Injection) -> End | None: ...
+    def inject(self, world: World, injection: Injection) -> Undo | None: ...
 
 
 class World:
-    """See the module's head."""
+    """Injects faults into a simulated cluster, and supervises and restarts its nodes."""
 
     def __init__(
         self,
@@ -60,339 +59,348 @@ class World:
         clients: int,
         on_violation: Callable[[Violation], None],
         *,
-        mailbox: MailboxFaults | None = None,
+        message_faults: MessageFaults | None = None,
         coverage: Counter[str] | None = None,
     ) -> None:
         self.simulation = simulation
         self.cluster = cluster
         self.observer = observer
         self.clients = range(clients)
-        self.conditions = Conditions(simulation, cluster, mailbox)
+        self.fault_state = FaultState(simulation, cluster, message_faults)
         self.coverage: Counter[str] = Counter() if coverage is None else coverage
         self.random = Random(f"{simulation.seed}/world")
-        """The supervisor's.  Faults draw from `random_of`, so that none changes what another one does."""
-        self.in_service: dict[int, None] = dict.fromkeys(cluster.members)
-        """Nodes that are to run: at first the first members."""
+        """The supervisor's generator. Faults use `random_for`, so that they do not affect each other."""
+        self.in_service: dict[int, None] = dict.fromkeys(cluster.initial_members)
+        """Nodes that should be running, starting with the initial members."""
         self.operator = Operator(cluster, observer, self.coverage, on_violation)
         self._on_violation = on_violation
-        self._held: dict[int, dict[int, None]] = {node: {} for node in cluster.known}
-        """By node, the reasons to keep it down."""
-        self._numbers = 0
-        self._active: dict[int, End] = {}
-        """Of the faults that go on, in the order in which they began."""
+        self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
+        """For each node, the IDs of the holds that keep it down."""
+        self._last_id = 0
+        self._active_faults: dict[int, Undo] = {}
+        """Undo functions of the active faults, in the order in which they started."""
         self._healed = False
-        self._doomed: dict[int, End] = {}
-        """Nodes that are about to lose their power in the middle of an operation, and who is told."""
-        cluster.on_end = self._ended
-        cluster.on_power_loss = self._died
-        cluster.on_set_aside = self._set_aside
+        self._pending_power_losses: dict[int, Undo] = {}
+        """Nodes that will lose power during a disk operation, each with the callback to run then."""
+        cluster.on_exit = self._on_node_exit
+        cluster.on_power_loss = self._on_power_loss
+        cluster.on_quarantine = self._on_quarantine
 
     # --- running a plan ----------------------------------------------------------------------
 
     def start(self) -> None:
-        """Switch all nodes on for the first time."""
+        """Start all nodes for the first time."""
         for node in self.in_service:
             self._start(node)
-        self._look_after_members()
+        self._poll_members()
 
-    def _look_after_members(self) -> None:
-        """Whoever belongs to the cluster is to run, also where a change was taken for lost and is decided later."""
-        for node in members_of(self.operator.look()):
+    def _poll_members(self) -> None:
+        """Periodically put all members into service, including those whose addition seemed lost but was committed
+        later.
+        """
+        for node in members_of(self.operator.poll()):
             self.put_into_service(node)
-        self.simulation.after(OPERATOR_LOOKS_S, self._look_after_members)
+        self.simulation.after(MEMBERSHIP_POLL_INTERVAL_S, self._poll_members)
 
-    def schedule(self, injections: Sequence[Injection], faults: Mapping[str, BeginsFaults]) -> None:
-        """Let the faults come and go at their times, until `heal`."""
+    def schedule(self, injections: Sequence[Injection], faults: Mapping[str, InjectableFault]) -> None:
+        """Schedule each injection to start and end at its planned time, until `heal` is called."""
         for injection in injections:
-            self.simulation.at(injection.at_s, self.begin, faults[injection.fault], injection)
+            self.simulation.at(injection.at_s, self.inject, faults[injection.fault], injection)
 
-    def begin(self, fault: BeginsFaults, injection: Injection) -> None:
-        """Let a fault act now, and end after its time."""
+    def inject(self, fault: InjectableFault, injection: Injection) -> None:
+        """Start a fault now, and schedule its end."""
         if self._healed:
             return
-        end = fault.begin(self, injection)
-        if end is None:
+        undo = fault.inject(self, injection)
+        if undo is None:
             return
-        self._numbers += 1
-        number = self._numbers
-        self._active[number] = end
-        self.simulation.after(injection.for_s, self._end, number, injection)
+        self._last_id += 1
+        fault_id = self._last_id
+        self._active_faults[fault_id] = undo
+        self.simulation.after(injection.for_s, self._end_fault, fault_id, injection)
 
-    def _end(self, number: int, injection: Injection) -> None:
-        end = self._active.pop(number, None)
-        if end is not None:
-            self.note("fault", f"{injection.fault} ends")
-            end()
+    def _end_fault(self, fault_id: int, injection: Injection) -> None:
+        undo = self._active_faults.pop(fault_id, None)
+        if undo is not None:
+            self.record_trace("fault", f"{injection.fault} ends")
+            undo()
 
     def heal(self) -> None:
-        """End every fault and keep the rest from beginning; all nodes run that are in service."""
+        """End all active faults, prevent further ones, and start all nodes that are in service."""
         self._healed = True
-        ends, self._active = list(self._active.values()), {}
-        for end in ends:
-            end()
-        for node in self.cluster.known:
-            self._held[node].clear()
-            self._start_if_free(node)
-        self.note("fault", "all faults are over")
+        undos, self._active_faults = list(self._active_faults.values()), {}
+        for undo in undos:
+            undo()
+        for node in self.cluster.all_node_ids:
+            self._holds[node].clear()
+            self._start_unless_held(node)
+        self.record_trace("fault", "all faults have ended")
 
-    def acted(self, injection: Injection, text: str) -> None:
-        """A fault really did something: it counts, and stands in the trace."""
+    def record_fault(self, injection: Injection, text: str) -> None:
+        """Count and trace a fault that actually had an effect."""
         self.coverage[injection.fault] += 1
-        self.note("fault", f"{injection.fault}: {text}")
+        self.record_trace("fault", f"{injection.fault}: {text}")
 
-    def note(self, kind: str, text: str, place: str = FAULTS_PLACE) -> None:
+    def record_trace(self, kind: str, text: str, place: str = FAULTS_PLACE) -> None:
         if self.simulation.trace is not None:
             self.simulation.trace.note(place, self.simulation.now_s, kind, text)
 
-    def random_of(self, injection: Injection) -> Random:
-        """What a fault draws from while it acts.  It is the same whatever else is in the plan."""
+    def random_for(self, injection: Injection) -> Random:
+        """Return a generator for an injection's random choices, independent of the rest of the plan."""
         # A renamed fault is seeded with its former name, so that recorded seeds and plans reproduce the same runs.
         name = next((old for old, new in RENAMED_FAULTS.items() if new == injection.fault), injection.fault)
         return Random(f"{self.simulation.seed}/{name}/{injection.at_s!r}/{injection.target}")
 
-    # --- whom it is meant for ----------------------------------------------------------------
+    # --- targets ---------------------------------------------------------------------------------------
 
     def leader(self) -> int | None:
-        """The node that leads as far as a majority knows; else one that believes so itself."""
+        """Return the leader that a quorum recognizes, or otherwise any node that considers itself the leader."""
         leader = self.cluster.leader()
         if leader is not None:
             return leader
-        for node in self.up():
+        for node in self.running_nodes():
             running = self.cluster.nodes.get(node)
             if running is not None and running.status()["role"] == "leader":
                 return node
         return None
 
-    def up(self) -> list[int]:
+    def running_nodes(self) -> list[int]:
         return [node for node in self.in_service if self.cluster.is_up(node)]
 
-    def resolve(self, injection: Injection) -> list[int]:
-        """The nodes that an injection is meant for, up or not.
+    def target_nodes(self, injection: Injection) -> list[int]:
+        """Return the nodes that an injection targets, whether they are up or down.
 
-        A target is a list of "all", "leader", "follower", "majority" (the leader's), numbers of
-        nodes, and clients, who are left out here.  Where nobody leads, any node that is up
-        stands for the leader.  Nodes that are not in service are nobody.
+        A target is a comma-separated list of "all", "leader", "follower", "majority" (which includes the leader), node
+        numbers and clients. Clients, and nodes that are not in service, are omitted. If there is no leader, a random
+        running node is used instead.
         """
-        random = self.random_of(injection)
-        members, up = sorted(self.in_service), sorted(self.up())
+        random = self.random_for(injection)
+        members, running = sorted(self.in_service), sorted(self.running_nodes())
         leader = self.leader()
         if leader is None:
-            leader = random.choice(up or members)
+            leader = random.choice(running or members)
         others = [node for node in members if node != leader]
-        found: dict[int, None] = {}
+        targets: dict[int, None] = {}
         for part in injection.target.split(","):
             if part == "all":
-                found.update(dict.fromkeys(members))
+                targets.update(dict.fromkeys(members))
             elif part == "leader":
-                found[leader] = None
+                targets[leader] = None
             elif part == "follower":
-                found[random.choice([node for node in others if node in up] or others or members)] = None
+                targets[random.choice([node for node in others if node in running] or others or members)] = None
             elif part == "majority":
-                found.update(dict.fromkeys([leader, *random.sample(others, len(members) // 2)]))
+                targets.update(dict.fromkeys([leader, *random.sample(others, len(members) // 2)]))
             elif not part.startswith("client-") and int(part) in self.in_service:
-                found[int(part)] = None
-        return sorted(found)
+                targets[int(part)] = None
+        return sorted(targets)
 
-    def clients_of(self, injection: Injection) -> list[str]:
-        """The hosts of the clients ("client-3") that an injection is meant for."""
+    def target_clients(self, injection: Injection) -> list[str]:
+        """Return the hosts of the clients (such as "client-3") that an injection targets."""
         parts = [part for part in injection.target.split(",") if part.startswith("client-")]
         return [client_host(int(part.removeprefix("client-"))) for part in parts]
 
     def node_hosts(self) -> list[str]:
-        """Of nodes that are not in service yet too: a fault holds for them as soon as they are."""
-        return [host_of(node) for node in self.cluster.known]
+        """Return the hosts of all nodes. Spares are included, so that an active fault affects them once they start."""
+        return [node_host(node) for node in self.cluster.all_node_ids]
 
     def client_hosts(self) -> list[str]:
         return [client_host(client) for client in self.clients]
 
-    # --- nodes that go down and come back ----------------------------------------------------
+    # --- crashes and restarts --------------------------------------------------------------------------
 
-    def crash(self, node: int, *, power_loss: bool = False) -> End:
-        """Kill a node, and keep it down until what is returned is called (and no other reason is left).
+    def crash(self, node: int, *, power_loss: bool = False) -> Undo:
+        """Kill a node, and keep it down at least until the returned function is called.
 
-        A node that is down already may still lose its power, and with it what its process had not synced.
+        A node that is already down can still lose power, and with it the data that its process had not synced.
         """
         release = self.hold_down(node)
-        self._doomed.pop(node, None)
+        self._pending_power_losses.pop(node, None)
         if self.cluster.is_up(node):
-            lost = self.cluster.kill(node, power_loss=power_loss)
-            self._count_crash(node, lost, power_loss=power_loss)
+            unsynced_count = self.cluster.kill(node, power_loss=power_loss)
+            self._count_crash(node, unsynced_count, power_loss=power_loss)
         elif power_loss:
-            self.simulation.go_dark(host_of(node))
+            self.simulation.power_off(node_host(node))
             self._count_power_loss(node, self.cluster.disks[node].lose_power(self.random))
         return release
 
-    def crash_client(self, host: str, *, power_loss: bool = False) -> End | None:
-        """Kill a client, which begins anew when what is returned is called; None where none runs that would."""
+    def crash_client(self, host: str, *, power_loss: bool = False) -> Undo | None:
+        """Kill a client and return a function that restarts it, or None if it is not running or cannot restart."""
         machine = self.simulation.machines.get(host)
-        if machine is None or machine.begin_anew is None:
+        if machine is None or machine.restart is None:
             return None
-        begin_anew = machine.begin_anew
+        restart = machine.restart
         self.simulation.kill(host, power_loss=power_loss)
         self.coverage["clients crashed"] += 1
-        self.note("crash", "killed", machine.name)
+        self.record_trace("crash", "killed", machine.name)
 
-        def end() -> None:
-            begin_anew()
-            self.conditions.set_clocks(host)
+        def undo() -> None:
+            restart()
+            self.fault_state.apply_clock_faults(host)
 
-        return end
+        return undo
 
-    def stop(self, node: int) -> End:
-        """Stop a node as SIGTERM does.  It is killed where it has not stopped when what is returned is called."""
+    def stop(self, node: int) -> Undo:
+        """Stop a node as SIGTERM does. The returned function kills it if it is still running, and lets it restart."""
         release = self.hold_down(node)
         machine = self.cluster.machine(node)
-        self.cluster.stop(node, lambda: self.note("crash", "stopped in order", f"node-{node}"))
+        self.cluster.stop(node, lambda: self.record_trace("crash", "stopped gracefully", f"node-{node}"))
 
-        def end() -> None:
+        def undo() -> None:
             if machine.alive:
-                lost = self.cluster.kill(node)
-                self._count_crash(node, lost, power_loss=False)
+                unsynced_count = self.cluster.kill(node)
+                self._count_crash(node, unsynced_count, power_loss=False)
             release()
 
-        return end
+        return undo
 
     def cut_power_after(
-        self, node: int, operations: int, acted: Callable[[], None], *, name_changes: int = 0
-    ) -> End | None:
-        """Let a node lose its power in the middle of an operation on its disk; it stays down until the end.
+        self, node: int, operations: int, on_power_loss: Callable[[], None], *, dir_changes: int = 0
+    ) -> Undo | None:
+        """Cut a node's power after `operations` more disk operations, and keep it down until the fault ends.
 
-        The operations are counted once so many names have changed: files that appear, are renamed, or go.
-        `acted` is called when that happens.
+        The countdown starts after `dir_changes` files have been created, renamed or removed. `on_power_loss` is called
+        when the power fails. Return None if the node is down or already has a countdown.
         """
-        if node in self._doomed or not self.cluster.is_up(node):
+        if node in self._pending_power_losses or not self.cluster.is_up(node):
             return None
-        held: list[End] = []
+        releases: list[Undo] = []
         disk = self.cluster.disks[node]
-        disk.ops_until_death = operations
-        disk.names_until_countdown = name_changes
+        disk.ops_until_power_loss = operations
+        disk.dir_changes_until_countdown = dir_changes
 
-        def died() -> None:
-            held.append(self.hold_down(node))
-            acted()
+        def on_death() -> None:
+            releases.append(self.hold_down(node))
+            on_power_loss()
 
-        def end() -> None:
-            if self._doomed.get(node) is died:
-                del self._doomed[node]
-                disk.ops_until_death = None
-                disk.names_until_countdown = 0
-            for release in held:
+        def undo() -> None:
+            if self._pending_power_losses.get(node) is on_death:
+                del self._pending_power_losses[node]
+                disk.ops_until_power_loss = None
+                disk.dir_changes_until_countdown = 0
+            for release in releases:
                 release()
 
-        self._doomed[node] = died
-        return end
+        self._pending_power_losses[node] = on_death
+        return undo
 
-    def hold_down(self, node: int) -> End:
-        """Do not start a node until what is returned is called."""
-        self._numbers += 1
-        number = self._numbers
-        self._held[node][number] = None
-        return lambda: self._release(node, number)
+    def hold_down(self, node: int) -> Undo:
+        """Prevent a node from starting until the returned function is called."""
+        self._last_id += 1
+        hold_id = self._last_id
+        self._holds[node][hold_id] = None
+        return lambda: self._release(node, hold_id)
 
-    def damage(self, node: int, path: str, bit: int) -> None:
+    def corrupt(self, node: int, path: str, bit: int) -> None:
         """Flip a bit in a file of a node that is down."""
-        assert not self.cluster.is_up(node), f"node {node} runs"
-        self.operator.damage(node, path)
+        assert not self.cluster.is_up(node), f"cannot corrupt the files of node {node} while it is running"
+        self.operator.record_corruption(node, path)
         self.cluster.disks[node].flip_bit(path, bit)
 
     def wipe(self, node: int) -> None:
-        """Empty the folder of a node that is down."""
-        self.note("crash", "the folder is emptied", f"node-{node}")
+        """Erase the data directory of a node that is down."""
+        self.record_trace("crash", "data directory wiped", f"node-{node}")
         self.cluster.wipe(node)
-        self.operator.lost(node)
+        self.operator.record_data_loss(node)
 
     def put_into_service(self, node: int) -> None:
-        """Let a node run that did not."""
+        """Add a node to those that should be running, and start it unless it is held down."""
         if node not in self.in_service:
             self.in_service[node] = None
-            self._start_if_free(node)
+            self._start_unless_held(node)
 
-    def bring_spare(self) -> int | None:
-        """Start a node with an empty folder that belongs to no cluster; None where there is none left."""
-        node = self.operator.spare(self.in_service)
+    def start_spare(self) -> int | None:
+        """Start a node that has an empty data directory and is not a member. Return its ID, or None if there is
+        none.
+        """
+        node = self.operator.pick_spare(self.in_service)
         if node is not None and node not in self.in_service:
             if self.cluster.disks[node].list(""):
                 self.wipe(node)
             self.put_into_service(node)
         return node
 
-    def _release(self, node: int, number: int) -> None:
-        if number in self._held[node]:
-            del self._held[node][number]
-            self._start_if_free(node)
+    def _release(self, node: int, hold_id: int) -> None:
+        if hold_id in self._holds[node]:
+            del self._holds[node][hold_id]
+            self._start_unless_held(node)
 
-    def _start_if_free(self, node: int) -> None:
-        if not self._held[node] and node in self.in_service and not self.cluster.is_up(node):
+    def _start_unless_held(self, node: int) -> None:
+        if not self._holds[node] and node in self.in_service and not self.cluster.is_up(node):
             self.coverage["restarts"] += 1
             self._start(node)
 
     def _start(self, node: int) -> None:
-        self.note("start", "process starts", f"node-{node}")
+        self.record_trace("start", "process starts", f"node-{node}")
         self.cluster.start(node)
-        self.conditions.started(node)
+        self.fault_state.on_node_started(node)
 
-    def _count_crash(self, node: int, lost: int, *, power_loss: bool) -> None:
+    def _count_crash(self, node: int, unsynced_count: int, *, power_loss: bool) -> None:
         self.coverage["crashes"] += 1
         if power_loss:
-            self._count_power_loss(node, lost)
+            self._count_power_loss(node, unsynced_count)
         else:
-            self.note("crash", "killed", f"node-{node}")
+            self.record_trace("crash", "killed", f"node-{node}")
 
-    def _count_power_loss(self, node: int, lost: int) -> None:
+    def _count_power_loss(self, node: int, unsynced_count: int) -> None:
         self.coverage["power losses"] += 1
-        if lost:
+        if unsynced_count:
             self.coverage["torn writes"] += 1
-        self.note("crash", f"power lost, {lost} changes were not synced", f"node-{node}")
+        self.record_trace("crash", f"power lost with {unsynced_count} unsynced changes", f"node-{node}")
 
-    def _died(self, node: int, lost: int) -> None:
-        """A node's machine lost its power in the middle of an operation."""
-        self._count_crash(node, lost, power_loss=True)
-        died = self._doomed.pop(node, None)
-        assert died is not None, f"node {node} died and no fault wanted it"
-        died()
+    def _on_power_loss(self, node: int, unsynced_count: int) -> None:
+        """Handle a power loss during a disk operation."""
+        self._count_crash(node, unsynced_count, power_loss=True)
+        on_death = self._pending_power_losses.pop(node, None)
+        assert on_death is not None, f"node {node} lost power, but no fault requested it"
+        on_death()
 
     # --- the supervisor ----------------------------------------------------------------------
 
-    def _ended(self, node: int, error: BaseException, served: bool) -> None:
-        """A node's process ended by itself."""
-        why = f"{type(error).__name__}: {error}"
-        self.note("crash", f"process ends: {why}", f"node-{node}")
-        self._doomed.pop(node, None)
-        if isinstance(error, RemovedFromCluster) and self.operator.is_removed(node):
+    def _on_node_exit(self, node: int, error: BaseException, served: bool) -> None:
+        """Handle a node that exited on its own: restart it, retire it or report a violation."""
+        reason = f"{type(error).__name__}: {error}"
+        self.record_trace("crash", f"process exited: {reason}", f"node-{node}")
+        self._pending_power_losses.pop(node, None)
+        if isinstance(error, RemovedFromClusterError) and self.operator.is_removed(node):
             self.coverage["nodes ended as removed"] += 1
-            if self.operator.is_awaited(node):
-                self._begin_anew(node)
+            if self.operator.is_expected_to_join(node):
+                self._wipe_and_restart(node)
             else:
                 del self.in_service[node]
             return
-        if node in self.operator.damaged and isinstance(error, REFUSES_DAMAGE):
-            self._begin_anew(node)
+        if node in self.operator.corrupted and isinstance(error, CORRUPTION_ERRORS):
+            self._wipe_and_restart(node)
             return
-        if not self._explains(node, error, served):
-            self._on_violation(Violation("node failed", f"node {node}: {why}").caused_by(error))
+        if not self._is_explained_by_fault(node, error, served):
+            self._on_violation(Violation("node failed", f"node {node}: {reason}").caused_by(error))
             return
-        if node in self.conditions.failed_syncs and self.random.random() < 0.5:
-            # A device that fails often takes the machine with it.
+        if node in self.fault_state.had_failing_syncs and self.random.random() < 0.5:
+            # A failing device often takes the whole machine down.
             self._count_power_loss(node, self.cluster.disks[node].lose_power(self.random))
-        self.simulation.after(self.random.uniform(*RESTART_S), self.hold_down(node))
+        self.simulation.after(self.random.uniform(*RESTART_DELAY_S), self.hold_down(node))
 
-    def _begin_anew(self, node: int) -> None:
-        """What the node says needs a person, who gives it an empty folder."""
+    def _wipe_and_restart(self, node: int) -> None:
+        """Wipe and restart a node, as an operator would after an error that needs manual intervention."""
         self.wipe(node)
-        self.simulation.after(self.random.uniform(*RESTART_S), self.hold_down(node))
+        self.simulation.after(self.random.uniform(*RESTART_DELAY_S), self.hold_down(node))
 
-    def _explains(self, node: int, error: BaseException, served: bool) -> bool:
-        """A failed sync ends a node at any time.  A full disk must not, but may keep one from starting."""
+    def _is_explained_by_fault(self, node: int, error: BaseException, served: bool) -> bool:
+        """Return whether a disk fault explains the node's exit.
+
+        A failed sync may end a node at any time. A full disk may only prevent it from starting.
+        """
         cause = error.__cause__ if error.__cause__ is not None else error
         if not isinstance(cause, OSError):
             return False
-        return node in self.conditions.failed_syncs or (node in self.conditions.was_full and not served)
+        return node in self.fault_state.had_failing_syncs or (node in self.fault_state.had_full_disk and not served)
 
-    def _set_aside(self, node: int, why: str) -> None:
-        """A node found its folder damaged, and begins anew with an empty one."""
-        self.note("start", f"the damaged folder is set aside: {why}", f"node-{node}")
-        if node not in self.operator.damaged:
-            self._on_violation(Violation("node failed", f"node {node} finds damage that nobody did: {why}"))
+    def _on_quarantine(self, node: int, reason: str) -> None:
+        """Handle a node that quarantined its corrupt data directory and is restarting with an empty one."""
+        self.record_trace("start", f"corrupt data directory quarantined: {reason}", f"node-{node}")
+        if node not in self.operator.corrupted:
+            self._on_violation(
+                Violation("node failed", f"node {node} found corruption that no fault injected: {reason}")
+            )
             return
         self.coverage["folders set aside"] += 1
-        self.operator.lost(node)
+        self.operator.record_data_loss(node)

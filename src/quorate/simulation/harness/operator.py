@@ -1,10 +1,11 @@
-"""The person who looks after a cluster: adds and removes members, asks for a leader, and replaces folders.
+"""A simulated administrator who changes the membership, transfers leadership and tracks data loss.
 
-Everything is asked as `POST /members` asks it: judged by `services.membership.safety_check` on some node that runs,
-then submitted there.  What came of it is seen where a person would see it, in what the nodes say of their members.
+Changes are requested in the same way as through `POST /members`: `services.membership.safety_check` assesses them on a
+running node, and they are then submitted there. The operator learns the result as a person would, from the membership
+that the nodes report.
 
-The operator also knows what the design promises to survive: at every moment the voters of every configuration that
-may still decide, whose folders are sound, must be a quorum (`may_lose`).
+The operator also knows which failures the design guarantees to survive. At all times, in every configuration that can
+still make decisions, the voters with intact data directories must form a quorum (see `can_lose_data`).
 """
 
 from __future__ import annotations
@@ -23,28 +24,28 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.node import Node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import Add, Promote, Remove
-from quorate.services.membership.safety_check import judge
-from quorate.services.membership.store import ClusterStore, Outcome
+from quorate.services.membership.safety_check import assess_change
+from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster
 from quorate.simulation.invariants.observer import Observer
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation
-from quorate.storage.datadir.metadata import FILE_NAME, read_identity
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
 
-FEWEST_VOTERS = 2
-"""Below this nobody is removed, whatever is forced."""
+MIN_VOTERS = 2
+"""The operator never removes voters below this number, even with a forced change."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Doubt:
-    """A change that was asked for and may be decided yet: the voters that it leads to from a version."""
+class _PendingChange:
+    """A requested removal that may still be committed, with the version it applies to and the resulting voters."""
 
     version: int
-    goal: Configuration
+    target: Configuration
 
 
 class Operator:
-    """See the module's head."""
+    """Requests membership changes and leadership transfers, and checks that nodes agree on the membership."""
 
     def __init__(
         self,
@@ -53,79 +54,87 @@ class Operator:
         coverage: Counter[str],
         on_violation: Callable[[Violation], None],
     ) -> None:
-        self.damaged: dict[int, dict[str, None]] = {}
-        """Nodes with files that were damaged, which they may not have noticed."""
+        self.corrupted: dict[int, dict[str, None]] = {}
+        """The corrupted files of each node, which the node may not have noticed yet."""
         self._cluster = cluster
         self._observer = observer
         self._coverage = coverage
         self._on_violation = on_violation
-        self._agreement = StoreAgreement(on_violation)
+        self._agreement = StateHashChecker(on_violation)
         self._random = Random(f"{cluster.simulation.seed}/operator")
-        self._doubts: list[_Doubt] = []
-        self._goals: dict[int, Configuration] = {}
-        """By version, as some node had it."""
+        self._pending_changes: list[_PendingChange] = []
+        self._targets: dict[int, Configuration] = {}
+        """The target configuration first seen for each membership version."""
         self._removed: dict[str, int] = {}
-        """Incarnations that some node knew to be removed."""
+        """Incarnations that at least one node has reported as removed."""
 
-    # --- looking -----------------------------------------------------------------------------
+    # --- observing -------------------------------------------------------------------------------------
 
-    def _running(self) -> dict[int, Node]:
-        """Those that serve, as members."""
+    def _serving_nodes(self) -> dict[int, Node]:
+        """Return the nodes that are running and serving as members."""
         cluster = self._cluster
         return {node: cluster.nodes[node] for node in sorted(cluster.nodes) if cluster.group(node) is not None}
 
-    def newest(self) -> ClusterStore | None:
-        """The latest that any node knows of the members; None before there is anything."""
-        stores = [running.members for running in self._running().values() if running.members.version]
-        return max(stores, key=lambda store: (store.version, sum(store.reached.values())), default=None)
+    def latest_members(self) -> ClusterStore | None:
+        """Return the most recent membership store on any node, or None if there is none yet."""
+        stores = [running.members for running in self._serving_nodes().values() if running.members.version]
+        return max(stores, key=lambda store: (store.version, sum(store.group_versions.values())), default=None)
 
-    def look(self) -> ClusterStore | None:
-        """See what all nodes say of their members, and check that they agree."""
-        for node, running in self._running().items():
+    def poll(self) -> ClusterStore | None:
+        """Check that all nodes agree on the membership, and return the most recent store."""
+        for node, running in self._serving_nodes().items():
             store = running.members
             group = self._cluster.group(node, CLUSTER_GROUP)
-            if group is not None and store.version and not group.is_installing() and not group.is_amid_entry():
-                self._agreement.is_at(node, group.applied_position, crc32(store.content()))
-                self._see_goal(node, store)
+            if group is not None and store.version and not group.is_installing() and not group.is_mid_entry():
+                self._agreement.check_state(node, group.applied_index, crc32(store.serialize()))
+                self._check_target(node, store)
                 self._removed |= store.removed
-        newest = self.newest()
-        if newest is not None:
-            self._doubts = [doubt for doubt in self._doubts if doubt.version >= newest.version]
-        for node in [*self.damaged]:
-            self._forget_what_is_gone(node)
-        return newest
+        latest = self.latest_members()
+        if latest is not None:
+            self._pending_changes = [pending for pending in self._pending_changes if pending.version >= latest.version]
+        for node in [*self.corrupted]:
+            self._prune_corrupted(node)
+        return latest
 
-    def _see_goal(self, node: int, store: ClusterStore) -> None:
-        goal = store.goal()
-        known = self._goals.setdefault(goal.version, goal)
-        if known != goal:
-            text = f"at version {goal.version} node {node} wants {goal}, another one wanted {known}"
+    def _check_target(self, node: int, store: ClusterStore) -> None:
+        target = store.target_configuration()
+        expected = self._targets.setdefault(target.version, target)
+        if expected != target:
+            text = (
+                f"at version {target.version}, node {node} has the target configuration {target}, but another node "
+                f"had {expected}"
+            )
             self._on_violation(Violation("members agreement", text))
         for group_id, group in self._observer.groups.items():
-            voters = group.history.voters_of.get(goal.version)
-            if voters is not None and voters != goal.voters:
-                text = f"group {group_id} settles at {voters} with version {goal.version}, whose goal is {goal.voters}"
+            voters = group.history.voters_by_version.get(target.version)
+            if voters is not None and voters != target.voters:
+                text = (
+                    f"group {group_id} settled on voters {voters} at version {target.version}, but the target is "
+                    f"{target.voters}"
+                )
                 self._on_violation(Violation("members agreement", text))
 
     def is_removed(self, node: int) -> bool:
-        """Whether the node's present folder was removed from the cluster, as far as any node knew."""
-        self.look()
-        return read_identity(self._cluster.disks[node], FILE_NAME).incarnation in self._removed
+        """Return whether any node has reported the node's current incarnation as removed."""
+        self.poll()
+        return read_identity(self._cluster.disks[node], IDENTITY_FILE_NAME).incarnation in self._removed
 
-    def is_awaited(self, node: int) -> bool:
-        """Whether the node is a member that has not come with a folder yet."""
-        newest = self.newest()
-        member = newest.members.get(node) if newest is not None else None
+    def is_expected_to_join(self, node: int) -> bool:
+        """Return whether the node has been added as a member but has not joined with an incarnation yet."""
+        latest = self.latest_members()
+        member = latest.members.get(node) if latest is not None else None
         return member is not None and not member.incarnation
 
-    def spare(self, running: Collection[int]) -> int | None:
-        """A node that could be added: one that is no member, and has not the data of a former membership."""
-        newest = self.newest()
-        if newest is None:
+    def pick_spare(self, running: Collection[int]) -> int | None:
+        """Return a random node that can be added, because it is not a member and is not running as a former one."""
+        latest = self.latest_members()
+        if latest is None:
             return None
-        free = [node for node in self._cluster.known if node not in newest.members and node not in newest.leaving]
-        fresh = [node for node in free if node not in running or self._state(node) == "joining"]
-        return self._random.choice(fresh) if fresh else None
+        non_members = [
+            node for node in self._cluster.all_node_ids if node not in latest.members and node not in latest.leaving
+        ]
+        candidates = [node for node in non_members if node not in running or self._state(node) == "joining"]
+        return self._random.choice(candidates) if candidates else None
 
     def _state(self, node: int) -> str:
         running = self._cluster.nodes.get(node)
@@ -134,157 +143,165 @@ class Operator:
         state: str = running.status()["state"]
         return state
 
-    # --- what may be lost --------------------------------------------------------------------
+    # --- data loss -------------------------------------------------------------------------------------
 
-    def may_lose(self, node: int) -> bool:
-        """Whether what is sound without this node's folder is a quorum of everything that may still decide."""
-        newest = self.newest()
-        wanted = [doubt.goal for doubt in self._doubts]
-        if newest is not None:
-            wanted.append(newest.goal())
+    def can_lose_data(self, node: int) -> bool:
+        """Return whether every configuration that can still decide keeps a quorum of intact voters without `node`."""
+        latest = self.latest_members()
+        targets = [pending.target for pending in self._pending_changes]
+        if latest is not None:
+            targets.append(latest.target_configuration())
         groups = self._observer.groups
         if not {SERVICE_GROUP, CLUSTER_GROUP} <= groups.keys():
             return False
-        return all(self._is_borne(group_id, wanted, without=node) for group_id in groups)
+        return all(self._has_intact_quorum(group_id, targets, without=node) for group_id in groups)
 
-    def _is_borne(self, group_id: int, wanted: list[Configuration], without: int | None) -> bool:
+    def _has_intact_quorum(self, group_id: int, targets: list[Configuration], without: int | None) -> bool:
         group = self._observer.groups[group_id]
-        counting = group.counting()
-        if not counting:
+        active_configurations = group.active_configurations()
+        if not active_configurations:
             return False
-        for configuration in [*counting, *wanted]:
-            sound = [
+        for configuration in [*active_configurations, *targets]:
+            intact = [
                 node
                 for node, view in group.views.items()
-                if node != without and node not in self.damaged and configuration.incarnation(node) == view.incarnation
+                if node != without
+                and node not in self.corrupted
+                and configuration.voter_incarnation(node) == view.incarnation
             ]
-            if configuration.voters and not configuration.quorum().is_quorum(sound):
+            if configuration.voters and not configuration.quorum().is_quorum(intact):
                 return False
         return True
 
-    def damage(self, node: int, path: str) -> None:
-        self.damaged.setdefault(node, {})[path] = None
-        self._observer.damaged(node)
+    def record_corruption(self, node: int, path: str) -> None:
+        self.corrupted.setdefault(node, {})[path] = None
+        self._observer.on_disk_corrupted(node)
 
-    def lost(self, node: int) -> None:
-        """The node's folder is empty now."""
-        self.damaged.pop(node, None)
-        self._observer.lost(node)
+    def record_data_loss(self, node: int) -> None:
+        """Record that the node's data directory is now empty."""
+        self.corrupted.pop(node, None)
+        self._observer.on_data_lost(node)
 
-    def _forget_what_is_gone(self, node: int) -> None:
-        """A node that serves has read its log and its identity; of its snapshots it has read one."""
+    def _prune_corrupted(self, node: int) -> None:
+        """Discard the corruption records of a serving node, except for snapshots that still exist.
+
+        To start serving, the node has read its WAL and its identity file, but only one of its snapshots.
+        """
         if self._cluster.group(node) is None:
             return
         disk = self._cluster.disks[node]
-        left = [path for path in self.damaged[node] if path.startswith("snapshots/") and disk.exists(path)]
-        if left:
-            self.damaged[node] = dict.fromkeys(left)
+        remaining = [path for path in self.corrupted[node] if path.startswith("snapshots/") and disk.exists(path)]
+        if remaining:
+            self.corrupted[node] = dict.fromkeys(remaining)
         else:
-            del self.damaged[node]
+            del self.corrupted[node]
 
-    # --- asking ------------------------------------------------------------------------------
+    # --- requests --------------------------------------------------------------------------------------
 
-    def ask(self, change: Add | Promote | Remove, *, forced: bool = False) -> None:
-        """Ask some node for a change, once; what came of it is to be seen in `newest`."""
-        running = self._running()
+    def request_change(self, change: Add | Promote | Remove, *, forced: bool = False) -> None:
+        """Submit a change once through a random node. Use `latest_members` to see whether it took effect."""
+        running = self._serving_nodes()
         if running:
             node = self._random.choice([*running])
             self._cluster.machine(node).loop.call_soon(self._submit, running[node], change, forced)
 
     def _submit(self, node: Node, change: Add | Promote | Remove, forced: bool) -> None:
-        door, store = node.cluster_door, node.members
-        if door is None or door.leadership.leader is None:
+        frontend, store = node.cluster_frontend, node.members
+        if frontend is None or frontend.leadership.leader is None:
             return
-        verdict = judge(store, change, node.neighbours.alive(), node.neighbours.lags())
-        if verdict.refusal(forced) is not None:
+        verdict = assess_change(store, change, node.peer_status.connected_nodes(), node.peer_status.lags())
+        if verdict.rejection_reason(forced) is not None:
             self._coverage["changes refused"] += 1
             return
-        change = replace(change, expected=store.version)
+        change = replace(change, expected_version=store.version)
         if isinstance(change, Remove):
-            goal = Configuration.make(
+            target = Configuration.make(
                 store.version, {voter: store.members[voter].incarnation for voter in verdict.after.voters}
             )
-            if len(goal.voters) < FEWEST_VOTERS or not self._bears(goal):
+            if len(target.voters) < MIN_VOTERS or not self._is_survivable(target):
                 return
-            self._doubts.append(_Doubt(store.version, goal))
-        door.submit(change).add_done_callback(self._answered)
+            self._pending_changes.append(_PendingChange(store.version, target))
+        frontend.submit(change).add_done_callback(self._on_change_result)
 
-    def _bears(self, goal: Configuration) -> bool:
-        return all(self._is_borne(group_id, [goal], without=None) for group_id in self._observer.groups)
+    def _is_survivable(self, target: Configuration) -> bool:
+        return all(self._has_intact_quorum(group_id, [target], without=None) for group_id in self._observer.groups)
 
-    def _answered(self, done: asyncio.Future[Outcome]) -> None:
-        if done.cancelled() or done.exception() is not None:
+    def _on_change_result(self, future: asyncio.Future[MembershipResult]) -> None:
+        if future.cancelled() or future.exception() is not None:
             self._coverage["changes in doubt"] += 1
-        elif done.result().problem is None:
+        elif future.result().problem is None:
             self._coverage["changes decided"] += 1
         else:
             self._coverage["changes refused"] += 1
 
-    def hand_over(self, group_id: int, target: int | None) -> bool:
-        """Have the leader of a group hand over; False where there is none just now."""
+    def transfer_leadership(self, group_id: int, target: int | None) -> bool:
+        """Start a leadership transfer in a group. Return False if it has no leader, or `target` already leads it."""
         cluster = self._cluster
         leader = cluster.leader(group_id)
         if leader is None or target == leader:
             return False
         group, machine = cluster.group(leader, group_id), cluster.machine(leader)
         assert group is not None
-        handing = cluster.nodes[leader].hand_overs.hand_over(group, "request", "it was asked for", target)
-        cluster.simulation.start(machine, handing, "transfer").add_done_callback(self._handed_over)
+        transfer = cluster.nodes[leader].leader_transfer.transfer(group, "request", "it was asked for", target)
+        cluster.simulation.start(machine, transfer, "transfer").add_done_callback(self._on_transfer_done)
         return True
 
-    def _handed_over(self, done: asyncio.Task[str | None]) -> None:
-        if done.cancelled():
+    def _on_transfer_done(self, task: asyncio.Task[str | None]) -> None:
+        if task.cancelled():
             return
-        error = done.exception()
+        error = task.exception()
         if error is not None:
-            text = f"a transfer raised {type(error).__name__}: {error}"
+            text = f"a leadership transfer raised {type(error).__name__}: {error}"
             self._on_violation(Violation("node failed", text).caused_by(error))
-        elif done.result() is None:
+        elif task.result() is None:
             self._coverage["transfers done"] += 1
         else:
             self._coverage["transfers given up"] += 1
 
     def voters(self, group_id: int) -> list[int]:
-        """Those of a group, by the latest that was committed; the one that has applied least is first."""
+        """Return the voters of a group's latest committed configuration, sorted by applied index."""
         voters = self._observer.groups[group_id].history.latest.voters
-        return sorted(voters, key=lambda node: self._cluster.applied(node))
+        return sorted(voters, key=lambda node: self._cluster.applied_index(node))
 
-    # --- the end -----------------------------------------------------------------------------
+    # --- final checks ----------------------------------------------------------------------------------
 
-    def unsettled(self) -> str:
-        """What of the members is not as it was decided, once all faults are over; "" where all is."""
-        newest = self.look()
-        if newest is None:
+    def unsettled_reason(self) -> str:
+        """Return why the cluster has not converged on its committed membership, or "" if it has."""
+        latest = self.poll()
+        if latest is None:
             return "no cluster"
-        if newest.under_way():
-            return f"groups {newest.under_way()} behind version {newest.version}"
-        for node, member in newest.members.items():
-            if member.refilling or (member.replaces in newest.members and not member.voter):
-                return f"node {node} is to vote: {member}"
+        if latest.pending_groups():
+            return f"groups {latest.pending_groups()} have not reached version {latest.version}"
+        for node, member in latest.members.items():
+            if member.auto_promote or (member.replaces in latest.members and not member.voter):
+                return f"node {node} has not been promoted to voter yet: {member}"
             running = self._cluster.nodes.get(node)
             if running is None or node in self._cluster.starting or not running.groups():
-                return f"node {node} does not serve: {self._why_waiting(node)}"
+                return f"node {node} is not serving: {self._waiting_reason(node)}"
             if running.local_identity().incarnation != member.incarnation:
-                return f"node {node} has another folder than {member}"
-            if running.members.content() != newest.content():
-                return f"node {node} does not know the members of today"
+                return f"node {node} has a different incarnation than {member}"
+            if running.members.serialize() != latest.serialize():
+                return f"node {node} does not have the latest membership"
             for group in running.groups():
-                if why := _unsettled(group, newest):
-                    return f"node {node}: {why}"
+                if reason := _group_unsettled_reason(group, latest):
+                    return f"node {node}: {reason}"
         for node in self._cluster.nodes:
-            if node not in newest.members and self._state(node) == "member":
-                return f"node {node} was removed and does not know"
+            if node not in latest.members and self._state(node) == "member":
+                return f"node {node} was removed but still considers itself a member"
         return ""
 
-    def _why_waiting(self, node: int) -> str:
+    def _waiting_reason(self, node: int) -> str:
         running = self._cluster.nodes.get(node)
         return str(running.status()["waiting_for"]) if running is not None else "it is down"
 
 
-def _unsettled(group: ReplicatedGroup, newest: ClusterStore) -> str:
+def _group_unsettled_reason(group: ReplicatedGroup, latest: ClusterStore) -> str:
     configuration = group.replica.configuration()
-    if configuration != newest.goal() or group.replica.settled_version() != newest.version:
-        return f"group {group.group_id} is at {configuration}, which is to be {newest.goal()}"
+    if configuration != latest.target_configuration() or group.replica.committed_config_version() != latest.version:
+        return (
+            f"group {group.group_id} has the configuration {configuration}, but the target is "
+            f"{latest.target_configuration()}"
+        )
     return ""
 
 

@@ -1,6 +1,7 @@
-"""Clients as a run of the simulator uses them, whatever the service (`quorate.simulation.harness.api.Workload`).
+"""The base class and helpers that the workloads of the built-in services share.
 
-Each client is on a machine of its own; when all have ended, one more looks at what they leave.
+Each client runs on its own machine. After all of them have finished, one more client inspects the final state.
+`quorate.simulation.harness.api.Workload` defines the interface.
 """
 
 from __future__ import annotations
@@ -19,129 +20,139 @@ from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
 
-HURRY: Final = "write-burst"
-"""The fault that is the clients' own doing."""
+WRITE_BURST: Final = "write-burst"
+"""Name of the only fault that the clients carry out themselves."""
 
 
 class Clients(Protocol):
-    """All clients of a run, by number."""
+    """The service-specific behavior of all clients in a run, which are identified by number."""
 
     async def run_client(self, number: int) -> None:
-        """One client's life, on its own machine."""
+        """Run one client on its own machine until it is stopped."""
         ...
 
     async def inspect(self) -> None:
-        """When all clients have ended: look at what they leave behind."""
+        """Inspect the final state after all clients have finished."""
         ...
 
     def stop(self) -> None:
-        """Tell the clients to end, each as soon as its present activity is over."""
+        """Make each client return as soon as its current activity is finished."""
         ...
 
     def is_stopping(self) -> bool: ...
 
     def completed(self) -> list[int]:
-        """For each client how many of its calls were answered: where this stands still there is no progress."""
+        """Return the number of responses that each client has received, as a measure of progress."""
         ...
 
     def coverage(self) -> Counter[str]:
-        """What they did and saw."""
+        """Return counts of the operations and events that the clients exercised."""
         ...
 
 
 class SimulatedWorkload(ABC):
-    """Boots the machines, and knows when all is done.  What was recorded is for a service's own class to judge."""
+    """Base class for workloads that boots the client machines and tracks their progress.
+
+    A subclass for each service checks the recorded results in `violations`.
+    """
 
     def __init__(self, simulation: Simulation, clients: Clients, plan: Plan) -> None:
         self._simulation = simulation
         self._clients = clients
-        self._numbers = range(plan.clients) if plan.client_numbers is None else plan.client_numbers
-        self._inspector = plan.clients
+        self._client_numbers = range(plan.clients) if plan.client_numbers is None else plan.client_numbers
+        self._inspector_number = plan.clients
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._completed_before: list[int] = []
+        self._completed_baseline: list[int] = []
         self._done = False
 
     @property
     def coverage(self) -> Counter[str]:
-        """What the clients did and saw."""
+        """Counts of the operations and events that the clients exercised."""
         return self._clients.coverage()
 
     def start(self) -> None:
-        """Boot the clients' machines and let them work."""
-        for number in self._numbers:
+        """Boot the client machines and start issuing operations."""
+        for number in self._client_numbers:
             machine = self._simulation.boot(client_host(number), f"client-{number}")
             task = self._simulation.start(machine, self._clients.run_client(number), "client")
             self._running[number] = task
-            task.add_done_callback(lambda done, number=number: self._ended(number, done))  # type: ignore[misc]
+            task.add_done_callback(lambda done, number=number: self._on_client_done(number, done))  # type: ignore[misc]
 
-    def _ended(self, number: int, task: asyncio.Task[None]) -> None:
+    def _on_client_done(self, number: int, task: asyncio.Task[None]) -> None:
         del self._running[number]
-        self._raise_on(task)
+        self._report_task_error(task)
         if not self._running and self._clients.is_stopping():
             self._inspect_soon()
 
-    def _raise_on(self, task: asyncio.Task[None]) -> None:
-        """A client that fails has a bug, of ours: let the simulation hear of it."""
+    def _report_task_error(self, task: asyncio.Task[None]) -> None:
+        """Report a client's exception to the simulation, because it indicates a bug."""
         error = None if task.cancelled() else task.exception()
         if error is not None:
             task.get_loop().call_exception_handler({"message": "the workload failed", "exception": error})
 
     def completed(self) -> int:
-        """Operations that were answered so far."""
+        """Return the number of operations that have received a response."""
         return sum(self._clients.completed())
 
-    def demand_progress(self) -> None:
-        """From now on every client must come on."""
-        self._completed_before = self._clients.completed()
+    def require_progress(self) -> None:
+        """Require every client to make progress from now on."""
+        self._completed_baseline = self._clients.completed()
 
-    def is_content(self) -> bool:
-        """Every client that has not ended has come on since `demand_progress`."""
+    def has_progressed(self) -> bool:
+        """Return whether every running client has made progress since `require_progress` was called."""
         completed = self._clients.completed()
-        return all(completed[number] > self._completed_before[number] for number in self._running)
+        return all(completed[number] > self._completed_baseline[number] for number in self._running)
 
     def stop(self) -> None:
-        """Begin nothing more; look at what is left when all clients have ended."""
+        """Stop issuing operations, and inspect the final state once all clients have finished."""
         self._clients.stop()
         if not self._running:
             self._inspect_soon()
 
     def _inspect_soon(self) -> None:
-        # Not from within a client's turn: this boots another machine.
+        # Booting a machine is not allowed inside a client's loop iteration, so defer it.
         self._simulation.after(0.0, self._inspect)
 
     def _inspect(self) -> None:
-        machine = self._simulation.boot(client_host(self._inspector), f"client-{self._inspector}")
+        machine = self._simulation.boot(client_host(self._inspector_number), f"client-{self._inspector_number}")
         task = self._simulation.start(machine, self._clients.inspect(), "inspector")
-        task.add_done_callback(self._inspected)
+        task.add_done_callback(self._on_inspection_done)
 
-    def _inspected(self, task: asyncio.Task[None]) -> None:
-        self._raise_on(task)
+    def _on_inspection_done(self, task: asyncio.Task[None]) -> None:
+        self._report_task_error(task)
         self._done = True
 
     def is_done(self) -> bool:
-        """All that `stop` set off is done."""
+        """Return whether the final inspection has finished."""
         return self._done
 
     @abstractmethod
     def violations(self) -> Iterable[Violation]:
-        """What contradicts the service's promise."""
+        """Return the violations of the service's guarantees in the recorded results."""
 
 
-def hurries_of(plan: Plan) -> tuple[tuple[float, float], ...]:
-    """From when to when its clients are to write without waiting for answers."""
-    return tuple((each.at_s, each.at_s + each.for_s) for each in plan.injections if each.fault == HURRY)
+def write_burst_intervals(plan: Plan) -> tuple[tuple[float, float], ...]:
+    """Return the (start, end) times during which clients write without waiting for responses."""
+    return tuple(
+        (injection.at_s, injection.at_s + injection.for_s)
+        for injection in plan.injections
+        if injection.fault == WRITE_BURST
+    )
 
 
-def not_linearizable(operations: list[Operation], model: Model) -> Iterator[Violation]:
-    """What cannot be put in one order, or could not be decided: no kind of valid."""
-    answer = check(operations, model)
-    if answer.verdict is not Verdict.VALID:
-        shown = "; ".join(_operation_text(operation) for operation in answer.counterexample)
-        yield Violation("linearizability", f"{answer.verdict.value}: key {answer.key}: {shown or 'out of steps'}")
+def linearizability_violations(operations: list[Operation], model: Model) -> Iterator[Violation]:
+    """Yield a violation if the operations are not linearizable, or if the checker cannot decide."""
+    check_result = check(operations, model)
+    if check_result.verdict is not Verdict.VALID:
+        counterexample = "; ".join(_format_operation(operation) for operation in check_result.counterexample)
+        yield Violation(
+            "linearizability",
+            f"{check_result.verdict.value}: key {check_result.key}: {counterexample or 'step limit reached'}",
+        )
 
 
-def _operation_text(operation: Operation) -> str:
-    """An operation of a history that is not linearizable, in a line."""
+def _format_operation(operation: Operation) -> str:
+    """Format one operation of a counterexample as a single line."""
     returned = "" if operation.returned_at is None else f"{operation.returned_at:.6f}"
     result = "unknown" if operation.returned_at is None else repr(operation.result)
     return (

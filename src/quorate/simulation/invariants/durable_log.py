@@ -1,57 +1,58 @@
-"""What a group's log comes to, kept in memory: records in, `Recovered` out, as `quorate.storage.wal.log` would have
-it."""
+"""In-memory model of a group's WAL, which turns records into a `RecoveredState` as `quorate.storage.wal.log` does."""
 
 from __future__ import annotations
 
-from quorate.consensus.api.records import Entry, Record, Recovered, SaveEntry, SaveState, TruncateFrom
+from quorate.consensus.api.records import Entry, Record, RecoveredState, SaveEntry, SaveState, TruncateFrom
 
 
-class DurableRecords:
-    """One group's records on one node, folded as they come.
+class LogModel:
+    """The hard state and log entries that result from applying one node's WAL records for one group, in order.
 
-    Every record costs in proportion to the entries that it adds or takes away, however long the log is.
+    The cost of a record is proportional to the number of entries that it adds or removes, not to the length of the log.
     """
 
-    __slots__ = ("compacted", "end_position", "entries", "state")
+    __slots__ = ("compacted", "end_index", "entries", "state")
 
-    def __init__(self, recovered: Recovered) -> None:
+    def __init__(self, recovered: RecoveredState) -> None:
         self.state = recovered.state
         self.compacted = recovered.compacted
-        self.entries: dict[int, Entry] = {entry.position: entry for entry in recovered.entries}
-        self.end_position = recovered.entries[-1].position if recovered.entries else recovered.compacted.position
-        """No entry lies after it; in a log with holes it may lie after the last entry."""
+        self.entries: dict[int, Entry] = {entry.index: entry for entry in recovered.entries}
+        self.end_index = recovered.entries[-1].index if recovered.entries else recovered.compacted.index
+        """An upper bound on the indexes in the log. In a log with holes it may be greater than the last entry's
+        index.
+        """
 
     def write(self, record: Record) -> None:
         if isinstance(record, SaveEntry):
-            position = record.entry.position
-            if position > self.compacted.position:
-                self.entries[position] = record.entry
-                self.end_position = max(self.end_position, position)
+            index = record.entry.index
+            if index > self.compacted.index:
+                self.entries[index] = record.entry
+                self.end_index = max(self.end_index, index)
         elif isinstance(record, SaveState):
             self.state = record.data
         elif isinstance(record, TruncateFrom):
-            for position in range(record.position, self.end_position + 1):
-                self.entries.pop(position, None)
-            self.end_position = max(self.compacted.position, min(self.end_position, record.position - 1))
-        elif record.position >= self.compacted.position:
-            for position in range(self.compacted.position + 1, min(record.position, self.end_position) + 1):
-                self.entries.pop(position, None)
+            for index in range(record.index, self.end_index + 1):
+                self.entries.pop(index, None)
+            self.end_index = max(self.compacted.index, min(self.end_index, record.index - 1))
+        elif record.index >= self.compacted.index:
+            for index in range(self.compacted.index + 1, min(record.index, self.end_index) + 1):
+                self.entries.pop(index, None)
             self.compacted = record
-            self.end_position = max(self.end_position, record.position)
+            self.end_index = max(self.end_index, record.index)
 
-    def recover(self) -> Recovered:
-        entries = tuple(self.entries[position] for position in sorted(self.entries))
-        return Recovered(self.state, self.compacted, entries)
+    def recover(self) -> RecoveredState:
+        entries = tuple(self.entries[index] for index in sorted(self.entries))
+        return RecoveredState(self.state, self.compacted, entries)
 
-    def generation_at(self, position: int) -> int | None:
-        if position == self.compacted.position:
-            return self.compacted.generation
-        entry = self.entries.get(position)
-        return None if entry is None else entry.generation
+    def term_at(self, index: int) -> int | None:
+        if index == self.compacted.index:
+            return self.compacted.term
+        entry = self.entries.get(index)
+        return None if entry is None else entry.term
 
-    def holds(self, entry: Entry) -> bool:
-        """The entry, or a snapshot that stands for it."""
-        return entry.position <= self.compacted.position or self.entries.get(entry.position) == entry
+    def contains(self, entry: Entry) -> bool:
+        """Return whether the log contains `entry` or a snapshot covers its index."""
+        return entry.index <= self.compacted.index or self.entries.get(entry.index) == entry
 
-    def same_as(self, other: DurableRecords) -> bool:
+    def equals(self, other: LogModel) -> bool:
         return self.state == other.state and self.compacted == other.compacted and self.entries == other.entries

@@ -1,33 +1,34 @@
-"""A follower's read barriers, in the step that lets one pass by its leader's answer.
+"""Checks that a follower confirms a read only with a read index response addressed to its current process.
 
-read barrier    the answer is to a barrier of this very process.  Barrier ids begin anew when a process does, so an
-                answer that was on its way to the former one may name a barrier that is asked for later, and is too
-                old for it.
+Read IDs start again when a process restarts. A response that was in flight to the previous process can therefore carry
+the ID of a later read, for which its index is stale. Violations are reported as "read barrier".
 """
 
 from __future__ import annotations
 
 from quorate.consensus.api.replica import Effects, NodeId
-from quorate.simulation.invariants.common import Counts, NodeView
+from quorate.simulation.invariants.common import CoverageCounts, NodeView
 from quorate.simulation.runtime.violation import Violation
 
 
-class ForwardedReads:
-    """Of one group.  An asker is the number by which replicas tell their answers from others."""
+class FollowerReadChecker:
+    """Checks that the followers in one group ignore read index responses that carry another process's nonce."""
 
-    def __init__(self, counts: Counts) -> None:
+    def __init__(self, counts: CoverageCounts) -> None:
         self._counts = counts
-        self._askers: dict[NodeId, tuple[NodeView, int]] = {}
-        """By node, its present process and the number that this has drawn."""
+        self._nonces: dict[NodeId, tuple[NodeView, int]] = {}
+        """For each node, the view of the process that sent its latest request and that process's random nonce."""
 
-    def ask(self, view: NodeView, asker: int) -> None:
-        self._askers[view.node] = view, asker
+    def on_request_sent(self, view: NodeView, read_nonce: int) -> None:
+        self._nonces[view.node] = view, read_nonce
 
-    def receive(self, view: NodeView, asker: int, effects: Effects) -> None:
-        """A leader's answer has come, and these are the effects."""
-        life, own = self._askers.get(view.node, (None, 0))
-        if life is view and asker == own:
+    def on_response(self, view: NodeView, read_nonce: int, effects: Effects) -> None:
+        """Check the effects of a step in which the node received a read index response from a leader."""
+        request_view, expected_nonce = self._nonces.get(view.node, (None, 0))
+        if request_view is view and read_nonce == expected_nonce:
             return
         self._counts.barriers_answered_after_a_restart += 1
-        if effects.barriers_passed:
-            raise Violation("read barrier", f"node {view.node} passes one by an answer to its former process")
+        if effects.reads_confirmed:
+            raise Violation(
+                "read barrier", f"node {view.node} confirmed a read using a response addressed to its previous process"
+            )

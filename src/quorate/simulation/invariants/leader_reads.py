@@ -1,9 +1,10 @@
-"""A leader's read barriers, in the step that lets one pass (Raft thesis, section 6.4; the other protocols do the same).
+"""Checks that a leader follows the read index protocol whenever it confirms a linearizable read.
 
-    read barrier    a leader lets one pass at a position not before its opening entry, nor before what it knew to be
-                    committed when the barrier was asked, and after a quorum answered a round that began after that
+The rule is from section 6.4 of the Raft thesis, and the other protocols follow it too. The read index must be at least
+the index of the leader's no-op entry, and at least the leader's commit index when the read was requested. A quorum must
+also have acknowledged a heartbeat round that began after the request. Violations are reported as "read barrier".
 
-Without this a mistake shows only once a read has missed what somebody else committed meanwhile.
+Without this check, a bug would show only when a read actually missed an entry that another leader had committed.
 """
 
 from __future__ import annotations
@@ -11,79 +12,94 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from quorate.consensus.api.replica import Effects, Event, Message, NodeId, ReadBarrier, Receive, Status
+from quorate.consensus.api.replica import Effects, Event, Message, NodeId, ReadIndex, Receive, Status
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.zab import messages as zab
-from quorate.simulation.invariants.common import Counts, NodeView
+from quorate.simulation.invariants.common import CoverageCounts, NodeView
 from quorate.simulation.runtime.violation import Violation
 
-ANSWERS: Final = (raft.Appended, raft.AppendRejected, paxos.Accepted, paxos.Missing, zab.Ack, zab.OutOfSync)
-"""What says which of the leader's rounds its sender has heard."""
-ROUNDS: Final = (raft.Append, paxos.Accept, zab.FromLeader)
-"""What a leader's rounds travel in."""
-REQUESTS: Final = (raft.BarrierRequest, paxos.BarrierRequest, zab.BarrierRequest)
-PASSES: Final = (raft.BarrierAnswer, paxos.BarrierAnswer, zab.BarrierAnswer)
+ROUND_ACKS: Final = (
+    raft.AppendEntriesResponse,
+    raft.AppendEntriesRejection,
+    paxos.Accepted,
+    paxos.Missing,
+    zab.Ack,
+    zab.OutOfSync,
+)
+"""Message types that acknowledge one of the leader's heartbeat rounds."""
+ROUND_MESSAGES: Final = (raft.AppendEntries, paxos.Accept, zab.LeaderMessage)
+"""Message types that carry the leader's current heartbeat round."""
+READ_REQUESTS: Final = (raft.ReadIndexRequest, paxos.ReadIndexRequest, zab.ReadIndexRequest)
+READ_RESPONSES: Final = (raft.ReadIndexResponse, paxos.ReadIndexResponse, zab.ReadIndexResponse)
 
 
-class LeaderReads:
-    """Of one leadership.  `stepped` is to be shown every step of it, its first one included."""
+class LeaderReadChecker:
+    """Checks the reads that a leader confirms during one term. Call `on_step` for every step, including the first."""
 
-    def __init__(self, generation: int, opening_position: int, counts: Counts) -> None:
-        self._generation = generation
-        self._opening_position = opening_position
+    def __init__(self, term: int, noop_index: int, counts: CoverageCounts) -> None:
+        self._term = term
+        self._noop_index = noop_index
         self._counts = counts
         self._round = 0
-        """The newest that the leader has sent."""
-        self._heard_rounds: dict[NodeId, int] = {}
-        """By peer, the newest round that it answered."""
-        self._asked: dict[tuple[int | None, int], tuple[int, int]] = {}
-        """(asker, barrier id), no asker for its own, to (round, commit position) when the barrier first came."""
+        """The latest round that the leader has sent."""
+        self._acked_rounds: dict[NodeId, int] = {}
+        """The latest round that each peer has acknowledged."""
+        self._requests: dict[tuple[int | None, int], tuple[int, int]] = {}
+        """Maps (nonce, read ID) to the (round, commit index) when the request first arrived. Local reads have the nonce
+        None.
+        """
 
-    def stepped(self, view: NodeView, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
-        if type(event) is ReadBarrier:
-            self._asked.setdefault((None, event.barrier_id), (self._round, status().commit_position))
+    def on_step(self, view: NodeView, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
+        if type(event) is ReadIndex:
+            self._requests.setdefault((None, event.read_id), (self._round, status().commit_index))
         elif type(event) is Receive:
             message = event.message
-            if isinstance(message, ANSWERS):
-                generation = _generation(message)
-                self._counts.answers_of_earlier_leaderships += generation < self._generation
-                if generation == self._generation and message.round > self._heard_rounds.get(event.sender, 0):
-                    self._heard_rounds[event.sender] = message.round
-            elif isinstance(message, REQUESTS):
-                key = (message.asker, message.barrier_id)
-                self._asked.setdefault(key, (self._round, status().commit_position))
+            if isinstance(message, ROUND_ACKS):
+                term = _term_of(message)
+                self._counts.answers_of_earlier_leaderships += term < self._term
+                if term == self._term and message.round > self._acked_rounds.get(event.sender, 0):
+                    self._acked_rounds[event.sender] = message.round
+            elif isinstance(message, READ_REQUESTS):
+                key = (message.read_nonce, message.read_id)
+                self._requests.setdefault(key, (self._round, status().commit_index))
         for send in effects.messages:
             message = send.message
-            if isinstance(message, ROUNDS):
+            if isinstance(message, ROUND_MESSAGES):
                 self._round = message.round
-            elif isinstance(message, PASSES) and message.position >= 0:
-                self._check(view, (message.asker, message.barrier_id), message.position)
-        for passed in effects.barriers_passed:
-            self._check(view, (None, passed.barrier_id), passed.position)
+            elif isinstance(message, READ_RESPONSES) and message.index >= 0:
+                self._check_confirmed_read(view, (message.read_nonce, message.read_id), message.index)
+        for read in effects.reads_confirmed:
+            self._check_confirmed_read(view, (None, read.read_id), read.index)
 
-    def _check(self, view: NodeView, key: tuple[int | None, int], position: int) -> None:
-        """The leader lets a barrier pass.  One that it was asked for as a follower, by its own node, is not known."""
-        asked = self._asked.get(key)
-        if asked is None:
+    def _check_confirmed_read(self, view: NodeView, key: tuple[int | None, int], index: int) -> None:
+        """Check a read that the leader confirms. Local reads that were requested while it was a follower are
+        skipped.
+        """
+        request = self._requests.get(key)
+        if request is None:
             return
-        round_then, commit_then = asked
-        if position < max(self._opening_position, commit_then):
+        request_round, request_commit_index = request
+        if index < max(self._noop_index, request_commit_index):
             raise Violation(
                 "read barrier",
-                f"node {view.node}, leading {self._generation}, passes one at {position}: "
-                f"its opening entry is {self._opening_position}, and {commit_then} was committed when it was asked",
+                f"node {view.node}, the leader of term {self._term}, confirmed a read at index {index}, but its no-op "
+                f"entry is at {self._noop_index} and its commit index was {request_commit_index} when the read was "
+                "requested",
             )
-        contacts = [view.node, *(peer for peer, heard in self._heard_rounds.items() if heard > round_then)]
-        if not view.quorum.is_quorum(contacts):
+        acked_by = [
+            view.node,
+            *(peer for peer, acked_round in self._acked_rounds.items() if acked_round > request_round),
+        ]
+        if not view.quorum.is_quorum(acked_by):
             raise Violation(
                 "read barrier",
-                f"node {view.node}, leading {self._generation}, passes one that was asked in round {round_then}, "
-                f"and only {contacts} have been in touch since",
+                f"node {view.node}, the leader of term {self._term}, confirmed a read requested in round "
+                f"{request_round}, but only nodes {acked_by} have acknowledged a later round",
             )
 
 
-def _generation(message: Message) -> int:
+def _term_of(message: Message) -> int:
     if isinstance(message, raft.RaftMessage):
         return message.term
     if isinstance(message, paxos.PaxosMessage):

@@ -1,10 +1,12 @@
-"""The configurations that a group commits form a chain, each of them one safe step from the one before.
+"""Checks that each membership configuration that a group commits is a safe transition from the previous one.
 
-version order   a version never falls
-snapshots       each says who decided as of its position, as far as its node knows
-joint           voters change through a joint configuration only, whose old voters are those before it;
-                what follows it is the same configuration without the old ones
-learners first  who comes to vote was a learner under that very incarnation before
+All violations are reported as "configuration chain". The rules are:
+
+- The configuration version never decreases.
+- The configuration that a node reports for a snapshot, if it knows one, is the one in effect at the snapshot's index.
+- Voters change only through a joint configuration whose old voters are the previous voters. The next configuration is
+  the same one without the old voters.
+- A new voter must already be a learner with the same incarnation.
 """
 
 from __future__ import annotations
@@ -15,47 +17,53 @@ from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import NodeId
 from quorate.simulation.runtime.violation import Violation
 
-CHECK = "configuration chain"
+CHECK_NAME = "configuration chain"
 
 
 @dataclass(slots=True)
 class ChangeCounts:
-    """What changed, over all that was committed."""
+    """Counts the committed membership changes of a run by type. The field names are used as coverage keys."""
 
     configuration_changes: int = 0
     joint_configurations: int = 0
     learners_promoted: int = 0
     members_removed: int = 0
     leaders_removed: int = 0
-    """By a configuration that the removed node itself committed."""
+    """Voters that were removed by a configuration that they committed themselves as leader."""
     refills: int = 0
-    """Voters that became learners under another incarnation."""
+    """Voters that became learners with a new incarnation in order to resync."""
 
 
 class ConfigurationHistory:
-    """Of one group: `begin` with the first configuration, `commit` every later one."""
+    """Records and validates the sequence of membership configurations that one group commits.
+
+    Call `set_initial` with the first configuration and `commit` with each later one.
+    """
 
     def __init__(self) -> None:
         self.counts = ChangeCounts()
         self.latest = NO_CONFIGURATION
-        self.position = 0
-        """Of the latest."""
-        self._earlier: list[tuple[int, Configuration]] = []
-        """Those before the latest, with their positions."""
-        self.voters_of: dict[int, dict[int, str]] = {}
-        """By version, the voters of what was committed with it."""
+        self.index = 0
+        """The log index of `latest`."""
+        self._previous: list[tuple[int, Configuration]] = []
+        """The configurations before `latest`, as (index, configuration)."""
+        self.voters_by_version: dict[int, dict[int, str]] = {}
+        """The voters of each committed configuration version."""
 
-    def begin(self, first: Configuration) -> None:
+    def set_initial(self, initial: Configuration) -> None:
         if not self.latest.voters:
-            self.latest = first
+            self.latest = initial
 
-    def commit(self, position: int, configuration: Configuration, leader: NodeId | None) -> None:
-        """Raises Violation.  `leader` committed it, None where that is not known."""
-        former, counts = self.latest, self.counts
-        _check_step(former, configuration)
-        self._earlier.append((self.position, former))
-        self.latest, self.position = configuration, position
-        self.voters_of[configuration.version] = configuration.voters
+    def commit(self, index: int, configuration: Configuration, leader: NodeId | None) -> None:
+        """Record a committed configuration, or raise `Violation` if the transition is unsafe.
+
+        `leader` is the node that committed it, or None if that is unknown.
+        """
+        previous, counts = self.latest, self.counts
+        _check_transition(previous, configuration)
+        self._previous.append((self.index, previous))
+        self.latest, self.index = configuration, index
+        self.voters_by_version[configuration.version] = configuration.voters
         counts.configuration_changes += 1
         if not configuration.is_joint:
             return
@@ -69,28 +77,31 @@ class ConfigurationHistory:
                 counts.members_removed += 1
                 counts.leaders_removed += node == leader
 
-    def check(self, node: NodeId, position: int, said: Configuration) -> None:
-        """A node says who decided as of a position that is committed.  Raises Violation."""
-        known = [*self._earlier, (self.position, self.latest)]
-        decided = next(configuration for at, configuration in reversed(known) if at <= position)
-        if said.voters and said != decided:
-            raise Violation(CHECK, f"node {node} says of position {position} that {said} decided, but {decided} did")
+    def check(self, node: NodeId, index: int, reported: Configuration) -> None:
+        """Raise `Violation` if the configuration that `node` reports for a committed index was not in effect there."""
+        history = [*self._previous, (self.index, self.latest)]
+        expected = next(configuration for commit_index, configuration in reversed(history) if commit_index <= index)
+        if reported.voters and reported != expected:
+            raise Violation(
+                CHECK_NAME,
+                f"node {node} reported {reported} as the configuration at index {index}, but it was {expected}",
+            )
 
 
-def _check_step(former: Configuration, latter: Configuration) -> None:
-    def wrong(what: str) -> Violation:
-        return Violation(CHECK, f"{latter} is committed after {former}: {what}")
+def _check_transition(previous: Configuration, current: Configuration) -> None:
+    def violation(reason: str) -> Violation:
+        return Violation(CHECK_NAME, f"{current} was committed after {previous}: {reason}")
 
-    if latter.version < former.version:
-        raise wrong("the version falls")
-    if former.is_joint:
-        if latter != Configuration.make(former.version, former.voters, former.learners):
-            raise wrong("what follows a joint configuration is its final one")
+    if current.version < previous.version:
+        raise violation("the version decreased")
+    if previous.is_joint:
+        if current != Configuration.make(previous.version, previous.voters, previous.learners):
+            raise violation("a joint configuration must be followed by its final configuration")
         return
-    if (latter.old_voters or latter.voters) != former.voters:
-        raise wrong("voters change by a joint configuration only, out of those before it")
-    if latter.is_joint and latter.version == former.version:
-        raise wrong("a joint configuration leads to another version")
-    for node, incarnation in latter.voters.items():
-        if node not in former.voters and former.learners.get(node) != incarnation:
-            raise wrong(f"node {node} was no learner under the incarnation with which it is to vote")
+    if (current.old_voters or current.voters) != previous.voters:
+        raise violation("voters may change only through a joint configuration whose old voters are the previous voters")
+    if current.is_joint and current.version == previous.version:
+        raise violation("a joint configuration must have a new version")
+    for node, incarnation in current.voters.items():
+        if node not in previous.voters and previous.learners.get(node) != incarnation:
+            raise violation(f"node {node} became a voter without being a learner with the same incarnation")

@@ -1,16 +1,19 @@
-"""Watches every replica of a run from inside its node, without the node's knowing.
+"""Wraps every replica in a simulated run so that its steps are checked, without any change to the node.
 
-A node is handed protocols (`Node(..., protocols)`).  Those from `Observer.protocols` build
-the real replicas, each behind an `ObservedReplica`, which shows every step to the group's
-invariants and may lose, delay or double what reaches the mailbox:
+A node receives its protocols as an argument (`Node(..., protocols)`). Those returned by `Observer.protocols` build the
+real replicas and wrap each in an `ObservedReplica`. The wrapper passes every step to the group's checkers, and may
+drop, delay or duplicate incoming messages:
 
-    observer = Observer(voters, stop_the_run)
-    Node(config, environment, hosted, observer.protocols(node, [group_id], true_s, receive))   # at every start
-    observer.damaged(node)         # where its disk is made to forget what it had synced
-    observer.coverage()            # what the run exercised
+```python
+observer = Observer(voters, stop_the_run)
+# On every start of a node:
+Node(config, environment, hosted, observer.protocols(node, [group_id], true_s, receive))
+observer.on_disk_corrupted(node)  # when a fault destroys synced data
+observer.coverage()  # the code paths that the run exercised
+```
 
-A broken invariant does not go through the node, which would take it for a bug of its own and
-halt: it goes to `on_violation`, once, and from then on nothing is checked.
+A violation is not raised into the node, which would treat it as an internal error and halt. The first violation goes to
+`on_violation`, and nothing is checked after that.
 """
 
 from __future__ import annotations
@@ -22,14 +25,14 @@ from types import MappingProxyType
 from typing import TypeAlias
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Recovered, TruncateFrom
+from quorate.consensus.api.records import RecoveredState, TruncateFrom
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Effects,
     Event,
     Message,
     NodeId,
-    ReadBarrier,
+    ReadIndex,
     Receive,
     Replica,
     ReplicaConfig,
@@ -37,89 +40,97 @@ from quorate.consensus.api.replica import (
 )
 from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.invariants.common import Counts, GroupInvariants
+from quorate.simulation.invariants.common import CoverageCounts, GroupInvariants
 from quorate.simulation.invariants.membership import ChangeCounts
-from quorate.simulation.invariants.registry import OwnInvariants, Watch, watch
-from quorate.simulation.runtime.message_faults import Delivery, MailboxFaults
+from quorate.simulation.invariants.registry import GroupCheckers, ProtocolInvariants, create_checkers
+from quorate.simulation.runtime.message_faults import Delivery, MessageFaults
 from quorate.simulation.runtime.violation import Violation
-from quorate.simulation.tracing.labels import generation_label, message_label
+from quorate.simulation.tracing.labels import message_label, term_label
 
-Receiver: TypeAlias = Callable[[NodeId, list[tuple[int, Message]]], None]
-"""`Node.received` of the node that runs: (sender, [(group id, message)])."""
+MessageReceiver: TypeAlias = Callable[[NodeId, list[tuple[int, Message]]], None]
+"""The running node's `Node.on_messages`, called with (sender, [(group ID, message)])."""
 
-Note: TypeAlias = Callable[[NodeId, str, str], None]
-"""(node, kind, text)."""
+TraceCallback: TypeAlias = Callable[[NodeId, str, str], None]
+"""Records a trace event. It is called with (node, kind, text)."""
 
 
 class Observer:
-    """One run: all nodes, all their groups."""
+    """Attaches invariant checkers to all groups on all nodes of one simulated run, and collects their coverage."""
 
     def __init__(
         self,
         voters: Sequence[NodeId],
         on_violation: Callable[[Violation], None],
-        mailbox: MailboxFaults | None = None,
-        note: Note | None = None,
+        mailbox: MessageFaults | None = None,
+        trace: TraceCallback | None = None,
         protocols: Mapping[str, ConsensusProtocol] = PROTOCOLS,
     ) -> None:
-        """`protocols`: those that the nodes may ask for, by name."""
+        """Create an observer. `protocols` maps names to the consensus protocols that the nodes may use."""
         self._protocols = protocols
         self.groups: dict[int, GroupInvariants] = {}
-        """Those that some node has hosted yet."""
-        self._own: dict[int, OwnInvariants] = {}
+        """The checker of each group that some node has hosted so far."""
+        self._protocol_checkers: dict[int, ProtocolInvariants] = {}
         self.mailbox = mailbox
-        self.note = note
+        self.trace = trace
         self.violation: Violation | None = None
-        """The first one."""
+        """The first violation, if there was one."""
         self.on_configuration: list[Callable[[NodeId, Configuration], None]] = []
-        """Told of a node whose latest configuration is another one, or settled."""
-        self.on_forwarded_barrier: list[Callable[[NodeId], None]] = []
-        """Told of a node that has asked its leader for a read barrier."""
+        """Callbacks for when a node's latest configuration changes or is committed."""
+        self.on_forwarded_read: list[Callable[[NodeId], None]] = []
+        """Callbacks for when a node forwards a read index request to its leader."""
         self._voters = tuple(voters)
         self._on_violation = on_violation
 
     def protocols(
-        self, node: NodeId, group_ids: Sequence[int], true_s: Callable[[], float], receive: Receiver
+        self, node: NodeId, group_ids: Sequence[int], true_s: Callable[[], float], receive: MessageReceiver
     ) -> Mapping[str, ConsensusProtocol]:
-        """The protocols for one start of a node that hosts these groups, in this order.
+        """Return the wrapped protocols for one start of a node.
 
-        `true_s` is true time, in seconds, on the node's machine: at the moment that its loop's
-        clock shows, however much its turn has spent.  `receive` takes messages that the mailbox
-        kept for later; it is called on the node's loop, so never after its crash.
+        Args:
+            node: The node that is starting.
+            group_ids: The groups that the node hosts, in the order in which it builds them.
+            true_s: Returns the true time in seconds that corresponds to the clock of the node's event loop, regardless
+                of the CPU time spent in the current iteration.
+            receive: Receives the messages that were delayed. It is called on the node's event loop, so never after the
+                node has crashed.
         """
-        start = _Start(self, node, iter(tuple(group_ids)), true_s, receive)
-        return MappingProxyType({name: _observed(protocol, start) for name, protocol in self._protocols.items()})
+        start = _NodeStart(self, node, iter(tuple(group_ids)), true_s, receive)
+        return MappingProxyType({name: _wrap_protocol(protocol, start) for name, protocol in self._protocols.items()})
 
-    def watch(self, group_id: int, protocol_name: str) -> Watch:
-        """What watches a group that runs on this protocol."""
+    def checkers_for(self, group_id: int, protocol_name: str) -> GroupCheckers:
+        """Return the checkers of a group, creating them for the given protocol on first use."""
         if group_id not in self.groups:
-            self.groups[group_id], self._own[group_id] = watch(protocol_name, self._voters)
-        return self.groups[group_id], self._own[group_id]
+            self.groups[group_id], self._protocol_checkers[group_id] = create_checkers(protocol_name, self._voters)
+        return self.groups[group_id], self._protocol_checkers[group_id]
 
-    def damaged(self, node: NodeId) -> None:
-        """The node's disk was made to forget what it had synced: what the node recovers next says nothing."""
+    def on_disk_corrupted(self, node: NodeId) -> None:
+        """Skip the node's next recovery check, because a fault destroyed data that it had synced."""
         for group in self.groups.values():
-            group.damaged(node)
+            group.on_disk_corrupted(node)
 
-    def lost(self, node: NodeId) -> None:
-        """The node's folder was emptied or set aside: it comes back as another incarnation, or not at all."""
+    def on_data_lost(self, node: NodeId) -> None:
+        """Record that the node's data directory was wiped or quarantined. If the node returns, it is a new
+        incarnation.
+        """
         for group in self.groups.values():
-            group.lost(node)
+            group.on_data_lost(node)
 
-    def violated(self, violation: Violation) -> None:
-        """Report the first violation.  After it nothing that was noted can be relied on."""
+    def report_violation(self, violation: Violation) -> None:
+        """Report `violation` if it is the first. Later ones are ignored, because the checkers' state is no longer
+        reliable.
+        """
         if self.violation is None:
             self.violation = violation
             self._on_violation(violation)
 
     def coverage(self) -> dict[str, int]:
-        """What the run exercised, over all groups."""
-        totals = asdict(Counts()) | asdict(ChangeCounts())
+        """Return the coverage counters of the run, summed over all groups."""
+        totals = asdict(CoverageCounts()) | asdict(ChangeCounts())
         for group in self.groups.values():
             for name, count in (asdict(group.counts) | asdict(group.history.counts)).items():
                 totals[name] += count
-        for own in self._own.values():
-            for name, count in own.counts.items():
+        for checker in self._protocol_checkers.values():
+            for name, count in checker.counts.items():
                 totals[name] = totals.get(name, 0) + count
         if self.mailbox is not None:
             totals["messages_dropped"] = self.mailbox.dropped
@@ -129,95 +140,104 @@ class Observer:
 
 
 @dataclass(frozen=True, slots=True)
-class _Start:
-    """One start of one node.  The arguments are those of `Observer.protocols`."""
+class _NodeStart:
+    """The context that all replicas share for one start of one node. See `Observer.protocols` for the fields."""
 
     observer: Observer
     node: NodeId
     group_ids: Iterator[int]
     true_s: Callable[[], float]
-    receive: Receiver
+    receive: MessageReceiver
 
 
-def _observed(protocol: ConsensusProtocol, start: _Start) -> ConsensusProtocol:
-    """`build` is not told for which group: a node builds its groups in the order in which it hosts them."""
+def _wrap_protocol(protocol: ConsensusProtocol, start: _NodeStart) -> ConsensusProtocol:
+    """Return a copy of `protocol` that builds observed replicas.
 
-    def build(config: ReplicaConfig, recovered: Recovered, random: RandomSource, now_ms: int) -> Replica:
+    `build` does not receive the group ID, so this relies on a node building its groups in the order of `group_ids`.
+    """
+
+    def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
         group_id = next(start.group_ids, None)
-        assert group_id is not None, f"node {start.node} builds more groups than it was said to host"
+        assert group_id is not None, f"node {start.node} built more groups than were listed in group_ids"
         observer = start.observer
-        watch = observer.watch(group_id, protocol.name)
+        checkers = observer.checkers_for(group_id, protocol.name)
         if observer.violation is None:
             try:
-                watch[0].built(start.node, recovered, now_ms, config.initial, config.incarnation)
+                checkers[0].on_start(start.node, recovered, now_ms, config.initial_configuration, config.incarnation)
             except Violation as violation:
-                observer.violated(violation)
-        return ObservedReplica(protocol.build(config, recovered, random, now_ms), group_id, protocol.name, watch, start)
+                observer.report_violation(violation)
+        return ObservedReplica(
+            protocol.build(config, recovered, random, now_ms), group_id, protocol.name, checkers, start
+        )
 
     return replace(protocol, build=build)
 
 
 class ObservedReplica:
-    """A replica that is watched.  Implements `quorate.consensus.api.replica.Replica`."""
+    """A `Replica` wrapper that checks and traces every step, and injects faults into incoming messages."""
 
-    def __init__(self, replica: Replica, group_id: int, protocol_name: str, watch: Watch, start: _Start) -> None:
+    def __init__(
+        self, replica: Replica, group_id: int, protocol_name: str, checkers: GroupCheckers, start: _NodeStart
+    ) -> None:
         self.deadline_ms: Callable[[], int] = replica.deadline_ms
         self.status: Callable[[], Status] = replica.status
         self.configuration: Callable[[], Configuration] = replica.configuration
-        self.settled_version: Callable[[], int] = replica.settled_version
+        self.committed_config_version: Callable[[], int] = replica.committed_config_version
         self.uncommitted_bytes: Callable[[], int] = replica.uncommitted_bytes
         self._replica = replica
         self._observer = start.observer
-        self._group, self._own = watch
+        self._group, self._protocol_checker = checkers
         self._group_id = group_id
         self._protocol_name = protocol_name
         self._node = start.node
         self._true_s = start.true_s
         self._receive = start.receive
         self._mailbox = start.observer.mailbox
-        self._late: Receive | None = None
-        """What comes in at this moment, as it was when the mailbox kept it: it is not decided over twice."""
+        self._delayed_event: Receive | None = None
+        """The delayed message that is being delivered right now, in its original form. It is exempt from further
+        faults.
+        """
 
     def step(self, event: Event, now_ms: int) -> Effects:
         mailbox = self._mailbox
-        if self._late is not None:
-            event = self._late  # its sender may speak under another incarnation by now
+        if self._delayed_event is not None:
+            event = self._delayed_event  # the sender's incarnation may have changed since
         elif mailbox is not None and mailbox.rates is not None and isinstance(event, Receive):
             delivery = mailbox.decide()
-            if self._observer.note is not None:
-                self._note_fate(self._observer.note, delivery, event.message)
-            if delivery.again_after_s is not None:
-                asyncio.get_running_loop().call_later(delivery.again_after_s, self._deliver_late, event)
-            if not delivery.now:
+            if self._observer.trace is not None:
+                self._trace_delivery(self._observer.trace, delivery, event.message)
+            if delivery.delay_s is not None:
+                asyncio.get_running_loop().call_later(delivery.delay_s, self._deliver_delayed, event)
+            if not delivery.immediate:
                 return Effects()
         effects = self._replica.step(event, now_ms)
         observer = self._observer
         if observer.violation is None:
             group = self._group
             try:
-                group.stepped(self._node, event, effects, now_ms, self._true_s())
-                self._own.stepped(self._node, event, effects, self.status)
+                group.on_step(self._node, event, effects, now_ms, self._true_s())
+                self._protocol_checker.on_step(self._node, event, effects, self.status)
                 if group.is_deposed(self._node):
                     group.check_contact(self._node, self._replica.quorum_contact_ms())
             except Violation as violation:
-                observer.violated(violation)
-        if observer.note is not None:
-            self._write_notes(observer.note, effects)
+                observer.report_violation(violation)
+        if observer.trace is not None:
+            self._trace_effects(observer.trace, effects)
         if effects.configuration is not None:
             for listener in tuple(observer.on_configuration):
                 listener(self._node, effects.configuration)
-        if observer.on_forwarded_barrier and isinstance(event, ReadBarrier) and effects.messages:
-            for asked in tuple(observer.on_forwarded_barrier):
-                asked(self._node)
+        if observer.on_forwarded_read and isinstance(event, ReadIndex) and effects.messages:
+            for read_listener in tuple(observer.on_forwarded_read):
+                read_listener(self._node)
         return effects
 
-    def configuration_at(self, position: int) -> Configuration:
-        configuration = self._replica.configuration_at(position)
+    def configuration_at(self, index: int) -> Configuration:
+        configuration = self._replica.configuration_at(index)
         if self._observer.violation is None:
             try:
-                self._group.history.check(self._node, position, configuration)
+                self._group.history.check(self._node, index, configuration)
             except Violation as violation:
-                self._observer.violated(violation)
+                self._observer.report_violation(violation)
         return configuration
 
     def quorum_contact_ms(self) -> int | None:
@@ -226,60 +246,60 @@ class ObservedReplica:
             try:
                 self._group.check_contact(self._node, contact_ms)
             except Violation as violation:
-                self._observer.violated(violation)
+                self._observer.report_violation(violation)
         return contact_ms
 
-    def _deliver_late(self, event: Receive) -> None:
-        self._late = event
-        if self._observer.note is not None:
-            self._observer.note(self._node, "mailbox", f"late: {message_label(event.message)}")
+    def _deliver_delayed(self, event: Receive) -> None:
+        self._delayed_event = event
+        if self._observer.trace is not None:
+            self._observer.trace(self._node, "mailbox", f"delivered late: {message_label(event.message)}")
         try:
             self._receive(event.sender, [(self._group_id, event.message)])
         finally:
-            self._late = None
+            self._delayed_event = None
 
-    def _note_fate(self, note: Note, delivery: Delivery, message: Message) -> None:
+    def _trace_delivery(self, trace: TraceCallback, delivery: Delivery, message: Message) -> None:
         label = message_label(message)
-        if not delivery.now:
-            fate = "lost" if delivery.again_after_s is None else "kept for later"
-            note(self._node, "mailbox", f"{fate}: {label}")
-        elif delivery.again_after_s is not None:
-            note(self._node, "mailbox", f"to come twice: {label}")
+        if not delivery.immediate:
+            outcome = "lost" if delivery.delay_s is None else "delayed"
+            trace(self._node, "mailbox", f"{outcome}: {label}")
+        elif delivery.delay_s is not None:
+            trace(self._node, "mailbox", f"duplicated: {label}")
 
-    def _named(self, generation: int) -> str:
-        return generation_label(self._protocol_name, generation)
+    def _term_label(self, term: int) -> str:
+        return term_label(self._protocol_name, term)
 
-    def _write_notes(self, note: Note, effects: Effects) -> None:
+    def _trace_effects(self, trace: TraceCallback, effects: Effects) -> None:
         node = self._node
         for record in effects.records:
             if isinstance(record, TruncateFrom):
-                note(node, "truncate", f"group {self._group_id}: from {record.position}")
+                trace(node, "truncate", f"group {self._group_id}: from {record.index}")
         if effects.install is not None:
-            note(node, "install", f"group {self._group_id}: snapshot of {effects.install.position}")
+            trace(node, "install", f"group {self._group_id}: snapshot at {effects.install.index}")
         if effects.committed:
             first, last = effects.committed[0], effects.committed[-1]
-            positions = f"{first.position}" if first is last else f"{first.position} to {last.position}"
-            note(node, "commit", f"group {self._group_id}: {positions} in {self._named(last.generation)}")
+            indexes = f"{first.index}" if first is last else f"{first.index} to {last.index}"
+            trace(node, "commit", f"group {self._group_id}: {indexes} in {self._term_label(last.term)}")
         if effects.configuration is not None:
-            note(node, "members", f"group {self._group_id}: {describe_configuration(effects.configuration)}")
+            trace(node, "members", f"group {self._group_id}: {describe_configuration(effects.configuration)}")
         leadership = effects.leadership
         if leadership is not None:
             leader = "nobody" if leadership.leader is None else f"node {leadership.leader}"
             ready = ", ready" if leadership.ready else ""
-            note(
+            trace(
                 node,
                 "role",
-                f"group {self._group_id}: {leadership.role.value} in {self._named(leadership.generation)}, "
+                f"group {self._group_id}: {leadership.role.value} in {self._term_label(leadership.term)}, "
                 f"led by {leader}{ready}",
             )
 
 
 def describe_configuration(configuration: Configuration) -> str:
-    """In a few words; incarnations by their first letters."""
+    """Return a one-line description of a configuration, with incarnations abbreviated to four characters."""
 
-    def named(members: Mapping[int, str]) -> str:
+    def format_members(members: Mapping[int, str]) -> str:
         return " ".join(f"{node}:{incarnation[:4]}" for node, incarnation in members.items()) or "-"
 
-    learners = f", learners {named(configuration.learners)}" if configuration.learners else ""
-    former = f", jointly with {named(configuration.old_voters)}" if configuration.is_joint else ""
-    return f"version {configuration.version}: voters {named(configuration.voters)}{former}{learners}"
+    learners = f", learners {format_members(configuration.learners)}" if configuration.learners else ""
+    old_voters = f", jointly with {format_members(configuration.old_voters)}" if configuration.is_joint else ""
+    return f"version {configuration.version}: voters {format_members(configuration.voters)}{old_voters}{learners}"

@@ -1,20 +1,23 @@
-"""What Multi-Paxos owes beyond the invariants of every protocol: the papers' own, seen in the step that breaks them.
+"""Safety invariants specific to Multi-Paxos, checked in the step that breaks them.
 
-    promise                 a promise never goes back; a slot is accepted only under the ballot that is promised, which
-                            is never below the one under which that slot was accepted before; who promises tells all
-                            values that it accepted, and the ballots (P1b), but for those that it knows to be chosen
-    one value a ballot      in a slot, all that accept under one ballot accept the same value
-    chosen value            once a phase 2 quorum has accepted a value durably under one ballot, nobody accepts another
-                            one there under a later ballot (Paxos Made Simple, section 2.2, P2b and P2a)
-    chosen by a quorum      what is taken for chosen was accepted, durably and under one ballot, by a phase 2 quorum
-    election by promises    who leads under a ballot was promised it, durably, by a phase 1 quorum
-    durable before spoken   no message leaves that speaks of a promise or of acceptances that are not durable
-    durable quorum          what a leader tells others to be chosen is durable on a quorum, whoever applies it first
-    read barrier            see `leader_reads` and `forwarded_reads`
-    hand-over, pre-vote     see `candidacies`
+They add to the invariants in `common`. A value is identified by its slot and by the ballot in which it was first
+proposed, which is the entry's term.
 
-That promises and acceptances outlive a restart, the group's "durability" sees to: these checks go on from what was
-recovered, which that one has held against what was durable before.
+- "promise": The promised ballot never decreases. A slot is accepted only in the promised ballot, which is never lower
+  than the ballot in which that slot was accepted before. A promise reports every accepted value with its ballot (P1b),
+  except for values that the acceptor knows to be chosen.
+- "one value a ballot": All acceptors that accept a slot in the same ballot accept the same value.
+- "chosen value": Once a phase 2 quorum has durably accepted a value in one ballot, no acceptor accepts a different
+  value for that slot in a later ballot (Paxos Made Simple, section 2.2, P2b and P2a).
+- "chosen by a quorum": A value that is treated as chosen was durably accepted by a phase 2 quorum in a single ballot.
+- "election by promises": The leader of a ballot has durable promises for it from a phase 1 quorum.
+- "durable before spoken": A node sends no message that reports a promise or an acceptance before it is durable.
+- "durable quorum": A value that a leader announces as chosen is durable on a quorum, whichever node applies it first.
+- "read barrier": See `leader_reads` and `follower_reads`.
+- "hand-over" and "pre-vote": See `elections`.
+
+The common "durability" check verifies that promises and acceptances survive a restart, so the checks here can simply
+continue from the recovered state.
 """
 
 from __future__ import annotations
@@ -31,363 +34,385 @@ from quorate.consensus.paxos.hard_state import HardState, decode_hard_state
 from quorate.consensus.paxos.messages import (
     Accept,
     Accepted,
-    BarrierAnswer,
-    BarrierRequest,
     Chosen,
     PaxosMessage,
     Prepare,
     PreVote,
-    PreVoted,
+    PreVoteResponse,
     Promise,
+    ReadIndexRequest,
+    ReadIndexResponse,
     TimeoutNow,
 )
-from quorate.simulation.invariants.common import Life, NodeView, brief
-from quorate.simulation.invariants.durable_log import DurableRecords
-from quorate.simulation.invariants.elections import PreVotes, check_hand_over
-from quorate.simulation.invariants.follower_reads import ForwardedReads
-from quorate.simulation.invariants.leader_reads import LeaderReads
-from quorate.simulation.invariants.paxos_common import PaxosGroup
+from quorate.simulation.invariants.common import NodeIncarnation, NodeView, describe_entry
+from quorate.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.elections import PreVoteChecker, check_leadership_transfer
+from quorate.simulation.invariants.follower_reads import FollowerReadChecker
+from quorate.simulation.invariants.leader_reads import LeaderReadChecker
+from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
 from quorate.simulation.runtime.violation import Violation
 
-EXERCISED = (
+COVERAGE_KEYS = (
     *("phase 1 with open slots", "values proposed again", "gaps filled", "slots accepted out of order"),
     *("void entries", "hand-overs", "members told by a promise"),
 )
-"""What is counted of a run."""
+"""The names of the coverage counters specific to Multi-Paxos."""
 
-POSITIONS_CHECKED = 20
-"""Of an `Accepted`, the last ones: it may speak of all that there is, and did so before."""
+MAX_ACCEPTED_SLOTS_CHECKED = 20
+"""Only about this many slots at the end of an `Accepted` are checked. It may cover the whole log, as earlier ones
+did.
+"""
 
 
 @dataclass(slots=True)
 class _Acceptor:
-    """One node in one life of its process: what it accepted, as written and as durable."""
+    """The promises and acceptances of one node's process, both as written and as durable."""
 
     view: NodeView
     state: HardState
-    """As written."""
+    """The hard state as written, which may not be durable yet."""
     ballots: dict[int, int]
-    """Slot to the ballot under which what is written there was accepted."""
-    held: dict[int, int]
-    """Slot to the generation of what is written there."""
+    """Maps each slot to the ballot in which its written value was accepted."""
+    terms: dict[int, int]
+    """Maps each slot to the term of its written value."""
     durable_state: HardState
-    durable_held: dict[int, int]
+    durable_terms: dict[int, int]
     unsynced: deque[tuple[int, Sequence[Record]]] = field(default_factory=deque)
 
 
 class PaxosInvariants:
-    """Watches a group whose every step `group` has been shown before."""
+    """Checks the Multi-Paxos invariants of one group. Each step must be passed to the common checker `group` first."""
 
-    def __init__(self, group: PaxosGroup) -> None:
-        self.counts = dict.fromkeys(EXERCISED, 0)
+    def __init__(self, group: PaxosGroupInvariants) -> None:
+        self.counts = dict.fromkeys(COVERAGE_KEYS, 0)
         self._group = group
-        self._committed_position = 0
-        """Checked so far."""
-        self._states: dict[bytes | None, HardState] = {}
+        self._checked_index = 0
+        """The committed log has been checked through this index."""
+        self._hard_state_cache: dict[bytes | None, HardState] = {}
         self._acceptors: dict[NodeId, _Acceptor] = {}
-        self._promises: dict[int, set[Life]] = {}
-        """Ballot to those that promised it durably."""
+        self._promises: dict[int, set[NodeIncarnation]] = {}
+        """Maps each ballot to the acceptors that promised it durably."""
         self._values: dict[tuple[int, int], int] = {}
-        """(slot, ballot) to the generation of the value."""
-        self._votes: dict[tuple[int, int], set[Life]] = {}
-        """(slot, ballot) to those that accepted under it, durably."""
-        self._deciders: dict[int, Configuration] = {}
-        """Ballot to the configuration by which its leader counts."""
-        self._reads: dict[NodeId, LeaderReads] = {}
-        """Of the last leadership of each node."""
+        """Maps (slot, ballot) to the term of the accepted value."""
+        self._votes: dict[tuple[int, int], set[NodeIncarnation]] = {}
+        """Maps (slot, ballot) to the acceptors that durably accepted the slot in that ballot."""
+        self._configuration_by_ballot: dict[int, Configuration] = {}
+        """Maps each ballot to the configuration that its leader uses for quorums."""
+        self._leader_reads: dict[NodeId, LeaderReadChecker] = {}
+        """The read checker for each node's latest ballot as leader."""
         self._chosen: dict[int, tuple[int, int]] = {}
-        """Slot to (generation of the value, ballot)."""
-        self._pre_votes = PreVotes()
-        self._forwarded_reads = ForwardedReads(group.counts)
+        """Maps each chosen slot to (term of the value, ballot)."""
+        self._pre_votes = PreVoteChecker()
+        self._follower_reads = FollowerReadChecker(group.counts)
 
-    def stepped(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
-        """What a step sends at once must be durable by now; what it holds back is its node's to hold back."""
+    def on_step(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
+        """Check one step of a replica.
+
+        Messages that are sent immediately may depend only on state that is already durable. The node is responsible for
+        holding back `messages_after_persist`, so their durability is not checked here.
+        """
         view = self._group.views[node]
         acceptor = self._acceptors.get(node)
         if acceptor is None or acceptor.view is not view:
-            acceptor = self._begin(view)
+            acceptor = self._start_acceptor(view)
         if type(event) is Persisted:
             self._persist(acceptor, event.ticket)
         elif type(event) is Receive:
             received = event.message
             if type(received) is Accept:
-                self._pre_votes.heard(view, event.sender, received.ballot)
+                self._pre_votes.on_leader_message(view, event.sender, received.ballot)
             elif type(received) is PreVote:
-                self._pre_votes.received(view, effects)
-            elif type(received) is BarrierAnswer:
-                self._forwarded_reads.receive(view, received.asker, effects)
+                self._pre_votes.on_request_received(view, effects)
+            elif type(received) is ReadIndexResponse:
+                self._follower_reads.on_response(view, received.read_nonce, effects)
         if effects.records:
             self._write(acceptor, effects.records)
             acceptor.unsynced.append((effects.ticket, effects.records))
         if view.leadership.role is Role.LEADER:
-            self._lead(acceptor, effects)
-            self._reads[node].stepped(view, event, effects, status)
+            self._check_leader_step(acceptor, effects)
+            self._leader_reads[node].on_step(view, event, effects, status)
         for sends in (effects.messages, effects.messages_after_persist):
             for send in sends:
                 if type(send.message) is not Accept:
-                    self._check_candidacy(acceptor, send, status)
+                    self._check_outgoing(acceptor, send, status)
         for send in effects.messages:
             message = send.message
             if type(message) is Accept and message.ballot <= acceptor.durable_state.promised:
-                continue  # the most frequent one, and it says nothing but its ballot
-            self.check_spoken(node, send, view.durable)
-        if len(self._group.committed) != self._committed_position:
+                continue  # the most frequent message, and only its ballot must be durable
+            self.check_durable_before_send(node, send, view.durable)
+        if len(self._group.committed) != self._checked_index:
             self._check_chosen(view)
 
-    def _state(self, data: bytes | None) -> HardState:
-        known = self._states.get(data)
-        if known is None:
-            known = self._states[data] = decode_hard_state(data)
-        return known
+    def _decode_state(self, data: bytes | None) -> HardState:
+        state = self._hard_state_cache.get(data)
+        if state is None:
+            state = self._hard_state_cache[data] = decode_hard_state(data)
+        return state
 
     # --- acceptors ---------------------------------------------------------------------------
 
-    def _begin(self, view: NodeView) -> _Acceptor:
-        """A node has started.  What of the unsynced outlived a crash counts from now on, like all that is durable."""
+    def _start_acceptor(self, view: NodeView) -> _Acceptor:
+        """Create the model of a node that has just started. Unsynced writes that survived a crash now count as
+        durable.
+        """
         durable = view.durable
-        state = self._state(durable.state)
-        held = {position: entry.generation for position, entry in durable.entries.items()}
-        ballots = {position: _ballot(state, position, generation) for position, generation in held.items()}
-        acceptor = self._acceptors[view.node] = _Acceptor(view, state, ballots, held, state, dict(held))
-        self._promise(acceptor, state)
-        for position, generation in held.items():
-            self._vote(acceptor, position, generation)
+        state = self._decode_state(durable.state)
+        terms = {index: entry.term for index, entry in durable.entries.items()}
+        ballots = {index: _accepted_ballot(state, index, term) for index, term in terms.items()}
+        acceptor = self._acceptors[view.node] = _Acceptor(view, state, ballots, terms, state, dict(terms))
+        self._record_promise(acceptor, state)
+        for index, term in terms.items():
+            self._record_vote(acceptor, index, term)
         return acceptor
 
     def _write(self, acceptor: _Acceptor, records: Sequence[Record]) -> None:
         for record in records:
             if isinstance(record, SaveEntry):
-                position, generation = record.entry.position, record.entry.generation
-                in_order = position == 1 or position - 1 in acceptor.held
+                index, term = record.entry.index, record.entry.term
+                in_order = index == 1 or index - 1 in acceptor.terms
                 self.counts["slots accepted out of order"] += not (
-                    in_order or position == acceptor.view.written.compacted.position + 1
+                    in_order or index == acceptor.view.written.compacted.index + 1
                 )
-                acceptor.held[position] = generation
-                self._accept(acceptor, position, generation)
+                acceptor.terms[index] = term
+                self._check_accept(acceptor, index, term)
             elif isinstance(record, SaveState):
-                former, state = acceptor.state, self._state(record.data)
-                if state.promised < former.promised:
+                previous, state = acceptor.state, self._decode_state(record.data)
+                if state.promised < previous.promised:
                     raise Violation(
-                        "promise", f"node {acceptor.view.node} promises {state.promised} after {former.promised}"
+                        "promise",
+                        f"node {acceptor.view.node} promised ballot {state.promised} after ballot {previous.promised}",
                     )
                 acceptor.state = state
-                for position, generation in {**former.reaccepted, **state.reaccepted}:
-                    if acceptor.held.get(position) == generation and position > state.chosen_position:
-                        self._accept(acceptor, position, generation)
+                for index, term in {**previous.reaccepted, **state.reaccepted}:
+                    if acceptor.terms.get(index) == term and index > state.chosen_index:
+                        self._check_accept(acceptor, index, term)
             elif isinstance(record, CompactedThrough):
-                _forget(acceptor.held, record.position)
-                _forget(acceptor.ballots, record.position)
+                _discard_through(acceptor.terms, record.index)
+                _discard_through(acceptor.ballots, record.index)
 
-    def _accept(self, acceptor: _Acceptor, position: int, generation: int) -> None:
-        """The node writes that it has accepted the value in the slot."""
+    def _check_accept(self, acceptor: _Acceptor, index: int, term: int) -> None:
+        """Check and record the acceptance of a slot's value, at the time when the node writes it."""
         node, state = acceptor.view.node, acceptor.state
-        ballot = _ballot(state, position, generation)
-        former = acceptor.ballots.get(position, 0)
-        if ballot == former:
+        ballot = _accepted_ballot(state, index, term)
+        previous = acceptor.ballots.get(index, 0)
+        if ballot == previous:
             return
-        if ballot < former or ballot != state.promised:
+        if ballot < previous or ballot != state.promised:
             raise Violation(
                 "promise",
-                f"node {node} accepts {position}/{generation} under {ballot}, where it had accepted under {former} "
-                f"and has promised {state.promised}",
+                f"node {node} accepted {index}/{term} in ballot {ballot}, but it had accepted that slot in ballot "
+                f"{previous} and has promised ballot {state.promised}",
             )
-        acceptor.ballots[position] = ballot
-        known = self._values.setdefault((position, ballot), generation)
-        if known != generation:
+        acceptor.ballots[index] = ballot
+        accepted_term = self._values.setdefault((index, ballot), term)
+        if accepted_term != term:
             raise Violation(
                 "one value a ballot",
-                f"node {node} accepts {position}/{generation} under {ballot}, under which {known} was accepted before",
+                f"node {node} accepted {index}/{term} in ballot {ballot}, but {index}/{accepted_term} was already "
+                "accepted in that ballot",
             )
-        chosen = self._chosen.get(position)
-        if chosen is not None and ballot > chosen[1] and generation != chosen[0]:
+        chosen = self._chosen.get(index)
+        if chosen is not None and ballot > chosen[1] and term != chosen[0]:
             raise Violation(
                 "chosen value",
-                f"node {node} accepts {position}/{generation} under {ballot}, but {chosen[0]} was chosen under "
-                f"{chosen[1]}",
+                f"node {node} accepted {index}/{term} in ballot {ballot}, but {index}/{chosen[0]} was chosen in "
+                f"ballot {chosen[1]}",
             )
 
     def _persist(self, acceptor: _Acceptor, ticket: int) -> None:
-        unsynced, held = acceptor.unsynced, acceptor.durable_held
+        unsynced, terms = acceptor.unsynced, acceptor.durable_terms
         while unsynced and unsynced[0][0] <= ticket:
             for record in unsynced.popleft()[1]:
                 if isinstance(record, SaveEntry):
-                    held[record.entry.position] = record.entry.generation
-                    self._vote(acceptor, record.entry.position, record.entry.generation)
+                    terms[record.entry.index] = record.entry.term
+                    self._record_vote(acceptor, record.entry.index, record.entry.term)
                 elif isinstance(record, SaveState):
-                    former, state = acceptor.durable_state, self._state(record.data)
+                    previous, state = acceptor.durable_state, self._decode_state(record.data)
                     acceptor.durable_state = state
-                    if state.promised > former.promised:
-                        self._promise(acceptor, state)
-                    for (position, generation), ballot in state.reaccepted.items():
-                        is_news = former.reaccepted.get((position, generation)) != ballot
-                        if is_news and held.get(position) == generation:
-                            self._vote(acceptor, position, generation)
+                    if state.promised > previous.promised:
+                        self._record_promise(acceptor, state)
+                    for (index, term), ballot in state.reaccepted.items():
+                        is_new = previous.reaccepted.get((index, term)) != ballot
+                        if is_new and terms.get(index) == term:
+                            self._record_vote(acceptor, index, term)
                 elif isinstance(record, CompactedThrough):
-                    _forget(held, record.position)
+                    _discard_through(terms, record.index)
 
-    def _promise(self, acceptor: _Acceptor, state: HardState) -> None:
+    def _record_promise(self, acceptor: _Acceptor, state: HardState) -> None:
         view = acceptor.view
         self._promises.setdefault(state.promised, set()).add((view.node, view.incarnation))
 
-    def _vote(self, acceptor: _Acceptor, position: int, generation: int) -> None:
-        """The node has accepted the value durably; of what it knows to be chosen it forgets under which ballot."""
+    def _record_vote(self, acceptor: _Acceptor, index: int, term: int) -> None:
+        """Record a durable acceptance. Slots that the node knows to be chosen are skipped, as it discards their
+        ballots.
+        """
         view, state = acceptor.view, acceptor.durable_state
-        if position <= state.chosen_position:
+        if index <= state.chosen_index:
             return
-        ballot = _ballot(state, position, generation)
-        votes = self._votes.setdefault((position, ballot), set())
+        ballot = _accepted_ballot(state, index, term)
+        votes = self._votes.setdefault((index, ballot), set())
         votes.add((view.node, view.incarnation))
-        chosen = self._chosen.get(position)
-        if chosen is None or chosen[0] != generation:
-            deciders = self._deciders.get(ballot)
-            if deciders is not None and self._is_phase_2_quorum(deciders, votes):
-                self._choose(position, generation, ballot)
+        chosen = self._chosen.get(index)
+        if chosen is None or chosen[0] != term:
+            configuration = self._configuration_by_ballot.get(ballot)
+            if configuration is not None and self._is_phase_2_quorum(configuration, votes):
+                self._record_chosen(index, term, ballot)
 
-    def _choose(self, position: int, generation: int, ballot: int) -> None:
-        former = self._chosen.setdefault(position, (generation, ballot))
-        if former[0] != generation:
+    def _record_chosen(self, index: int, term: int, ballot: int) -> None:
+        previous = self._chosen.setdefault(index, (term, ballot))
+        if previous[0] != term:
             raise Violation(
                 "chosen value",
-                f"in slot {position}, {generation} is chosen under {ballot}, and {former[0]} under {former[1]}",
+                f"{index}/{term} was chosen in ballot {ballot}, but {index}/{previous[0]} was chosen in ballot "
+                f"{previous[1]}",
             )
 
-    def _is_phase_2_quorum(self, configuration: Configuration, votes: set[Life]) -> bool:
-        return self._group.quorum_of(configuration).phase_2.is_quorum(_counted(configuration, votes))
+    def _is_phase_2_quorum(self, configuration: Configuration, votes: set[NodeIncarnation]) -> bool:
+        return self._group.quorum_of(configuration).phase_2.is_quorum(_voters_among(configuration, votes))
 
     # --- leaders -----------------------------------------------------------------------------
 
-    def _lead(self, acceptor: _Acceptor, effects: Effects) -> None:
+    def _check_leader_step(self, acceptor: _Acceptor, effects: Effects) -> None:
         view = acceptor.view
-        ballot, configuration = view.leadership.generation, view.configuration
-        if ballot not in self._deciders:
+        ballot, configuration = view.leadership.term, view.configuration
+        if ballot not in self._configuration_by_ballot:
             self._check_election(view, ballot, configuration)
-            self._reads[view.node] = LeaderReads(ballot, view.written.end_position, self._group.counts)
-            self._count_found(acceptor, ballot, effects)
-        # Behind this step: a configuration that was proposed in it decides about itself and what follows,
-        # since all before it had been chosen.
-        self._deciders[ballot] = configuration
+            self._leader_reads[view.node] = LeaderReadChecker(ballot, view.written.end_index, self._group.counts)
+            self._count_recovered_slots(acceptor, ballot, effects)
+        # Use the configuration as of the end of this step. One that was proposed in this step governs its own slot and
+        # all later ones, because every earlier slot had already been chosen.
+        self._configuration_by_ballot[ballot] = configuration
         for sends in (effects.messages, effects.messages_after_persist):
             for send in sends:
                 message = send.message
-                if (type(message) is Accept or type(message) is Chosen) and message.commit_position > len(
+                if (type(message) is Accept or type(message) is Chosen) and message.commit_index > len(
                     self._group.committed
                 ):
-                    self._group.learn_commit(view.node, message.commit_position)
+                    self._group.learn_commit(view.node, message.commit_index)
 
     def _check_election(self, view: NodeView, ballot: int, configuration: Configuration) -> None:
         promised = self._promises.get(ballot, set())
-        if not self._group.quorum_of(configuration).phase_1.is_quorum(_counted(configuration, promised)):
+        if not self._group.quorum_of(configuration).phase_1.is_quorum(_voters_among(configuration, promised)):
             raise Violation(
                 "election by promises",
-                f"node {view.node} leads {ballot}, which only {sorted(promised)} have promised, of {configuration}",
+                f"node {view.node} became the leader of ballot {ballot} with promises from only {sorted(promised)}, "
+                f"which are not a phase 1 quorum of {configuration}",
             )
 
-    def _count_found(self, acceptor: _Acceptor, ballot: int, effects: Effects) -> None:
-        """In its first step a leader proposes a value for every open slot, and behind them its opening entry."""
+    def _count_recovered_slots(self, acceptor: _Acceptor, ballot: int, effects: Effects) -> None:
+        """Update coverage for a leader's first step, in which it proposes a value for each open slot and then its
+        no-op.
+        """
         saved = [record.entry for record in effects.records if isinstance(record, SaveEntry)]
-        gaps = sum(entry.generation == ballot for entry in saved) - 1
-        again = sum(found == ballot for found in acceptor.state.reaccepted.values())
+        gaps = sum(entry.term == ballot for entry in saved) - 1
+        reproposed = sum(accepted_ballot == ballot for accepted_ballot in acceptor.state.reaccepted.values())
         self.counts["gaps filled"] += gaps
-        self.counts["values proposed again"] += again
-        self.counts["phase 1 with open slots"] += gaps + again > 0
+        self.counts["values proposed again"] += reproposed
+        self.counts["phase 1 with open slots"] += gaps + reproposed > 0
         self.counts["members told by a promise"] += any(is_configuration(entry.payload) for entry in saved)
 
-    def _check_candidacy(self, acceptor: _Acceptor, send: Send, status: Callable[[], Status]) -> None:
+    def _check_outgoing(self, acceptor: _Acceptor, send: Send, status: Callable[[], Status]) -> None:
         view, message = acceptor.view, send.message
-        if type(message) is BarrierRequest:
-            self._forwarded_reads.ask(view, message.asker)
+        if type(message) is ReadIndexRequest:
+            self._follower_reads.on_request_sent(view, message.read_nonce)
         elif type(message) is Promise:
-            _check_told(acceptor, message)
+            _check_promise_contents(acceptor, message)
         elif type(message) is TimeoutNow:
             self.counts["hand-overs"] += 1
-            check_hand_over(self._group, view, send.to)
+            check_leadership_transfer(self._group, view, send.to)
         elif type(message) is PreVote:
-            self._pre_votes.ask(view, message.ballot)
-        elif type(message) is PreVoted:
+            self._pre_votes.on_request_sent(view, message.ballot)
+        elif type(message) is PreVoteResponse:
             if message.granted:
-                self._pre_votes.grant(view, send.to, message.ballot, status)
+                self._pre_votes.on_grant(view, send.to, message.ballot, status)
         elif type(message) is Prepare and not message.transfer:
-            self._pre_votes.stand(view, message.ballot, self._group.quorum_of(view.counts_by).phase_1)
+            self._pre_votes.on_campaign(view, message.ballot, self._group.quorum_of(view.quorum_configuration).phase_1)
 
     def _check_chosen(self, view: NodeView) -> None:
-        """The node of this view is the first to take entries for chosen."""
+        """Check the newly committed entries, which the node of `view` is the first to treat as chosen."""
         committed = self._group.committed
         self.counts["void entries"] = self._group.void_entries
-        for entry in committed[self._committed_position :]:
-            chosen = self._chosen.get(entry.position)
+        for entry in committed[self._checked_index :]:
+            chosen = self._chosen.get(entry.index)
             if chosen is None:
                 raise Violation(
                     "chosen by a quorum",
-                    f"node {view.node} takes {brief(entry)} for chosen; it was accepted by "
-                    f"{self._describe_votes(entry.position)}",
+                    f"node {view.node} treated {describe_entry(entry)} as chosen without a quorum; the slot was "
+                    f"accepted by {self._describe_votes(entry.index)}",
                 )
-            if chosen[0] != entry.generation:
+            if chosen[0] != entry.term:
                 raise Violation(
-                    "chosen value", f"node {view.node} takes {brief(entry)} for chosen, but {chosen[0]} was"
+                    "chosen value",
+                    f"node {view.node} treated {describe_entry(entry)} as chosen, but the chosen value has term "
+                    f"{chosen[0]}",
                 )
-        self._committed_position = len(committed)
+        self._checked_index = len(committed)
 
-    def _describe_votes(self, position: int) -> str:
-        found = [(ballot, sorted(votes)) for (slot, ballot), votes in self._votes.items() if slot == position]
-        return "; ".join(f"{votes} under {ballot}" for ballot, votes in sorted(found)) or "nobody"
+    def _describe_votes(self, index: int) -> str:
+        votes_by_ballot = [(ballot, sorted(votes)) for (slot, ballot), votes in self._votes.items() if slot == index]
+        return "; ".join(f"{votes} in ballot {ballot}" for ballot, votes in sorted(votes_by_ballot)) or "nobody"
 
-    # --- what is said ------------------------------------------------------------------------
+    # --- outgoing messages ---------------------------------------------------------------------------------
 
-    def check_spoken(self, node: NodeId, send: Send, durable: DurableRecords) -> None:
-        """A message leaves the node while `durable` is durable there."""
+    def check_durable_before_send(self, node: NodeId, send: Send, durable: LogModel) -> None:
+        """Check that a message that is leaving the node reports only state that is in `durable`."""
         message = send.message
         assert isinstance(message, PaxosMessage), message
-        if isinstance(message, PreVote) or (isinstance(message, PreVoted) and message.granted):
-            return  # it speaks of a ballot that nobody has promised
-        state = self._state(durable.state)
+        if isinstance(message, PreVote) or (isinstance(message, PreVoteResponse) and message.granted):
+            return  # a pre-vote refers to a ballot that has not been promised yet
+        state = self._decode_state(durable.state)
         if state.promised < message.ballot:
-            raise _spoken(node, send, f"with durable promise {state.promised}")
+            raise _not_durable_violation(node, send, f"while its durable promise is ballot {state.promised}")
         if isinstance(message, Accepted) and owner_of(message.ballot) == send.to:
-            last = message.last_position
-            for position in range(max(message.first_position, last - POSITIONS_CHECKED), last + 1):
-                if position > durable.compacted.position:
-                    self._check_vouched(node, send, durable.entries.get(position), position, state)
+            last = message.last_index
+            for index in range(max(message.first_index, last - MAX_ACCEPTED_SLOTS_CHECKED), last + 1):
+                if index > durable.compacted.index:
+                    self._check_accepted_slot(node, send, durable.entries.get(index), index, state)
 
-    def _check_vouched(self, node: NodeId, send: Send, entry: Entry | None, position: int, state: HardState) -> None:
+    def _check_accepted_slot(self, node: NodeId, send: Send, entry: Entry | None, index: int, state: HardState) -> None:
         if entry is None:
-            raise _spoken(node, send, f"and slot {position} is not durable")
+            raise _not_durable_violation(node, send, f"while slot {index} is not durable")
         message, committed = send.message, self._group.committed
         assert isinstance(message, Accepted)
-        known = position <= len(committed) and committed[position - 1] == entry
-        ballot = _ballot(state, position, entry.generation)
-        if ballot < message.ballot and not known:
-            raise _spoken(node, send, f"with {brief(entry)} accepted under {ballot}")
-
-
-def _ballot(state: HardState, position: int, generation: int) -> int:
-    """Under which the value was accepted."""
-    return state.reaccepted.get((position, generation), generation)
-
-
-def _check_told(acceptor: _Acceptor, message: Promise) -> None:
-    """A promise is made, of which this part tells what was accepted in some slots."""
-    told = {value.entry.position: (value.entry.generation, value.ballot) for value in message.accepted}
-    first, last = message.first_position, message.last_position
-    for position, generation in acceptor.held.items():
-        is_asked = first <= position and (position <= last or message.complete)
-        accepted = generation, acceptor.ballots[position]
-        if is_asked and position > message.commit_position and told.get(position) != accepted:
-            raise Violation(
-                "promise",
-                f"node {acceptor.view.node}, which promises {message.ballot}, tells {told.get(position)} of slot "
-                f"{position}, where it accepted (value, ballot) {accepted}",
+        is_committed = index <= len(committed) and committed[index - 1] == entry
+        ballot = _accepted_ballot(state, index, entry.term)
+        if ballot < message.ballot and not is_committed:
+            raise _not_durable_violation(
+                node, send, f"while {describe_entry(entry)} is durably accepted only in ballot {ballot}"
             )
 
 
-def _forget(by_slot: dict[int, int], through: int) -> None:
-    for position in [position for position in by_slot if position <= through]:
-        del by_slot[position]
+def _accepted_ballot(state: HardState, index: int, term: int) -> int:
+    """Return the ballot in which the value with this index and term was last accepted."""
+    return state.reaccepted.get((index, term), term)
 
 
-def _counted(configuration: Configuration, lives: set[Life]) -> list[NodeId]:
-    """Those of them that count in the configuration, under the incarnation that it names."""
-    return sorted(node for node, incarnation in lives if configuration.incarnation(node) == incarnation)
+def _check_promise_contents(acceptor: _Acceptor, message: Promise) -> None:
+    """Check that one part of a promise reports every value that the acceptor has accepted in the slots that it
+    covers.
+    """
+    reported = {value.entry.index: (value.entry.term, value.ballot) for value in message.accepted}
+    first, last = message.first_index, message.last_index
+    for index, term in acceptor.terms.items():
+        is_in_range = first <= index and (index <= last or message.complete)
+        accepted = term, acceptor.ballots[index]
+        if is_in_range and index > message.commit_index and reported.get(index) != accepted:
+            raise Violation(
+                "promise",
+                f"node {acceptor.view.node} promised ballot {message.ballot} and reported {reported.get(index)} for "
+                f"slot {index}, but it had accepted (term, ballot) {accepted}",
+            )
 
 
-def _spoken(node: NodeId, send: Send, how: str) -> Violation:
-    return Violation("durable before spoken", f"node {node} says {send.message} to {send.to} {how}")
+def _discard_through(by_slot: dict[int, int], last_slot: int) -> None:
+    for index in [index for index in by_slot if index <= last_slot]:
+        del by_slot[index]
+
+
+def _voters_among(configuration: Configuration, incarnations: set[NodeIncarnation]) -> list[NodeId]:
+    """Return the nodes among `incarnations` that are voters in `configuration` with that same incarnation."""
+    return sorted(node for node, incarnation in incarnations if configuration.voter_incarnation(node) == incarnation)
+
+
+def _not_durable_violation(node: NodeId, send: Send, detail: str) -> Violation:
+    return Violation("durable before spoken", f"node {node} sent {send.message} to node {send.to} {detail}")

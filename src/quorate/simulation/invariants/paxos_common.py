@@ -1,11 +1,12 @@
-"""What must hold of every group, for one whose slots are accepted out of order: Multi-Paxos'.
+"""Adapts the common safety invariants to Multi-Paxos, which accepts log slots out of order.
 
-It differs from a log without holes in this:
+A Multi-Paxos log differs from a log without holes in three ways:
 
-- slots may be written out of order, and written over as long as nothing was handed out of them;
-- an entry has none before it, so of "log matching" only the first half holds: one position and generation, one entry;
-- *void* entries: whose predecessor from the same leadership was not chosen is handed out empty, with generation 0
-  (`quorate.consensus.paxos`).  So there are two histories: what was chosen, and what was handed out.
+- Slots may be written in any order, and may be overwritten until they are delivered.
+- An entry does not identify its predecessor, so only the first half of "log matching" applies: an index and a term
+  identify a single entry.
+- An entry is *void* if its predecessor from the same leader was not chosen. It is delivered with an empty payload and
+  term 0 (see `quorate.consensus.paxos`). The chosen log and the delivered log can therefore differ.
 """
 
 from __future__ import annotations
@@ -13,38 +14,41 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from quorate.consensus.api.membership import Configuration, decode_configuration, is_configuration
-from quorate.consensus.api.records import Entry, Record, Recovered, SaveEntry
+from quorate.consensus.api.records import Entry, Record, RecoveredState, SaveEntry
 from quorate.consensus.api.replica import InstallSnapshot, NodeId
-from quorate.consensus.common.state import QuorumOf
-from quorate.simulation.invariants.common import GroupInvariants, NodeView, brief
+from quorate.consensus.common.state import QuorumFactory
+from quorate.simulation.invariants.common import GroupInvariants, NodeView, describe_entry
 from quorate.simulation.runtime.violation import Violation
 
 
-class PaxosGroup(GroupInvariants):
-    """`committed` holds the values as they were chosen, `handed` what they come to."""
+class PaxosGroupInvariants(GroupInvariants):
+    """Checks the common safety invariants for a Multi-Paxos group, allowing for holes and void entries in the log.
+
+    `committed` holds the entries as they were chosen, and `delivered` holds them as they must be delivered.
+    """
 
     def __init__(
-        self, voters: Sequence[NodeId], clock_slack_s: float, quorum_of: QuorumOf = Configuration.quorum
+        self, voters: Sequence[NodeId], clock_slack_s: float, quorum_of: QuorumFactory = Configuration.quorum
     ) -> None:
         super().__init__(voters, clock_slack_s)
-        self.handed: list[Entry] = []
+        self.delivered: list[Entry] = []
         self.void_entries = 0
         self.quorum_of = quorum_of
 
-    def built(
+    def on_start(
         self,
         node: NodeId,
-        recovered: Recovered,
+        recovered: RecoveredState,
         now_ms: int,
         initial: Configuration | None = None,
         incarnation: str = "",
     ) -> None:
-        super().built(node, recovered, now_ms, initial, incarnation)
-        self._count_by_latest(self.views[node])
+        super().on_start(node, recovered, now_ms, initial, incarnation)
+        self._refresh_quorum(self.views[node])
 
-    def _count_by_latest(self, view: NodeView) -> None:
-        super()._count_by_latest(view)
-        view.quorum = self.quorum_of(view.counts_by).phase_2
+    def _refresh_quorum(self, view: NodeView) -> None:
+        super()._refresh_quorum(view)
+        view.quorum = self.quorum_of(view.quorum_configuration).phase_2
 
     def _write(self, view: NodeView, records: Sequence[Record], install: InstallSnapshot | None) -> None:
         for record in records:
@@ -56,56 +60,68 @@ class PaxosGroup(GroupInvariants):
     def _write_entry(self, view: NodeView, record: SaveEntry) -> None:
         entry = record.entry
         self._check_entry(view.node, entry, 0)
-        # Where nothing was handed out yet, it may be a late proposal under an earlier ballot.
-        if entry.position <= view.handed_position and self.committed[entry.position - 1] != entry:
-            chosen = self.committed[entry.position - 1]
-            raise Violation("chosen value", f"node {view.node} writes {brief(entry)} over {brief(chosen)}")
+        # Only delivered slots are checked. In any other slot, the write may be a late proposal from an earlier ballot.
+        if entry.index <= view.delivered_index and self.committed[entry.index - 1] != entry:
+            chosen = self.committed[entry.index - 1]
+            raise Violation(
+                "chosen value",
+                f"node {view.node} overwrote the chosen entry {describe_entry(chosen)} with {describe_entry(entry)}",
+            )
         view.written.write(record)
-        while view.changes and view.changes[-1][0] >= entry.position:
-            view.changes.pop()
+        while view.config_changes and view.config_changes[-1][0] >= entry.index:
+            view.config_changes.pop()
         if is_configuration(entry.payload):
-            view.changes.append((entry.position, decode_configuration(entry.payload)))
+            view.config_changes.append((entry.index, decode_configuration(entry.payload)))
 
-    def _check_entry(self, node: NodeId, entry: Entry, before: int) -> None:
+    def _check_entry(self, node: NodeId, entry: Entry, prev_term: int) -> None:
         super()._check_entry(node, entry, 0)
 
-    def _check_snapshot(self, node: NodeId, position: int, generation: int) -> None:
-        if position > len(self.handed) or self.handed[position - 1].generation != generation:
-            raise Violation("snapshot", f"node {node} has one of {position}/{generation}, which was not handed out")
+    def _check_snapshot(self, node: NodeId, index: int, term: int) -> None:
+        if index > len(self.delivered) or self.delivered[index - 1].term != term:
+            raise Violation(
+                "snapshot", f"node {node} has a snapshot at {index}/{term}, but no such entry was delivered"
+            )
 
     def _commit(self, view: NodeView, entry: Entry) -> None:
         super()._commit(view, entry)
-        before = self.handed[-1].generation if self.handed else 0
-        if entry.payload and entry.generation != before:
+        prev_term = self.delivered[-1].term if self.delivered else 0
+        if entry.payload and entry.term != prev_term:
             if is_configuration(entry.payload):
-                raise Violation("chosen value", f"node {view.node} finds a configuration void: {brief(entry)}")
+                raise Violation(
+                    "chosen value",
+                    f"node {view.node} committed a configuration entry that is void: {describe_entry(entry)}",
+                )
             self.void_entries += 1
-            entry = Entry(entry.position, 0, b"")
-        self.handed.append(entry)
+            entry = Entry(entry.index, 0, b"")
+        self.delivered.append(entry)
 
-    def _hand_out(self, view: NodeView, entries: Sequence[Entry]) -> None:
+    def _deliver(self, view: NodeView, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            position = entry.position
-            if position != view.handed_position + 1:
-                raise Violation(
-                    "state machine safety", f"node {view.node} hands out {position} after {view.handed_position}"
-                )
-            held = view.durable.entries.get(position)
-            if held is None:
-                raise Violation(
-                    "durable before applied", f"node {view.node} hands out {brief(entry)}, which it could forget"
-                )
-            if position > len(self.committed):
-                self._commit(view, held)
-            elif held != self.committed[position - 1]:
+            index = entry.index
+            if index != view.delivered_index + 1:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} hands out {brief(entry)} for {brief(held)}, "
-                    f"others have {brief(self.committed[position - 1])}",
+                    f"node {view.node} delivered index {index} directly after {view.delivered_index}",
                 )
-            if entry != self.handed[position - 1]:
+            durable_entry = view.durable.entries.get(index)
+            if durable_entry is None:
+                raise Violation(
+                    "durable before applied",
+                    f"node {view.node} delivered {describe_entry(entry)} before it was durable on that node",
+                )
+            if index > len(self.committed):
+                self._commit(view, durable_entry)
+            elif durable_entry != self.committed[index - 1]:
                 raise Violation(
                     "state machine safety",
-                    f"node {view.node} hands out {brief(entry)}, another one {brief(self.handed[position - 1])}",
+                    f"node {view.node} delivered {describe_entry(entry)} from its log entry "
+                    f"{describe_entry(durable_entry)}, but the chosen entry is "
+                    f"{describe_entry(self.committed[index - 1])}",
                 )
-            view.handed_position = position
+            if entry != self.delivered[index - 1]:
+                raise Violation(
+                    "state machine safety",
+                    f"node {view.node} delivered {describe_entry(entry)} instead of "
+                    f"{describe_entry(self.delivered[index - 1])}",
+                )
+            view.delivered_index = index

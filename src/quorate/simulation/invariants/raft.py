@@ -1,19 +1,21 @@
-"""What Raft owes beyond the invariants of every protocol: they see its mistakes in the step that makes them.
+"""Safety invariants specific to Raft, checked in the step that breaks them.
 
-    durable before spoken   no term, vote or acknowledgement leaves a server that could still forget it
-    one vote                a server that voted in a term does not vote for another candidate in it
-    election by votes       who leads a term was voted for by a quorum; what was granted as a pre-vote binds nobody
-    election restriction    votes and pre-votes go to logs that are at least as up to date as the voter's own; and
-                            once an entry is taken for committed, no server without it could win an election
-                            (Raft paper, section 5.4.1, and figure 8 for how it goes wrong)
-    commit by counting      a leader takes entries of earlier terms for committed only with one of its own
-                            (section 5.4.2)
-    durable quorum          what a leader tells others to commit is durable on a quorum, whoever applies it first
-    read barrier            see `leader_reads` and `forwarded_reads`
-    hand-over, pre-vote     see `candidacies`
-    log matching            what a log has behind an entry that gave way to another one is cut off
+They add to the invariants in `common`. Without them, a bug would show only if a crash or an unlucky election happened
+to expose it.
 
-Without them a mistake shows only once a crash, or an unlucky candidate, makes something of it.
+- "durable before spoken": A node sends no term, vote or acknowledgement before it is durable.
+- "one vote": A node votes for at most one candidate per term.
+- "election by votes": The leader of a term has votes from a quorum. Pre-votes do not count.
+- "election restriction": A node grants votes and pre-votes only to candidates whose log is at least as up to date as
+  its own. Once an entry is committed, no node without it could win an election (Raft paper, section 5.4.1; figure 8
+  shows how this can go wrong).
+- "commit by counting": A leader commits entries from earlier terms only by committing an entry from its own term
+  (section 5.4.2).
+- "durable quorum": An entry that a leader announces as committed is durable on a quorum, whichever node applies it
+  first.
+- "log matching": When an entry is replaced, all entries after it are truncated.
+- "read barrier": See `leader_reads` and `follower_reads`.
+- "hand-over" and "pre-vote": See `elections`.
 """
 
 from __future__ import annotations
@@ -25,264 +27,296 @@ from quorate.consensus.api.records import Entry, Record, SaveEntry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Receive, Role, Send, Status
 from quorate.consensus.raft.hard_state import decode_hard_state
 from quorate.consensus.raft.messages import (
-    Append,
-    Appended,
-    BarrierAnswer,
-    BarrierRequest,
+    AppendEntries,
+    AppendEntriesResponse,
     Commit,
     RaftMessage,
+    ReadIndexRequest,
+    ReadIndexResponse,
     RequestVote,
+    RequestVoteResponse,
     TimeoutNow,
-    Vote,
 )
-from quorate.simulation.invariants.common import GroupInvariants, Life, NodeView, brief
-from quorate.simulation.invariants.durable_log import DurableRecords
-from quorate.simulation.invariants.elections import PreVotes, check_hand_over
-from quorate.simulation.invariants.follower_reads import ForwardedReads
-from quorate.simulation.invariants.leader_reads import LeaderReads
+from quorate.simulation.invariants.common import GroupInvariants, NodeIncarnation, NodeView, describe_entry
+from quorate.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.elections import PreVoteChecker, check_leadership_transfer
+from quorate.simulation.invariants.follower_reads import FollowerReadChecker
+from quorate.simulation.invariants.leader_reads import LeaderReadChecker
 from quorate.simulation.runtime.violation import Violation
 
 
 @dataclass(slots=True)
-class _Reign:
-    """A leadership: how it began, and what its reads rest on."""
+class _LeaderTerm:
+    """A leader's log state at the time of its election, and the checker for the reads in its term."""
 
     term: int
-    opening_position: int
-    commit_position: int
-    """What the leader had heard of as a follower."""
-    reads: LeaderReads
+    noop_index: int
+    commit_index: int
+    """The commit index that the leader had learned as a follower."""
+    reads: LeaderReadChecker
 
 
 class RaftInvariants:
-    """Watches a group whose every step `group` has been shown before."""
+    """Checks the Raft invariants of one group. Each step must be passed to the common checker `group` first."""
 
     def __init__(self, group: GroupInvariants) -> None:
         self.counts = {"hand-overs": 0}
         self._group = group
-        self._committed_position = 0
-        """Checked so far."""
-        self._hard_states: dict[bytes | None, tuple[int, NodeId | None]] = {}
-        """Every state that was saved, as (term, vote)."""
-        self._saved: dict[NodeId, tuple[NodeView, bytes | None]] = {}
-        """The state that each node saved last, in this life of it."""
-        self._votes: dict[tuple[int, Life], NodeId | None] = {}
-        """(term, voter) to the candidate, over all restarts; another incarnation is another voter."""
-        self._claims: dict[tuple[int, NodeId, bool], tuple[int, int]] = {}
-        """(term, candidate, whether for a pre-vote) to the most up-to-date log that it asked with."""
-        self._reigns: dict[NodeId, _Reign] = {}
-        """The last of each node."""
-        self._pre_votes = PreVotes()
-        self._forwarded_reads = ForwardedReads(group.counts)
+        self._checked_index = 0
+        """The committed log has been checked through this index."""
+        self._hard_state_cache: dict[bytes | None, tuple[int, NodeId | None]] = {}
+        """Maps each encoded hard state to its (term, vote)."""
+        self._saved_states: dict[NodeId, tuple[NodeView, bytes | None]] = {}
+        """The hard state that each node saved last, with the view of the process that saved it."""
+        self._votes: dict[tuple[int, NodeIncarnation], NodeId | None] = {}
+        """Maps (term, voter) to the candidate voted for, across restarts. A new incarnation is a different voter."""
+        self._candidate_logs: dict[tuple[int, NodeId, bool], tuple[int, int]] = {}
+        """Maps (term, candidate, is pre-vote) to the highest (last term, last index) in the candidate's vote
+        requests.
+        """
+        self._leader_terms: dict[NodeId, _LeaderTerm] = {}
+        """Each node's latest term as leader."""
+        self._pre_votes = PreVoteChecker()
+        self._follower_reads = FollowerReadChecker(group.counts)
 
-    def stepped(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
-        """What a step sends at once must be durable by now; what it holds back is its node's to hold back."""
+    def on_step(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
+        """Check one step of a replica.
+
+        Messages that are sent immediately may depend only on state that is already durable. The node is responsible for
+        holding back `messages_after_persist`, so their durability is not checked here.
+        """
         view = self._group.views[node]
         if type(event) is Receive:
             received = event.message
-            if type(received) is Append:
-                self._pre_votes.heard(view, event.sender, received.term)
+            if type(received) is AppendEntries:
+                self._pre_votes.on_leader_message(view, event.sender, received.term)
             elif type(received) is RequestVote and received.pre_vote:
-                self._pre_votes.received(view, effects)
-            elif type(received) is BarrierAnswer:
-                self._forwarded_reads.receive(view, received.asker, effects)
+                self._pre_votes.on_request_received(view, effects)
+            elif type(received) is ReadIndexResponse:
+                self._follower_reads.on_response(view, received.read_nonce, effects)
         if effects.records:
             self._check_vote(view)
-            self._check_end(view, effects.records[-1])
+            self._check_log_end(view, effects.records[-1])
         leadership = effects.leadership
         if leadership is not None and leadership.role is Role.LEADER:
-            self._begin_reign(view, leadership.generation, status().commit_position)
+            self._on_elected(view, leadership.term, status().commit_index)
         if view.leadership.role is Role.LEADER:
-            self._lead(view, event, effects, status)
+            self._check_leader_step(view, event, effects, status)
         for send in effects.messages:
             message = send.message
-            if type(message) is Append and message.term <= self._state(view.durable.state)[0]:
-                continue  # the most frequent one, and it says nothing but its term
-            self._check_candidacy(view, send, status)
-            vouched = view.written.entries.get(message.match_position) if isinstance(message, Appended) else None
-            self.check_spoken(node, send, view.durable, vouched)
+            if type(message) is AppendEntries and message.term <= self._decode_state(view.durable.state)[0]:
+                continue  # the most frequent message, and only its term must be durable
+            self._check_outgoing(view, send, status)
+            acked_entry = (
+                view.written.entries.get(message.match_index) if isinstance(message, AppendEntriesResponse) else None
+            )
+            self.check_durable_before_send(node, send, view.durable, acked_entry)
         for send in effects.messages_after_persist:
-            self._check_candidacy(view, send, status)
-        if len(self._group.committed) != self._committed_position:
-            self._committed_position = len(self._group.committed)
+            self._check_outgoing(view, send, status)
+        if len(self._group.committed) != self._checked_index:
+            self._checked_index = len(self._group.committed)
             last = self._group.committed[-1]
-            if view.leadership.role is Role.LEADER and last.generation < view.leadership.generation:
-                self._check_counted(view, last)
-            self._check_rivals(last)
+            if view.leadership.role is Role.LEADER and last.term < view.leadership.term:
+                self._check_earlier_term_commit(view, last)
+            self._check_no_stale_node_electable(last)
 
-    def _state(self, data: bytes | None) -> tuple[int, NodeId | None]:
-        known = self._hard_states.get(data)
-        if known is None:
-            known = self._hard_states[data] = decode_hard_state(data)
-        return known
+    def _decode_state(self, data: bytes | None) -> tuple[int, NodeId | None]:
+        state = self._hard_state_cache.get(data)
+        if state is None:
+            state = self._hard_state_cache[data] = decode_hard_state(data)
+        return state
 
     def _check_vote(self, view: NodeView) -> None:
         state = view.written.state
-        life, saved = self._saved.get(view.node, (None, None))
-        if life is not view:
+        saved_view, saved = self._saved_states.get(view.node, (None, None))
+        if saved_view is not view:
             saved = view.durable.state
         elif saved is state:
             return
-        self._saved[view.node] = (view, state)
-        (former_term, former_vote), (term, vote) = self._state(saved), self._state(state)
+        self._saved_states[view.node] = (view, state)
+        (previous_term, previous_vote), (term, vote) = self._decode_state(saved), self._decode_state(state)
         self._votes[term, (view.node, view.incarnation)] = vote
-        if term < former_term or (term == former_term and former_vote not in (None, vote)):
+        if term < previous_term or (term == previous_term and previous_vote not in (None, vote)):
             raise Violation(
-                "one vote", f"node {view.node} votes for {vote} in {term}, after {former_vote} in {former_term}"
+                "one vote",
+                f"node {view.node} saved vote {vote} in term {term} after vote {previous_vote} in term {previous_term}",
             )
 
-    def _check_end(self, view: NodeView, last: Record) -> None:
-        """Raft appends, and cuts off before it appends anything else: the last entry written is the log's last."""
-        if isinstance(last, SaveEntry) and last.entry.position != view.written.end_position:
+    def _check_log_end(self, view: NodeView, last: Record) -> None:
+        """Check that the last entry written is the end of the log. Raft truncates before it replaces an entry."""
+        if isinstance(last, SaveEntry) and last.entry.index != view.written.end_index:
             raise Violation(
                 "log matching",
-                f"node {view.node} writes {brief(last.entry)}, but its log goes on to {view.written.end_position}",
+                f"node {view.node} wrote {describe_entry(last.entry)}, but its log continues to index "
+                f"{view.written.end_index}",
             )
 
     # --- elections ---------------------------------------------------------------------------
 
-    def _begin_reign(self, view: NodeView, term: int, commit_position: int) -> None:
+    def _on_elected(self, view: NodeView, term: int, commit_index: int) -> None:
         node = view.node
-        former = self._reigns.get(node)
-        if former is not None and former.term == term:
-            return  # it is ready now
-        self._reigns[node] = _Reign(
+        previous = self._leader_terms.get(node)
+        if previous is not None and previous.term == term:
+            return  # the existing leader has only become ready
+        self._leader_terms[node] = _LeaderTerm(
             term,
-            view.written.end_position,
-            commit_position,
-            LeaderReads(term, view.written.end_position, self._group.counts),
+            view.written.end_index,
+            commit_index,
+            LeaderReadChecker(term, view.written.end_index, self._group.counts),
         )
-        voters = [voter[0] for voter in view.electors if self._votes.get((term, voter)) == node]
+        voters = [voter[0] for voter in view.voter_incarnations if self._votes.get((term, voter)) == node]
         if not view.quorum.is_quorum(voters):
-            raise Violation("election by votes", f"node {node} leads {term}, for which only {voters} voted for it")
+            raise Violation(
+                "election by votes", f"node {node} became the leader of term {term} with votes from only nodes {voters}"
+            )
 
-    def _check_candidacy(self, view: NodeView, send: Send, status: Callable[[], Status]) -> None:
+    def _check_outgoing(self, view: NodeView, send: Send, status: Callable[[], Status]) -> None:
         message = send.message
-        if type(message) is BarrierRequest:
-            self._forwarded_reads.ask(view, message.asker)
+        if type(message) is ReadIndexRequest:
+            self._follower_reads.on_request_sent(view, message.read_nonce)
         elif type(message) is TimeoutNow:
             self.counts["hand-overs"] += 1
-            check_hand_over(self._group, view, send.to)
+            check_leadership_transfer(self._group, view, send.to)
         elif type(message) is RequestVote:
-            self._check_ballot(view, send.to, message)
+            self._check_vote_message(view, send.to, message)
             if message.pre_vote:
-                self._pre_votes.ask(view, message.term)
+                self._pre_votes.on_request_sent(view, message.term)
             elif not message.transfer:
-                self._pre_votes.stand(view, message.term, view.quorum)
-        elif type(message) is Vote:
-            self._check_ballot(view, send.to, message)
+                self._pre_votes.on_campaign(view, message.term, view.quorum)
+        elif type(message) is RequestVoteResponse:
+            self._check_vote_message(view, send.to, message)
             if message.pre_vote and message.granted:
-                self._pre_votes.grant(view, send.to, message.term, status)
+                self._pre_votes.on_grant(view, send.to, message.term, status)
 
-    def _check_ballot(self, view: NodeView, to: NodeId, message: RequestVote | Vote) -> None:
-        """A vote is asked for or granted: now, or as soon as all that was written is durable."""
+    def _check_vote_message(self, view: NodeView, to: NodeId, message: RequestVote | RequestVoteResponse) -> None:
+        """Check a vote request or response, which is sent either now or once all pending writes are durable."""
         node, term, pre_vote = view.node, message.term, message.pre_vote
         if isinstance(message, RequestVote):
-            claim = (message.last_term, message.last_position)
-            former = self._claims.get((term, node, pre_vote), claim)
-            self._claims[term, node, pre_vote] = max(claim, former)
+            last_log = (message.last_term, message.last_index)
+            previous = self._candidate_logs.get((term, node, pre_vote), last_log)
+            self._candidate_logs[term, node, pre_vote] = max(last_log, previous)
             candidate = node
         elif message.granted:
-            claimed, own = self._claims.get((term, to, pre_vote)), _up_to_date(view.written)
-            if claimed is not None and claimed < own:
+            candidate_log, voter_log = (
+                self._candidate_logs.get((term, to, pre_vote)),
+                _last_term_and_index(view.written),
+            )
+            if candidate_log is not None and candidate_log < voter_log:
                 raise Violation(
                     "election restriction",
-                    f"node {node}, whose log ends with (term, position) {own}, says {message} to {to}, "
-                    f"whose log ends with {claimed}",
+                    f"node {node}, whose log ends at (term, index) {voter_log}, sent {message} to node {to}, whose "
+                    f"log ends at {candidate_log}",
                 )
             candidate = to
         else:
             return
-        state = self._state(view.written.state)
+        state = self._decode_state(view.written.state)
         if not pre_vote and state != (term, candidate):
-            raise _spoken(node, Send(to, message), f"with nothing on the way to its disk but (term, vote) {state}")
+            raise _not_durable_violation(
+                node, Send(to, message), f"while the last (term, vote) that it wrote is {state}"
+            )
 
-    # --- leading -----------------------------------------------------------------------------
+    # --- leaders ---------------------------------------------------------------------------------------
 
-    def _lead(self, view: NodeView, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
-        reign = self._reigns[view.node]
+    def _check_leader_step(self, view: NodeView, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
+        leader_term = self._leader_terms[view.node]
         if not view.leadership.ready:
-            self._check_unopened(view, reign, status().commit_position)
-        reign.reads.stepped(view, event, effects, status)
+            self._check_commit_before_noop(view, leader_term, status().commit_index)
+        leader_term.reads.on_step(view, event, effects, status)
         for send in effects.messages:
             message = send.message
-            if (type(message) is Append or type(message) is Commit) and message.commit_position > len(
+            if (type(message) is AppendEntries or type(message) is Commit) and message.commit_index > len(
                 self._group.committed
             ):
-                self._group.learn_commit(view.node, message.commit_position)
+                self._group.learn_commit(view.node, message.commit_index)
 
-    def _check_unopened(self, view: NodeView, reign: _Reign, position: int) -> None:
-        """A leader, not ready yet, takes everything through `position` for committed."""
-        if reign.commit_position < position < reign.opening_position:
+    def _check_commit_before_noop(self, view: NodeView, leader_term: _LeaderTerm, index: int) -> None:
+        """Check that a leader that is not ready yet has not advanced its commit index to an `index` before its no-op
+        entry.
+        """
+        if leader_term.commit_index < index < leader_term.noop_index:
             raise Violation(
                 "commit by counting",
-                f"node {view.node}, leading {reign.term}, takes {position} for committed before its own "
-                f"{reign.opening_position} is",
+                f"node {view.node}, the leader of term {leader_term.term}, committed index {index} before its no-op "
+                f"entry at {leader_term.noop_index}",
             )
 
-    def _check_counted(self, view: NodeView, last: Entry) -> None:
-        """A leader is the first to hand out an entry of an earlier term: it did not get there by counting that one."""
-        reign = self._reigns[view.node]
-        if last.position <= reign.commit_position:
+    def _check_earlier_term_commit(self, view: NodeView, last: Entry) -> None:
+        """Check that a leader that is the first to deliver an entry of an earlier term has its no-op entry on a
+        quorum.
+        """
+        leader_term = self._leader_terms[view.node]
+        if last.index <= leader_term.commit_index:
             return
-        entry = view.written.entries.get(reign.opening_position)
-        if entry is not None and not view.quorum.is_quorum(self._group.holders(entry, view.electors)):
+        entry = view.written.entries.get(leader_term.noop_index)
+        if entry is not None and not view.quorum.is_quorum(self._group.durable_holders(entry, view.voter_incarnations)):
             raise Violation(
                 "commit by counting",
-                f"node {view.node}, leading {reign.term}, takes {brief(last)} for committed before {brief(entry)} is",
+                f"node {view.node}, the leader of term {leader_term.term}, committed {describe_entry(last)} before "
+                f"its no-op entry {describe_entry(entry)} was on a quorum",
             )
 
-    # --- what is said ------------------------------------------------------------------------
+    # --- outgoing messages ---------------------------------------------------------------------------------
 
-    def check_spoken(self, node: NodeId, send: Send, durable: DurableRecords, vouched: Entry | None) -> None:
-        """A message leaves the node while `durable` is durable there.
+    def check_durable_before_send(self, node: NodeId, send: Send, durable: LogModel, acked_entry: Entry | None) -> None:
+        """Check that a message that is leaving the node reports only state that is in `durable`.
 
-        `vouched` is the entry at the position that it acknowledges, None where a snapshot stands for that.
+        `acked_entry` is the entry at the index that the message acknowledges, or None if a snapshot covers that index.
         """
         message = send.message
         assert isinstance(message, RaftMessage), message
-        term, voted_for = self._state(durable.state)
-        if term < message.term and not (isinstance(message, RequestVote | Vote) and message.pre_vote):
-            # A pre-vote speaks of a term that nobody is in.
-            raise _spoken(node, send, f"in durable term {term}")
-        if isinstance(message, Appended):
-            if message.match_position > durable.compacted.position and term == message.term:
-                entry = durable.entries.get(message.match_position)
-                if entry is None or entry != (vouched or entry):
-                    raise _spoken(node, send, f"with durable {None if entry is None else brief(entry)}")
+        term, voted_for = self._decode_state(durable.state)
+        if term < message.term and not (isinstance(message, RequestVote | RequestVoteResponse) and message.pre_vote):
+            # Pre-votes are exempt because they refer to a term that has not started yet.
+            raise _not_durable_violation(node, send, f"while its durable term is {term}")
+        if isinstance(message, AppendEntriesResponse):
+            if message.match_index > durable.compacted.index and term == message.term:
+                entry = durable.entries.get(message.match_index)
+                if entry is None or entry != (acked_entry or entry):
+                    raise _not_durable_violation(
+                        node,
+                        send,
+                        f"while its durable entry at that index is {None if entry is None else describe_entry(entry)}",
+                    )
         elif term == message.term:
             if isinstance(message, RequestVote) and not message.pre_vote and voted_for != node:
-                raise _spoken(node, send, f"with a durable vote for {voted_for}")
-            if isinstance(message, Vote) and message.granted and not message.pre_vote and voted_for != send.to:
-                raise _spoken(node, send, f"with a durable vote for {voted_for}")
+                raise _not_durable_violation(node, send, f"while its durable vote is for {voted_for}")
+            if (
+                isinstance(message, RequestVoteResponse)
+                and message.granted
+                and not message.pre_vote
+                and voted_for != send.to
+            ):
+                raise _not_durable_violation(node, send, f"while its durable vote is for {voted_for}")
 
-    def _check_rivals(self, last: Entry) -> None:
-        """No node without the last committed entry has a log for which a quorum would vote."""
+    def _check_no_stale_node_electable(self, last: Entry) -> None:
+        """Check that no node that lacks the last committed entry could get votes from a quorum."""
         views = self._group.views
-        for rival in views.values():
-            configuration = rival.configuration
-            if rival.written.holds(last):
+        for candidate in views.values():
+            configuration = candidate.configuration
+            if candidate.written.contains(last):
                 continue
-            claim = _up_to_date(rival.written)
+            last_log = _last_term_and_index(candidate.written)
             voters = [
                 node
                 for node, view in views.items()
-                if configuration.incarnation(node) == view.incarnation
-                and (view is rival or claim >= _up_to_date(view.durable))
+                if configuration.voter_incarnation(node) == view.incarnation
+                and (view is candidate or last_log >= _last_term_and_index(view.durable))
             ]
             if configuration.quorum().is_quorum(voters):
                 raise Violation(
                     "election restriction",
-                    f"{brief(last)} is taken for committed, but nodes {voters} would elect {rival.node} without it",
+                    f"{describe_entry(last)} was committed, but nodes {voters} could elect node {candidate.node}, "
+                    "which does not have it",
                 )
 
 
-def _up_to_date(records: DurableRecords) -> tuple[int, int]:
-    """What Raft's voters compare: the last entry's term, then its position."""
-    generation = records.generation_at(records.end_position)
-    assert generation is not None, "Raft's logs have no holes"
-    return generation, records.end_position
+def _last_term_and_index(records: LogModel) -> tuple[int, int]:
+    """Return the term and index of the last entry, which voters compare to decide which log is more up to date."""
+    term = records.term_at(records.end_index)
+    assert term is not None, "Raft's logs have no holes"
+    return term, records.end_index
 
 
-def _spoken(node: NodeId, send: Send, how: str) -> Violation:
-    return Violation("durable before spoken", f"node {node} says {send.message} to {send.to} {how}")
+def _not_durable_violation(node: NodeId, send: Send, detail: str) -> Violation:
+    return Violation("durable before spoken", f"node {node} sent {send.message} to node {send.to} {detail}")

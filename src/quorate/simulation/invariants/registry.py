@@ -1,4 +1,4 @@
-"""What watches a group: the invariants of every protocol, and those of the one that it runs on."""
+"""Creates the invariant checkers for a group: the common checker and the one for the group's consensus protocol."""
 
 from __future__ import annotations
 
@@ -11,40 +11,44 @@ from quorate.consensus.api.replica import Effects, Event, NodeId, Status
 from quorate.consensus.paxos import quorums_of_size
 from quorate.node.config.protocols import quorum_sizes
 from quorate.simulation.invariants.common import GroupInvariants
-from quorate.simulation.invariants.paxos import EXERCISED as PAXOS_COUNTS
+from quorate.simulation.invariants.paxos import COVERAGE_KEYS as PAXOS_COUNTS
 from quorate.simulation.invariants.paxos import PaxosInvariants
-from quorate.simulation.invariants.paxos_common import PaxosGroup
+from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
 from quorate.simulation.invariants.raft import RaftInvariants
-from quorate.simulation.invariants.zab import EXERCISED as ZAB_COUNTS
+from quorate.simulation.invariants.zab import COVERAGE_KEYS as ZAB_COUNTS
 from quorate.simulation.invariants.zab import ZabInvariants
 
 CLOCK_SLACK_S: Final = 0.002
-"""A simulated clock goes at half the true speed or faster."""
+"""The longest true time that 1 ms on a node's clock can take. Simulated clocks run at half speed or faster."""
 
-LOG_COUNTS: Final = ("truncations", "tails cut for snapshots")
-"""Of logs without holes."""
-OWN_COVERAGE: Mapping[str, tuple[str, ...]] = MappingProxyType(
-    {"raft": (*LOG_COUNTS, "hand-overs"), "paxos": PAXOS_COUNTS, "zab": (*LOG_COUNTS, *ZAB_COUNTS)}
+CONTIGUOUS_LOG_COVERAGE_KEYS: Final = ("truncations", "tails cut for snapshots")
+"""Coverage counters that apply only to protocols whose logs have no holes."""
+PROTOCOL_COVERAGE_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(
+    {
+        "raft": (*CONTIGUOUS_LOG_COVERAGE_KEYS, "hand-overs"),
+        "paxos": PAXOS_COUNTS,
+        "zab": (*CONTIGUOUS_LOG_COVERAGE_KEYS, *ZAB_COUNTS),
+    }
 )
-"""What a campaign must exercise of a protocol on which some group runs."""
+"""For each protocol, the coverage counters that a campaign must hit if any group uses that protocol."""
 
 
-class OwnInvariants(Protocol):
-    """What one protocol owes beyond what every protocol does."""
+class ProtocolInvariants(Protocol):
+    """The interface of a checker for the safety invariants that are specific to one consensus protocol."""
 
     @property
     def counts(self) -> Mapping[str, int]:
-        """What a run has exercised of that protocol alone, in its own words."""
+        """The protocol-specific coverage counters of the run, by name."""
         ...
 
-    def stepped(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None: ...
+    def on_step(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None: ...
 
 
-Watch: TypeAlias = tuple[GroupInvariants, OwnInvariants]
+GroupCheckers: TypeAlias = tuple[GroupInvariants, ProtocolInvariants]
 
 
-def watch(protocol_name: str, voters: Sequence[NodeId]) -> Watch:
-    """All that watches one group with these first voters."""
+def create_checkers(protocol_name: str, voters: Sequence[NodeId]) -> GroupCheckers:
+    """Return the common and the protocol-specific checker for a group with the given initial voters."""
     if protocol_name == "raft":
         group = GroupInvariants(voters, CLOCK_SLACK_S)
         return group, RaftInvariants(group)
@@ -52,5 +56,7 @@ def watch(protocol_name: str, voters: Sequence[NodeId]) -> Watch:
         group = GroupInvariants(voters, CLOCK_SLACK_S)
         return group, ZabInvariants(group)
     sizes = quorum_sizes(protocol_name)
-    paxos = PaxosGroup(voters, CLOCK_SLACK_S, Configuration.quorum if sizes is None else quorums_of_size(*sizes))
+    paxos = PaxosGroupInvariants(
+        voters, CLOCK_SLACK_S, Configuration.quorum if sizes is None else quorums_of_size(*sizes)
+    )
     return paxos, PaxosInvariants(paxos)

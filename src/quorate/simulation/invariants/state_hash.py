@@ -1,7 +1,7 @@
-"""Replicas of one store must be equal wherever they have come equally far.
+"""Checks that the replicas of a store have equal state whenever they have applied the same commands.
 
-A store that counts what it applied has a number for each of its states.  The first replica
-to reach one says what it came to, as a checksum; the others must come to the same.
+A store that counts its applied commands has a number for each of its states. The first replica to reach a state number
+records a checksum, and every other replica must produce the same one.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from quorate.consensus.api.replica import NodeId
 from quorate.simulation.runtime.violation import Violation
 
 
-class StoreAgreement:
-    """The stores of one group, on all nodes, over all their restarts."""
+class StateHashChecker:
+    """Compares checksums of one group's store across all nodes and restarts, and reports any divergence."""
 
     def __init__(
         self,
@@ -22,38 +22,50 @@ class StoreAgreement:
         on_changes: Callable[[int, bool], None] = lambda count, unfinished: None,
     ) -> None:
         self._on_violation = on_violation
-        self.changed: Final = on_changes
-        """To be told how much one call of a store's `apply` changed, and whether it stopped amid a command."""
-        self._batches: dict[int, tuple[NodeId, int]] = {}
-        """State number after a batch to (the first node there, checksum of the batch and of its results)."""
-        self._states: dict[int, tuple[NodeId, int]] = {}
-        """The same for whole states, where they were looked at."""
-        self._checksums: dict[tuple[int, bytes], tuple[NodeId, int]] = {}
-        """The same for what nodes themselves compare: by state number and part."""
-        self.compared = 0
-        """Checksums that a second node came to as well."""
+        self.on_changes: Final = on_changes
+        """Called with the number of changes in one call to a store's `apply`, and whether it stopped in the middle of a
+        command.
+        """
+        self._batch_checksums: dict[int, tuple[NodeId, int]] = {}
+        """Maps the state number after a batch to (first node to reach it, checksum of the batch and its results)."""
+        self._state_checksums: dict[int, tuple[NodeId, int]] = {}
+        """Like `_batch_checksums`, but for the states whose entire contents were checksummed."""
+        self._partial_checksums: dict[tuple[int, bytes], tuple[NodeId, int]] = {}
+        """Like `_batch_checksums`, but for the checksums that the nodes compare themselves, keyed by (state number,
+        part).
+        """
+        self.checksums_compared = 0
+        """The number of times that a partial checksum was compared with another node's."""
 
-    def applied(self, node: NodeId, number: int, checksum: int) -> None:
-        """A batch brought the node's store to state `number`."""
-        first, known = self._batches.setdefault(number, (node, checksum))
-        if known != checksum:
-            self.violated(
+    def check_batch(self, node: NodeId, state_number: int, checksum: int) -> None:
+        """Compare the checksum of the batch that brought the node's store to `state_number`."""
+        first_node, expected = self._batch_checksums.setdefault(state_number, (node, checksum))
+        if expected != checksum:
+            self.report_violation(
                 "state machine agreement",
-                f"at {number} nodes {first} and {node} applied other commands, at another time, or with other results",
+                f"at state {state_number}, nodes {first_node} and {node} applied batches with different commands, "
+                "timestamps or results",
             )
 
-    def is_at(self, node: NodeId, number: int, checksum: int) -> None:
-        """The whole state of the node's store, which has the number `number`."""
-        first, known = self._states.setdefault(number, (node, checksum))
-        if known != checksum:
-            self.violated("state machine agreement", f"at {number} the stores of nodes {first} and {node} differ")
+    def check_state(self, node: NodeId, state_number: int, checksum: int) -> None:
+        """Compare the checksum of the node's entire store at `state_number`."""
+        first_node, expected = self._state_checksums.setdefault(state_number, (node, checksum))
+        if expected != checksum:
+            self.report_violation(
+                "state machine agreement",
+                f"at state {state_number}, the stores of nodes {first_node} and {node} differ",
+            )
 
-    def summed(self, node: NodeId, number: int, part: bytes, checksum: int) -> None:
-        """The node summed a part of its store, in state `number`, to compare it with others."""
-        first, known = self._checksums.setdefault((number, part), (node, checksum))
-        self.compared += first != node
-        if known != checksum:
-            self.violated("checksums", f"at {number} the sums of nodes {first} and {node} differ, of {part[:80]!r}")
+    def check_partial_checksum(self, node: NodeId, state_number: int, part: bytes, checksum: int) -> None:
+        """Compare a checksum that the node itself computed over a part of its store at `state_number`."""
+        first_node, expected = self._partial_checksums.setdefault((state_number, part), (node, checksum))
+        self.checksums_compared += first_node != node
+        if expected != checksum:
+            self.report_violation(
+                "checksums",
+                f"at state {state_number}, nodes {first_node} and {node} have different checksums for part "
+                f"{part[:80]!r}",
+            )
 
-    def violated(self, check: str, text: str) -> None:
+    def report_violation(self, check: str, text: str) -> None:
         self._on_violation(Violation(check, text))

@@ -1,28 +1,31 @@
-"""What ZAB owes beyond the invariants of every protocol, after the paper's sections 3 and 5.
+"""Safety invariants specific to ZAB, from sections 3 and 5 of the ZAB paper.
 
-The properties of the paper (section 3); total order and agreement are the group's "state machine safety":
+They add to the invariants in `common`, whose "state machine safety" covers total order and agreement. The other
+properties from section 3 are:
 
-    integrity               what is delivered was proposed by the leader of its epoch
-    local primary order     a leader proposes position by position, from its opening entry on, and so it is delivered
-    global primary order    along what is delivered epochs never fall
-    primary integrity       a leader proposes nothing of its clients' before it has delivered all that earlier epochs
-                            delivered anywhere (with the group's "ready leader")
+- "integrity": A delivered entry was proposed by the leader of its epoch.
+- "local primary order": A leader proposes consecutive indexes, starting with its no-op entry, and they are delivered in
+  that order.
+- "global primary order": The epochs of delivered entries never decrease.
+- "primary integrity": A leader proposes no client command until it has delivered every entry that any node delivered in
+  earlier epochs (together with the common "ready leader" check).
 
-And how the protocol brings them about (section 5), seen in the step that breaks it:
+The rules from section 5 that establish these properties are checked in the step that breaks them:
 
-    one election            who looks for a leader tells its round to whoever looks in an earlier one: else that one
-                            comes there by counting up, an election timeout each
-    epochs never go back    neither the accepted nor the current one, and an accepted epoch stays promised to one
-                            leader (through crashes: the group's "durability" sees to those)
-    promise                 a server acknowledges nothing in an epoch before the one that it accepted
-    discovery               who leads an epoch was promised it by a quorum, none of which has a better history
-    initial history         the current epoch is saved behind all of the history that it vouches for
-    commit after sync       a leader takes nothing for committed that it had not heard of before unless its opening
-                            entry is on a quorum; and then no server without the last of it could be elected
-    durable before spoken   no epoch, history or acknowledgement leaves a server that could still forget it
-    durable quorum          what a leader tells others to commit is durable on a quorum, whoever delivers it first
-    read barrier            see `leader_reads` and `forwarded_reads`
-    hand-over               see `candidacies`
+- "one election": A server that is looking for a leader sends its election round to any server that is looking in an
+  earlier round. Otherwise that server would catch up by only one round per election timeout.
+- "epochs never go back": Neither the accepted nor the current epoch decreases, and an accepted epoch stays promised to
+  one leader. The common "durability" check extends this across crashes.
+- "promise": A server acknowledges nothing in an epoch earlier than its accepted epoch.
+- "discovery": The leader of an epoch has promises from a quorum of servers whose histories are not ahead of its own.
+- "initial history": A server saves its current epoch only after all of that epoch's initial history.
+- "commit after sync": A leader advances its commit index only once its no-op entry is durable on a quorum. No server
+  without the last committed entry could then be elected.
+- "durable before spoken": A server sends no epoch, history or acknowledgement before it is durable.
+- "durable quorum": An entry that a leader announces as committed is durable on a quorum, whichever server delivers it
+  first.
+- "read barrier": See `leader_reads` and `follower_reads`.
+- "hand-over": See `elections`.
 """
 
 from __future__ import annotations
@@ -34,112 +37,118 @@ from typing import TypeAlias
 from quorate.consensus.api.membership import is_configuration
 from quorate.consensus.api.records import Entry, Record, SaveEntry, SaveState
 from quorate.consensus.api.replica import Effects, Event, NodeId, Receive, Role, Send, Status
-from quorate.consensus.api.replica import Propose as Asked
+from quorate.consensus.api.replica import Propose as ProposeEvent
 from quorate.consensus.zab.hard_state import HardState, decode_hard_state
 from quorate.consensus.zab.messages import (
     Ack,
     AckEpoch,
     AckLeader,
-    BarrierAnswer,
-    BarrierRequest,
     Commit,
     Diff,
-    HandOver,
     Notification,
     OutOfSync,
     Ping,
     Propose,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    TransferRequest,
     Truncate,
     UpToDate,
     ZabMessage,
 )
-from quorate.simulation.invariants.common import GroupInvariants, Life, NodeView, brief
-from quorate.simulation.invariants.durable_log import DurableRecords
-from quorate.simulation.invariants.elections import check_hand_over
-from quorate.simulation.invariants.follower_reads import ForwardedReads
-from quorate.simulation.invariants.leader_reads import LeaderReads
+from quorate.simulation.invariants.common import GroupInvariants, NodeIncarnation, NodeView, describe_entry
+from quorate.simulation.invariants.durable_log import LogModel
+from quorate.simulation.invariants.elections import check_leadership_transfer
+from quorate.simulation.invariants.follower_reads import FollowerReadChecker
+from quorate.simulation.invariants.leader_reads import LeaderReadChecker
 from quorate.simulation.runtime.violation import Violation
 
-EXERCISED = ("discoveries", "DIFF", "TRUNC", "SNAP", "UPTODATE", "histories accepted", "hand-overs")
-"""What is counted of a run.  In capitals: messages that were sent; a SNAP is one that was asked for."""
+COVERAGE_KEYS = ("discoveries", "DIFF", "TRUNC", "SNAP", "UPTODATE", "histories accepted", "hand-overs")
+"""The names of the coverage counters specific to ZAB. Uppercase names count sent messages, or for SNAP requested
+snapshots.
+"""
 
-History: TypeAlias = tuple[int, int, int]
-"""What elections compare: (current epoch, generation, position)."""
+HistoryRank: TypeAlias = tuple[int, int, int]
+"""The tuple by which elections rank histories: (current epoch, epoch of the last entry, last index)."""
 
 
 @dataclass(slots=True)
-class _Reign:
-    """A leadership: how it began, and what it has come to."""
+class _LeaderEpoch:
+    """A leader's no-op entry and its progress during one epoch, and the checker for its reads."""
 
-    opening: Entry
-    commit_position: int
-    """What it is known to take for committed."""
-    proposed_position: int
-    reads: LeaderReads
+    noop_entry: Entry
+    commit_index: int
+    """The highest commit index that has been observed on the leader."""
+    proposed_index: int
+    reads: LeaderReadChecker
 
 
 class ZabInvariants:
-    """Watches a group whose every step `group` has been shown before."""
+    """Checks the ZAB invariants of one group. Each step must be passed to the common checker `group` first."""
 
     def __init__(self, group: GroupInvariants) -> None:
-        self.counts = dict.fromkeys(EXERCISED, 0)
+        self.counts = dict.fromkeys(COVERAGE_KEYS, 0)
         self._group = group
-        self._committed_position = 0
-        """Checked so far."""
-        self._states: dict[bytes | None, HardState] = {}
-        self._saved: dict[NodeId, tuple[NodeView, HardState]] = {}
-        """The state that each server saved last, in this life of it."""
-        self._promised: dict[tuple[int, Life], NodeId | None] = {}
-        """(epoch, server) to the leader that it promised the epoch, over all restarts."""
-        self._claimed: dict[tuple[int, NodeId], History] = {}
-        """(epoch, server) to the history of its latest ACK-E."""
-        self._reigns: dict[NodeId, _Reign] = {}
-        """The last of each server."""
-        self._proposed: dict[tuple[int, int], Entry] = {}
-        """(position, epoch) to what the leader of the epoch proposed there."""
-        self._forwarded_reads = ForwardedReads(group.counts)
+        self._checked_index = 0
+        """The committed log has been checked through this index."""
+        self._hard_state_cache: dict[bytes | None, HardState] = {}
+        self._saved_states: dict[NodeId, tuple[NodeView, HardState]] = {}
+        """The hard state that each server saved last, with the view of the process that saved it."""
+        self._promised_leaders: dict[tuple[int, NodeIncarnation], NodeId | None] = {}
+        """Maps (epoch, server) to the leader to which the server promised that epoch, across restarts."""
+        self._reported_histories: dict[tuple[int, NodeId], HistoryRank] = {}
+        """Maps (epoch, server) to the history in the server's latest ACK-E."""
+        self._leader_epochs: dict[NodeId, _LeaderEpoch] = {}
+        """Each server's latest epoch as leader."""
+        self._proposals: dict[tuple[int, int], Entry] = {}
+        """Maps (index, epoch) to the entry that the epoch's leader proposed at that index."""
+        self._follower_reads = FollowerReadChecker(group.counts)
 
-    def stepped(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
-        """What a step sends at once must be durable by now; what it holds back is its node's to hold back."""
+    def on_step(self, node: NodeId, event: Event, effects: Effects, status: Callable[[], Status]) -> None:
+        """Check one step of a replica.
+
+        Messages that are sent immediately may depend only on state that is already durable. The node is responsible for
+        holding back `messages_after_persist`, so their durability is not checked here.
+        """
         view = self._group.views[node]
-        # The view's log is behind this step already, its durable part is not.
+        # `view.written` already includes this step's records, but `view.durable` does not.
         if effects.records:
             self._check_records(view, effects.records)
         if type(event) is Receive:
             received = event.message
-            if type(received) is BarrierAnswer:
-                self._forwarded_reads.receive(view, received.asker, effects)
-            elif type(received) is Notification and (words := status().words)["state"] == "looking":
-                _check_answer(view, event, effects, words)
+            if type(received) is ReadIndexResponse:
+                self._follower_reads.on_response(view, received.read_nonce, effects)
+            elif type(received) is Notification and (protocol_state := status().protocol_state)["state"] == "looking":
+                _check_notification_reply(view, event, effects, protocol_state)
         leadership = effects.leadership
         if leadership is not None and leadership.role is Role.LEADER:
-            self._begin_reign(view, leadership.generation, status().commit_position)
+            self._on_elected(view, leadership.term, status().commit_index)
         if view.leadership.role is Role.LEADER:
-            self._lead(view, event, effects)
-            self._reigns[node].reads.stepped(view, event, effects, status)
+            self._check_leader_step(view, event, effects)
+            self._leader_epochs[node].reads.on_step(view, event, effects, status)
         self.counts["SNAP"] += len(effects.snapshots)
-        accepted_epoch = self.state(view.durable.state).accepted_epoch
+        accepted_epoch = self.decode_state(view.durable.state).accepted_epoch
         for send in effects.messages:
             message = send.message
-            self._check_said(view, send)
+            self._check_outgoing(view, send)
             if (type(message) is Propose or type(message) is Ping) and message.epoch <= accepted_epoch:
-                continue  # the most frequent ones, and they say nothing but their epoch
-            self.check_spoken(node, send, view.durable, vouched_by(view.written, message))
+                continue  # the most frequent messages, and only their epoch must be durable
+            self.check_durable_before_send(node, send, view.durable, entry_acked_by(view.written, message))
         for send in effects.messages_after_persist:
-            self._check_said(view, send)
-        if len(self._group.committed) != self._committed_position:
+            self._check_outgoing(view, send)
+        if len(self._group.committed) != self._checked_index:
             self._check_delivered()
 
-    def state(self, data: bytes | None) -> HardState:
-        known = self._states.get(data)
-        if known is None:
-            known = self._states[data] = decode_hard_state(data)
-        return known
+    def decode_state(self, data: bytes | None) -> HardState:
+        state = self._hard_state_cache.get(data)
+        if state is None:
+            state = self._hard_state_cache[data] = decode_hard_state(data)
+        return state
 
-    def _history_of(self, records: DurableRecords) -> History:
-        generation = records.generation_at(records.end_position)
-        assert generation is not None, "ZAB's logs have no holes"
-        return max(self.state(records.state).current_epoch, generation), generation, records.end_position
+    def _history_of(self, records: LogModel) -> HistoryRank:
+        term = records.term_at(records.end_index)
+        assert term is not None, "ZAB's logs have no holes"
+        return max(self.decode_state(records.state).current_epoch, term), term, records.end_index
 
     # --- epochs and entries --------------------------------------------------------------
 
@@ -147,119 +156,135 @@ class ZabInvariants:
         for index, record in enumerate(records):
             if isinstance(record, SaveEntry):
                 entry = record.entry
-                before = view.written.generation_at(entry.position - 1)
-                if before is not None and (entry.generation < before or (entry.generation > before and entry.payload)):
+                prev_epoch = view.written.term_at(entry.index - 1)
+                if prev_epoch is not None and (entry.term < prev_epoch or (entry.term > prev_epoch and entry.payload)):
                     raise Violation(
-                        "global primary order", f"server {view.node} writes {brief(entry)} behind epoch {before}"
+                        "global primary order",
+                        f"server {view.node} wrote {describe_entry(entry)} directly after an entry of epoch "
+                        f"{prev_epoch}",
                     )
             elif isinstance(record, SaveState):
-                self._check_state(view, self.state(record.data), records[index + 1 :])
+                self._check_state(view, self.decode_state(record.data), records[index + 1 :])
 
-    def _check_state(self, view: NodeView, state: HardState, behind: Sequence[Record]) -> None:
-        node, former = view.node, self._saved_state(view)
-        same_promise = former.promised_to is None or state.promised_to == former.promised_to
+    def _check_state(self, view: NodeView, state: HardState, later_records: Sequence[Record]) -> None:
+        node, previous = view.node, self._saved_state(view)
+        same_promise = previous.promised_to is None or state.promised_to == previous.promised_to
         if (
-            state.accepted_epoch < former.accepted_epoch
-            or state.current_epoch < former.current_epoch
-            or (state.accepted_epoch == former.accepted_epoch and not same_promise)
+            state.accepted_epoch < previous.accepted_epoch
+            or state.current_epoch < previous.current_epoch
+            or (state.accepted_epoch == previous.accepted_epoch and not same_promise)
         ):
-            raise Violation("epochs never go back", f"server {node} saves {state} after {former}")
-        self._saved[node] = (view, state)
-        self._promised[state.accepted_epoch, (node, view.incarnation)] = state.promised_to
-        if state.promised_to == node and state.accepted_epoch > former.accepted_epoch:
+            raise Violation("epochs never go back", f"server {node} saved {state} after {previous}")
+        self._saved_states[node] = (view, state)
+        self._promised_leaders[state.accepted_epoch, (node, view.incarnation)] = state.promised_to
+        if state.promised_to == node and state.accepted_epoch > previous.accepted_epoch:
             self.counts["discoveries"] += 1
-            self._claimed[state.accepted_epoch, node] = self._history_of(view.written)
-        if state.current_epoch > former.current_epoch:
+            self._reported_histories[state.accepted_epoch, node] = self._history_of(view.written)
+        if state.current_epoch > previous.current_epoch:
             self.counts["histories accepted"] += 1
-            later = [record for record in behind if isinstance(record, SaveEntry)]
-            if view.written.generation_at(view.written.end_position) != state.current_epoch or later:
-                raise Violation("initial history", f"server {node} saves {state} before its history {later}")
+            later_entries = [record for record in later_records if isinstance(record, SaveEntry)]
+            if view.written.term_at(view.written.end_index) != state.current_epoch or later_entries:
+                raise Violation(
+                    "initial history",
+                    f"server {node} saved {state} before its history was complete (entries written afterwards: "
+                    f"{later_entries})",
+                )
 
     def _saved_state(self, view: NodeView) -> HardState:
-        life, saved = self._saved.get(view.node, (None, None))
-        return saved if life is view and saved is not None else self.state(view.durable.state)
+        saved_view, saved = self._saved_states.get(view.node, (None, None))
+        return saved if saved_view is view and saved is not None else self.decode_state(view.durable.state)
 
-    # --- what is said --------------------------------------------------------------------
+    # --- outgoing messages -------------------------------------------------------------------------
 
-    def _check_said(self, view: NodeView, send: Send) -> None:
-        """A message is made: now it leaves, or as soon as what is under way is durable."""
-        node, message, kind = view.node, send.message, type(send.message)
-        if kind is Ack or kind is AckLeader or kind is OutOfSync or kind is AckEpoch:
+    def _check_outgoing(self, view: NodeView, send: Send) -> None:
+        """Check and count an outgoing message, which is sent either now or once all pending writes are durable."""
+        node, message, message_type = view.node, send.message, type(send.message)
+        if message_type is Ack or message_type is AckLeader or message_type is OutOfSync or message_type is AckEpoch:
             assert isinstance(message, ZabMessage)
             state = self._saved_state(view)
             if message.epoch != state.accepted_epoch:
-                raise Violation("promise", f"server {node}, which accepted {state}, says {message}")
-            if kind is AckEpoch:
-                self._claimed[message.epoch, node] = self._history_of(view.written)
-        elif kind is BarrierRequest:
-            assert isinstance(message, BarrierRequest)
-            self._forwarded_reads.ask(view, message.asker)
-        elif kind is Diff:
+                raise Violation(
+                    "promise", f"server {node} sent {message}, whose epoch is not the accepted epoch in {state}"
+                )
+            if message_type is AckEpoch:
+                self._reported_histories[message.epoch, node] = self._history_of(view.written)
+        elif message_type is ReadIndexRequest:
+            assert isinstance(message, ReadIndexRequest)
+            self._follower_reads.on_request_sent(view, message.read_nonce)
+        elif message_type is Diff:
             self.counts["DIFF"] += 1
-        elif kind is Truncate:
+        elif message_type is Truncate:
             self.counts["TRUNC"] += 1
-        elif kind is UpToDate:
+        elif message_type is UpToDate:
             self.counts["UPTODATE"] += 1
-        elif kind is HandOver:
+        elif message_type is TransferRequest:
             self.counts["hand-overs"] += 1
-            check_hand_over(self._group, view, send.to)
+            check_leadership_transfer(self._group, view, send.to)
 
-    def check_spoken(self, node: NodeId, send: Send, durable: DurableRecords, vouched: Entry | None) -> None:
-        """A message leaves the server while `durable` is durable there.
+    def check_durable_before_send(self, node: NodeId, send: Send, durable: LogModel, acked_entry: Entry | None) -> None:
+        """Check that a message that is leaving the server reports only state that is in `durable`.
 
-        `vouched` is the entry at the position that it acknowledges, None where a snapshot stands for that.
+        `acked_entry` is the entry at the index that the message acknowledges, or None if a snapshot covers that index.
         """
         message = send.message
         assert isinstance(message, ZabMessage), message
-        state = self.state(durable.state)
-        how = None
+        state = self.decode_state(durable.state)
+        detail = None
         if message.epoch > state.accepted_epoch:
-            how = f"with durable {state}"
+            detail = f"while its durable state is {state}"
         elif isinstance(message, AckEpoch) and message.epoch == state.accepted_epoch:
-            claimed, own = (message.current_epoch, message.generation, message.position), self._history_of(durable)
-            if claimed[1:] != own[1:] or message.current_epoch > own[0]:
-                how = f"with durable history {own}"
-        elif isinstance(message, Ack) and message.position > durable.compacted.position:
-            entry = durable.entries.get(message.position)
-            if state.accepted_epoch == message.epoch and (entry is None or entry != (vouched or entry)):
-                how = f"with durable {None if entry is None else brief(entry)}"
+            reported, durable_history = (message.current_epoch, message.term, message.index), self._history_of(durable)
+            if reported[1:] != durable_history[1:] or message.current_epoch > durable_history[0]:
+                detail = f"while its durable history is {durable_history}"
+        elif isinstance(message, Ack) and message.index > durable.compacted.index:
+            entry = durable.entries.get(message.index)
+            if state.accepted_epoch == message.epoch and (entry is None or entry != (acked_entry or entry)):
+                detail = f"while its durable entry at that index is {None if entry is None else describe_entry(entry)}"
         if isinstance(message, AckLeader) and self._history_of(durable)[0] < message.epoch:
-            how = f"with durable {state}"
-        if how is not None:
-            raise Violation("durable before spoken", f"server {node} says {message} to {send.to} {how}")
+            detail = f"while its durable state is {state}"
+        if detail is not None:
+            raise Violation("durable before spoken", f"server {node} sent {message} to server {send.to} {detail}")
 
-    # --- leading -------------------------------------------------------------------------
+    # --- leaders -----------------------------------------------------------------------------------
 
-    def _begin_reign(self, view: NodeView, epoch: int, commit_position: int) -> None:
+    def _on_elected(self, view: NodeView, epoch: int, commit_index: int) -> None:
         node = view.node
-        former = self._reigns.get(node)
-        if former is not None and former.opening.generation == epoch:
-            return  # it is ready now
-        opening = view.written.entries[view.written.end_position]
-        if opening.generation != epoch or opening.payload:
+        previous = self._leader_epochs.get(node)
+        if previous is not None and previous.noop_entry.term == epoch:
+            return  # the existing leader has only become ready
+        noop_entry = view.written.entries[view.written.end_index]
+        if noop_entry.term != epoch or noop_entry.payload:
             raise Violation(
-                "local primary order", f"server {node} leads {epoch}, its history ends with {brief(opening)}"
+                "local primary order",
+                f"server {node} became the leader of epoch {epoch}, but its history ends with "
+                f"{describe_entry(noop_entry)} instead of that epoch's no-op entry",
             )
-        self._proposed[opening.position, epoch] = opening
-        self._reigns[node] = _Reign(
-            opening, commit_position, opening.position, LeaderReads(epoch, opening.position, self._group.counts)
+        self._proposals[noop_entry.index, epoch] = noop_entry
+        self._leader_epochs[node] = _LeaderEpoch(
+            noop_entry, commit_index, noop_entry.index, LeaderReadChecker(epoch, noop_entry.index, self._group.counts)
         )
-        own = self._claimed.get((epoch, node))
-        promised = [voter for voter in view.electors if self._promised.get((epoch, voter)) == node]
-        claims = {voter: self._claimed.get((epoch, voter)) for voter, _ in promised}
-        worse = [voter for voter, claim in claims.items() if own is not None and claim is not None and claim <= own]
-        if not view.quorum.is_quorum(worse):
+        leader_history = self._reported_histories.get((epoch, node))
+        promised_by = [voter for voter in view.voter_incarnations if self._promised_leaders.get((epoch, voter)) == node]
+        histories = {voter: self._reported_histories.get((epoch, voter)) for voter, _ in promised_by}
+        not_ahead = [
+            voter
+            for voter, history in histories.items()
+            if leader_history is not None and history is not None and history <= leader_history
+        ]
+        if not view.quorum.is_quorum(not_ahead):
             raise Violation(
-                "discovery", f"server {node} leads {epoch} with history {own}, promised by servers with {claims}"
+                "discovery",
+                f"server {node} became the leader of epoch {epoch} with history {leader_history}, without promises "
+                f"from a quorum that is not ahead of it (histories of the servers that promised: {histories})",
             )
 
-    def _lead(self, view: NodeView, event: Event, effects: Effects) -> None:
-        reign = self._reigns[view.node]
+    def _check_leader_step(self, view: NodeView, event: Event, effects: Effects) -> None:
+        leader_epoch = self._leader_epochs[view.node]
         for record in effects.records:
-            if isinstance(record, SaveEntry) and record.entry is not reign.opening:
-                self._check_proposal(view, reign, record.entry, type(event) is Asked)
+            if isinstance(record, SaveEntry) and record.entry is not leader_epoch.noop_entry:
+                self._check_proposal(view, leader_epoch, record.entry, type(event) is ProposeEvent)
         if effects.committed:
-            self._check_committed(view, reign, effects.committed[-1].position)
+            self._check_committed(view, leader_epoch, effects.committed[-1].index)
         for send in effects.messages:
             message = send.message
             if (
@@ -268,89 +293,104 @@ class ZabInvariants:
                 or type(message) is Commit
                 or type(message) is UpToDate
             ):
-                if message.commit_position > reign.commit_position:
-                    self._check_committed(view, reign, message.commit_position)
-                if message.commit_position > len(self._group.committed):
-                    self._group.learn_commit(view.node, message.commit_position)
+                if message.commit_index > leader_epoch.commit_index:
+                    self._check_committed(view, leader_epoch, message.commit_index)
+                if message.commit_index > len(self._group.committed):
+                    self._group.learn_commit(view.node, message.commit_index)
 
-    def _check_proposal(self, view: NodeView, reign: _Reign, entry: Entry, is_asked: bool) -> None:
-        node, epoch = view.node, reign.opening.generation
-        if entry.generation != epoch or entry.position != reign.proposed_position + 1:
+    def _check_proposal(self, view: NodeView, leader_epoch: _LeaderEpoch, entry: Entry, is_requested: bool) -> None:
+        node, epoch = view.node, leader_epoch.noop_entry.term
+        if entry.term != epoch or entry.index != leader_epoch.proposed_index + 1:
             raise Violation(
                 "local primary order",
-                f"server {node}, leading {epoch}, proposes {brief(entry)} after {reign.proposed_position}",
+                f"server {node}, the leader of epoch {epoch}, proposed {describe_entry(entry)} directly after index "
+                f"{leader_epoch.proposed_index}",
             )
-        is_delivered = view.leadership.ready and view.handed_position >= reign.opening.position
-        if (is_asked or not is_configuration(entry.payload)) and not is_delivered:
+        is_delivered = view.leadership.ready and view.delivered_index >= leader_epoch.noop_entry.index
+        if (is_requested or not is_configuration(entry.payload)) and not is_delivered:
             raise Violation(
                 "primary integrity",
-                f"server {node}, leading {epoch} from {reign.opening.position} on, proposes {brief(entry)}, and has "
-                f"delivered {view.handed_position}",
+                f"server {node}, the leader of epoch {epoch} with its no-op entry at {leader_epoch.noop_entry.index}, "
+                f"proposed {describe_entry(entry)} before it was ready, having delivered through "
+                f"{view.delivered_index}",
             )
-        reign.proposed_position = entry.position
-        self._proposed[entry.position, epoch] = entry
+        leader_epoch.proposed_index = entry.index
+        self._proposals[entry.index, epoch] = entry
 
-    def _check_committed(self, view: NodeView, reign: _Reign, commit_position: int) -> None:
-        if commit_position <= reign.commit_position:
+    def _check_committed(self, view: NodeView, leader_epoch: _LeaderEpoch, commit_index: int) -> None:
+        if commit_index <= leader_epoch.commit_index:
             return
-        opening = reign.opening
-        holders = self._group.holders(opening, view.electors)
-        # What it delivers may still end before the opening: its own disk may be the slowest.
+        noop_entry = leader_epoch.noop_entry
+        holders = self._group.durable_holders(noop_entry, view.voter_incarnations)
+        # The delivered entries may still end before the no-op entry, because the leader's own disk may be the slowest.
         if not view.quorum.is_quorum(holders):
             raise Violation(
                 "commit after sync",
-                f"server {view.node} takes {commit_position} for committed, but its opening {brief(opening)} is "
-                f"durable on {holders} only",
+                f"server {view.node} committed index {commit_index}, but its no-op entry {describe_entry(noop_entry)} "
+                f"is durable only on servers {holders}",
             )
-        reign.commit_position = commit_position
+        leader_epoch.commit_index = commit_index
 
     def _check_delivered(self) -> None:
         committed = self._group.committed
-        before = committed[self._committed_position - 1].generation if self._committed_position else 0
-        for entry in committed[self._committed_position :]:
-            if self._proposed.get((entry.position, entry.generation)) != entry:
-                raise Violation("integrity", f"{brief(entry)} is delivered, which its epoch's leader never proposed")
-            if entry.generation < before:
-                raise Violation("global primary order", f"{brief(entry)} is delivered after epoch {before}")
-            before = entry.generation
-        self._committed_position = len(committed)
-        self._check_rivals(committed[-1])
+        prev_epoch = committed[self._checked_index - 1].term if self._checked_index else 0
+        for entry in committed[self._checked_index :]:
+            if self._proposals.get((entry.index, entry.term)) != entry:
+                raise Violation(
+                    "integrity", f"{describe_entry(entry)} was delivered, but the leader of its epoch never proposed it"
+                )
+            if entry.term < prev_epoch:
+                raise Violation(
+                    "global primary order",
+                    f"{describe_entry(entry)} was delivered after an entry of epoch {prev_epoch}",
+                )
+            prev_epoch = entry.term
+        self._checked_index = len(committed)
+        self._check_no_stale_node_electable(committed[-1])
 
-    def _check_rivals(self, last: Entry) -> None:
-        """No server without the last committed entry has a history that a quorum would accept."""
+    def _check_no_stale_node_electable(self, last: Entry) -> None:
+        """Check that no server that lacks the last committed entry has a history that a quorum would accept."""
         views = self._group.views
-        for rival in views.values():
-            configuration = rival.configuration
-            if rival.written.holds(last):
+        for candidate in views.values():
+            configuration = candidate.configuration
+            if candidate.written.contains(last):
                 continue
-            claim = self._history_of(rival.written)
+            history = self._history_of(candidate.written)
             voters = [
                 node
                 for node, view in views.items()
-                if configuration.incarnation(node) == view.incarnation
-                and (view is rival or claim >= self._history_of(view.durable))
+                if configuration.voter_incarnation(node) == view.incarnation
+                and (view is candidate or history >= self._history_of(view.durable))
             ]
             if configuration.quorum().is_quorum(voters):
                 raise Violation(
                     "commit after sync",
-                    f"{brief(last)} is taken for committed, but servers {voters} would elect {rival.node} without it",
+                    f"{describe_entry(last)} was committed, but servers {voters} could elect server {candidate.node}, "
+                    "which does not have it",
                 )
 
 
-def _check_answer(view: NodeView, heard: Receive, effects: Effects, words: Mapping[str, int | str]) -> None:
-    """A server that looks for a leader has heard a notification."""
-    message, sender, round = heard.message, heard.sender, words["election_round"]
+def _check_notification_reply(
+    view: NodeView, event: Receive, effects: Effects, protocol_state: Mapping[str, int | str]
+) -> None:
+    """Check that a server that is looking for a leader replies to a notification from an earlier election round."""
+    message, sender, round = event.message, event.sender, protocol_state["election_round"]
     assert isinstance(message, Notification) and isinstance(round, int)
-    known = view.configuration.learners | view.configuration.old_voters | view.configuration.voters
-    is_heeded = known.get(sender, heard.incarnation) == heard.incarnation
-    if not is_heeded or not message.looking or message.round >= round:
+    members = view.configuration.learners | view.configuration.old_voters | view.configuration.voters
+    incarnation_matches = members.get(sender, event.incarnation) == event.incarnation
+    if not incarnation_matches or not message.looking or message.round >= round:
         return
     sends = (*effects.messages, *effects.messages_after_persist)
     if not any(send.to == sender and isinstance(send.message, Notification) for send in sends):
-        text = f"server {view.node}, in round {round}, does not say so to {sender}, who is in round {message.round}"
+        text = (
+            f"server {view.node}, in election round {round}, did not reply to server {sender}, which is still in "
+            f"round {message.round}"
+        )
         raise Violation("one election", text)
 
 
-def vouched_by(written: DurableRecords, message: object) -> Entry | None:
-    """What is at the position that a message acknowledges."""
-    return written.entries.get(message.position) if isinstance(message, Ack) else None
+def entry_acked_by(written: LogModel, message: object) -> Entry | None:
+    """Return the entry at the index that `message` acknowledges, or None if it is not an `Ack` or there is no such
+    entry.
+    """
+    return written.entries.get(message.index) if isinstance(message, Ack) else None

@@ -1,1 +1,5 @@
-"""Runs seeds and campaigns, shrinks failures and reports results."""
+"""Runs simulations: single seeds, campaigns of many seeds, shrinking of failures, and reports.
+
+Read `run` first, which executes one simulated run. `campaign` runs many seeds, and `shrink` minimizes the faults of a
+run that failed.
+"""

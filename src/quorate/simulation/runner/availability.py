@@ -1,12 +1,13 @@
-"""Does a cluster decide where `quorate.textbook.availability` says that it can?  States of a graph, each lived through
-once.
+"""Tests the predictions of `quorate.textbook.availability` by simulating a cluster under random failures.
 
-    for state in draw_states(graph, 100, seed=0):
-        assert decides(state, "raft") == state.somebody_hears_a_majority()
+```python
+for state in sample_states(graph, 100, seed=0):
+    assert is_available(state, "raft", service, seed=0) == state.any_node_reaches_majority()
+```
 
-A whole cluster is booted on a simulated network and comes to work.  Then what has failed in a state fails at once:
-nodes lose their power, links are cut both ways.  A while later there is a leader that a quorum has answered since, or
-there is none.
+A full cluster starts on a simulated network and elects a leader. All failures of the state are then injected at the
+same time: nodes lose power and links are cut in both directions. The cluster counts as available if, some time later,
+it has a leader with recent quorum contact.
 """
 
 from __future__ import annotations
@@ -17,73 +18,79 @@ from itertools import combinations
 from random import Random
 
 from quorate.services.api import Service
-from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, host_of
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, node_host
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.textbook.availability import Graph, Link, majority
 
-FORMING_LIMIT_S = 60.0
-LOOK_S = 0.25
-SETTLING_S = 20.0
-"""Simulated.  An election takes a second or two; where links are cut it may have to be repeated."""
-ANSWERED_WITHIN_MS = 5_000
-"""A leader that no quorum has answered for longer than this does not lead any more."""
+STARTUP_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.25
+SETTLE_TIME_S = 20.0
+"""Simulated time to wait after the failures. An election takes a second or two, and may be repeated if links are
+cut.
+"""
+MAX_QUORUM_CONTACT_AGE_MS = 5_000
+"""A leader that has had no quorum contact for this long no longer counts as a leader."""
 
 
 @dataclass(frozen=True, slots=True)
-class State:
-    """What works of a graph at one time."""
+class FailureState:
+    """One combination of node and link failures in a cluster's network graph."""
 
     size: int
-    working: frozenset[int]
-    cut: frozenset[Link]
-    """Pairs of nodes that have no link, or whose link has failed."""
+    live_nodes: frozenset[int]
+    cut_links: frozenset[Link]
+    """Pairs of nodes that have no link or whose link has failed."""
 
-    def heard_by(self, node: int) -> int:
-        """How many nodes this one hears directly, itself included; 0 where it does not work."""
-        if node not in self.working:
+    def reachable_count(self, node: int) -> int:
+        """Return the number of live nodes that `node` reaches directly, including itself, or 0 if `node` is down."""
+        if node not in self.live_nodes:
             return 0
-        return 1 + sum((min(node, other), max(node, other)) not in self.cut for other in self.working - {node})
+        return 1 + sum((min(node, other), max(node, other)) not in self.cut_links for other in self.live_nodes - {node})
 
-    def somebody_hears_a_majority(self) -> bool:
-        return any(self.heard_by(node) >= majority(self.size) for node in self.working)
+    def any_node_reaches_majority(self) -> bool:
+        return any(self.reachable_count(node) >= majority(self.size) for node in self.live_nodes)
 
 
-def draw_states(graph: Graph, count: int, seed: int) -> Iterator[State]:
-    """States as they come, by the graph's probabilities."""
+def sample_states(graph: Graph, count: int, seed: int) -> Iterator[FailureState]:
+    """Yield `count` random states, sampled according to the graph's failure probabilities."""
     random = Random(f"{seed}/availability")
     for _ in range(count):
-        working = frozenset(node for node, failure in enumerate(graph.node_failure) if random.random() >= failure)
+        live_nodes = frozenset(
+            node
+            for node, failure_probability in enumerate(graph.node_failure)
+            if random.random() >= failure_probability
+        )
         links = combinations(range(graph.size), 2)
-        cut = frozenset(link for link in links if random.random() < graph.failure_between(*link))
-        yield State(graph.size, working, cut)
+        cut_links = frozenset(link for link in links if random.random() < graph.failure_between(*link))
+        yield FailureState(graph.size, live_nodes, cut_links)
 
 
-def decides(state: State, protocol: str, service: Service, seed: int) -> bool:
-    """Whether a cluster that came to work before the state came upon it has a leader after it."""
+def is_available(state: FailureState, protocol: str, service: Service, seed: int) -> bool:
+    """Return whether a healthy cluster has a working leader some time after the failures in `state` are injected."""
     simulation = Simulation(seed)
     cluster = SimulatedCluster(simulation, ClusterSettings(state.size, service, protocol=protocol))
-    for node in cluster.members:
+    for node in cluster.initial_members:
         cluster.start(node)
     while cluster.leader() is None:
-        assert simulation.now_s < FORMING_LIMIT_S, (
-            f"{state.size} sound nodes have no leader after {FORMING_LIMIT_S:g} s"
+        assert simulation.now_s < STARTUP_TIMEOUT_S, (
+            f"{state.size} healthy nodes elected no leader within {STARTUP_TIMEOUT_S:g} s"
         )
-        simulation.pass_until(simulation.now_s + LOOK_S)
-    for one, other in state.cut:
-        simulation.network.cut(host_of(one), host_of(other))
-        simulation.network.cut(host_of(other), host_of(one))
-    for node in set(cluster.members) - state.working:
+        simulation.run_until(simulation.now_s + POLL_INTERVAL_S)
+    for node_a, node_b in state.cut_links:
+        simulation.network.cut(node_host(node_a), node_host(node_b))
+        simulation.network.cut(node_host(node_b), node_host(node_a))
+    for node in set(cluster.initial_members) - state.live_nodes:
         cluster.kill(node, power_loss=True)
-    simulation.pass_until(simulation.now_s + SETTLING_S)
-    decided = any(_leads(cluster, node) for node in state.working)
-    for node in state.working:
+    simulation.run_until(simulation.now_s + SETTLE_TIME_S)
+    has_leader = any(_is_active_leader(cluster, node) for node in state.live_nodes)
+    for node in state.live_nodes:
         cluster.kill(node)
-    return decided
+    return has_leader
 
 
-def _leads(cluster: SimulatedCluster, node: int) -> bool:
+def _is_active_leader(cluster: SimulatedCluster, node: int) -> bool:
     group = cluster.group(node)
-    if group is None or not group.leads():
+    if group is None or not group.is_ready_leader():
         return False
     contact_ms = group.quorum_contact_ms()
-    return contact_ms is not None and group.now_ms() - contact_ms < ANSWERED_WITHIN_MS
+    return contact_ms is not None and group.now_ms() - contact_ms < MAX_QUORUM_CONTACT_AGE_MS

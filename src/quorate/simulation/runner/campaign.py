@@ -1,7 +1,9 @@
-"""Many runs over many processes, and what they came to together.
+"""Runs a campaign, which is many simulated runs in parallel processes, and aggregates the results.
 
-for summary in campaign((draw_plan(seed, options) for seed in range(100)), run, jobs=2):
-    print(summary.plan.seed, summary.check or "all is well")
+```python
+for summary in run_campaign((draw_plan(seed, options) for seed in range(100)), run, jobs=2):
+    print(summary.plan.seed, summary.check or "passed")
+```
 """
 
 from __future__ import annotations
@@ -14,38 +16,41 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
-from quorate.simulation.runner.process_pool import Lost, Workers
-from quorate.simulation.runtime.plan import Outcome, Plan
+from quorate.simulation.runner.process_pool import ProcessPool, TaskFailure
+from quorate.simulation.runtime.plan import Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
 
-TICK_S = 0.25
-"""How often, in real time, somebody who waits for runs is told that time passes."""
+TICK_INTERVAL_S = 0.25
+"""The longest real time between two calls of `on_tick` while waiting for runs."""
 
-COVERAGE_RUNS, COVERAGE_S, COVERAGE_NODES = 20, 1200.0, 3
-"""A campaign of so many runs, with so many simulated seconds in all, of so many nodes must exercise everything.
+COVERAGE_MIN_RUNS, COVERAGE_MIN_SIMULATED_S, COVERAGE_MIN_NODES = 20, 1200.0, 3
+"""A campaign with at least this many runs, total simulated seconds and nodes must reach the required coverage.
 
-With fewer nodes leaders never step down and no node may be damaged; a short run is over before its snapshots.
+With fewer nodes, leaders never step down and no node's data may be corrupted. A short run ends before it takes any
+snapshots.
 """
-EVERY_FAULT_RUNS = 100
-"""In so many runs every fault must act: each run has but some of them."""
+FULL_COVERAGE_MIN_RUNS = 100
+"""A campaign with at least this many runs must exercise every fault. Each run uses only a subset of them."""
 
-DETERMINISM = "determinism"
+DETERMINISM_CHECK = "determinism"
 
 
 class Runner(Protocol):
-    """`quorate.simulation.runner.run.run`, or a fake of it.  A function of a module, because other processes call
-    it."""
+    """The signature of a function that executes one plan, such as `quorate.simulation.runner.run.run` or a fake.
 
-    def __call__(self, plan: Plan, *, record: bool = False) -> Outcome: ...
+    It must be a module-level function so that worker processes can call it.
+    """
+
+    def __call__(self, plan: Plan, *, record: bool = False) -> RunResult: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What came of a run, without its trace: it goes from process to process."""
+    """The result of a run without its trace, small enough to be sent between processes."""
 
     plan: Plan
     check: str = ""
-    """The check that was violated; "" where all is well."""
+    """The name of the violated check, or "" if the run passed."""
     text: str = ""
     violated_at_s: float = 0.0
     coverage: Mapping[str, int] = field(default_factory=dict)
@@ -54,46 +59,48 @@ class Summary:
     real_s: float = 0.0
 
 
-def summarize(run: Runner, plan: Plan) -> Summary:
-    """Do a run.  Raises what `run` raises, but for Violation."""
-    started = time.perf_counter()
+def run_and_summarize(run: Runner, plan: Plan) -> Summary:
+    """Execute a plan and return its summary. Exceptions from `run` other than `Violation` propagate."""
+    started_s = time.perf_counter()
     try:
-        outcome = run(plan)
+        result = run(plan)
     except Violation as violation:
-        outcome = Outcome(plan, violation)
-    return summary_of(outcome, time.perf_counter() - started)
+        result = RunResult(plan, violation)
+    return summarize_result(result, time.perf_counter() - started_s)
 
 
-def summary_of(outcome: Outcome, real_s: float) -> Summary:
-    violation = outcome.violation
+def summarize_result(result: RunResult, real_s: float) -> Summary:
+    violation = result.violation
     return Summary(
-        plan=outcome.plan,
+        plan=result.plan,
         check=violation.check if violation is not None else "",
         text=violation.details() if violation is not None else "",
-        violated_at_s=outcome.violated_at_s,
-        coverage=dict(outcome.coverage),
-        digest=outcome.digest,
-        simulated_s=outcome.simulated_s,
+        violated_at_s=result.violated_at_s,
+        coverage=dict(result.coverage),
+        digest=result.digest,
+        simulated_s=result.simulated_s,
         real_s=real_s,
     )
 
 
-def summary_of_lost(plan: Plan, lost: Lost) -> Summary:
-    """A run that came to no end is a violation too: of the simulator's own promise, or of the code that it runs."""
-    return Summary(plan, lost.why, lost.text)
+def summarize_task_failure(plan: Plan, failure: TaskFailure) -> Summary:
+    """Return a failed summary for a run that hung or crashed, which is a bug in the simulator or in the code under
+    test.
+    """
+    return Summary(plan, failure.reason, failure.text)
 
 
 def time_limit_s(plan: Plan) -> float:
-    """How much processor time a run may take before it counts as hanging: some thirty times what it should need."""
-    size = max(1.0, plan.nodes / 3) * max(1.0, plan.operations_per_s / 100)
-    return 240.0 + size * (plan.duration_s + 60.0)
+    """Return the CPU time after which a run counts as hung, which is about 30 times what it should need."""
+    scale = max(1.0, plan.nodes / 3) * max(1.0, plan.operations_per_s / 100)
+    return 240.0 + scale * (plan.duration_s + 60.0)
 
 
-def nothing() -> None:
+def do_nothing() -> None:
     pass
 
 
-def campaign(
+def run_campaign(
     plans: Iterable[Plan],
     run: Runner,
     jobs: int,
@@ -101,89 +108,101 @@ def campaign(
     keep_going: bool = False,
     twice: bool = False,
     limit_s: Callable[[Plan], float] = time_limit_s,
-    on_tick: Callable[[], None] = nothing,
+    on_tick: Callable[[], None] = do_nothing,
 ) -> Generator[Summary, None, None]:
-    """Run all plans in up to `jobs` processes; a summary of each, as they end.
+    """Run plans in parallel and yield a summary of each, in order of completion.
 
-    Without `keep_going`, no run is begun after a violation, but those under way come to their end.  So the first
-    failing plan of all is always among the failures, however fast the processes are.  With `twice`, each plan
-    that went well is run again, in another process where there is one, and a difference is a violation.
+    Closing the generator kills the worker processes.
 
-    Closing the generator kills the processes.
+    Args:
+        plans: The plans to run, in the order in which they are started.
+        run: Executes one plan in a worker process.
+        jobs: The maximum number of worker processes.
+        keep_going: Whether to start new runs after a violation. Runs in progress always finish, so the first failing
+            plan is always reported, regardless of the speed of the processes.
+        twice: Whether to repeat each passing plan, in another process if there is one, and to report a different result
+            as a "determinism" violation.
+        limit_s: Returns the CPU time limit for a plan, in seconds.
+        on_tick: Called periodically while waiting, for example to show progress.
     """
-    schedule = _Schedule(iter(plans), jobs)
-    with Workers(jobs, partial(summarize, run)) as workers:
+    queue = _PlanQueue(iter(plans), jobs)
+    with ProcessPool(jobs, partial(run_and_summarize, run)) as workers:
         while True:
             for worker in workers.idle:
-                plan = schedule.next_for(worker)
+                plan = queue.next_for(worker)
                 if plan is not None:
-                    workers.begin(worker, plan, limit_s(plan))
+                    workers.submit(worker, plan, limit_s(plan))
             if not workers.busy:
                 return
-            for worker, plan, result in workers.wait(TICK_S):
-                summary = summary_of_lost(plan, result) if isinstance(result, Lost) else result
-                ended = schedule.ended(worker, summary) if twice else summary
-                if ended is None:
+            for worker, plan, result in workers.wait(TICK_INTERVAL_S):
+                summary = summarize_task_failure(plan, result) if isinstance(result, TaskFailure) else result
+                final_summary = queue.on_run_finished(worker, summary) if twice else summary
+                if final_summary is None:
                     continue
-                if ended.check and not keep_going:
-                    schedule.stop()
-                yield ended
+                if final_summary.check and not keep_going:
+                    queue.stop()
+                yield final_summary
             on_tick()
 
 
 @dataclass(slots=True)
-class _Schedule:
-    """Which plan is run next, and where."""
+class _PlanQueue:
+    """Chooses the next plan for each idle worker, and schedules the reruns that check determinism."""
 
     plans: Iterator[Plan]
     jobs: int
-    again: deque[tuple[int, Plan]] = field(default_factory=deque)
-    """Plans that are to be run a second time, with the worker of the first time."""
-    first: dict[int, Summary] = field(default_factory=dict)
-    """By seed: what the first of two runs came to."""
+    reruns: deque[tuple[int, Plan]] = field(default_factory=deque)
+    """The plans that are waiting for their second run, as (worker of the first run, plan)."""
+    first_summaries: dict[int, Summary] = field(default_factory=dict)
+    """The summary of each plan's first run, by seed."""
 
     def next_for(self, worker: int) -> Plan | None:
-        for entry in self.again:
-            # Another process has another hash seed and another past, which must not matter.
+        for entry in self.reruns:
+            # Rerun in a different process. It has a different hash seed and history, neither of which may affect the
+            # result.
             if entry[0] != worker or self.jobs == 1:
-                self.again.remove(entry)
+                self.reruns.remove(entry)
                 return entry[1]
         return next(self.plans, None)
 
-    def ended(self, worker: int, summary: Summary) -> Summary | None:
-        """The summary of both runs of a plan; None after the first, where that went well."""
-        first = self.first.pop(summary.plan.seed, None)
+    def on_run_finished(self, worker: int, summary: Summary) -> Summary | None:
+        """Return the plan's final summary, or None if this was a passing first run and a second run has been queued."""
+        first = self.first_summaries.pop(summary.plan.seed, None)
         if first is None:
             if summary.check:
                 return summary
-            self.first[summary.plan.seed] = summary
-            self.again.append((worker, summary.plan))
+            self.first_summaries[summary.plan.seed] = summary
+            self.reruns.append((worker, summary.plan))
             return None
         if not summary.check and summary.digest == first.digest:
             return first
         second = summary.digest if not summary.check else f"{summary.check}: {summary.text}"
-        return replace(first, check=DETERMINISM, text=f"the first run came to {first.digest}, the second to {second}")
+        return replace(
+            first,
+            check=DETERMINISM_CHECK,
+            text=f"the first run had digest {first.digest}, but the second run ended with {second}",
+        )
 
     def stop(self) -> None:
-        """Begin no other plan.  Those begun still get their second run."""
+        """Start no more new plans. Plans that have already started still get their second run."""
         self.plans = iter(())
 
 
 @dataclass(slots=True)
-class Totals:
-    """What a campaign came to, from whatever order in which its runs end."""
+class CampaignTotals:
+    """The aggregated results of a campaign, independent of the order in which its runs finished."""
 
     runs: int = 0
     simulated_s: float = 0.0
     coverage: Counter[str] = field(default_factory=Counter)
-    in_runs: Counter[str] = field(default_factory=Counter)
-    """How many runs exercised a thing at all."""
+    runs_covering: Counter[str] = field(default_factory=Counter)
+    """For each coverage counter, the number of runs in which it was nonzero."""
     faults: dict[str, None] = field(default_factory=dict)
-    """Those that were drawn from, in order: they are told also where none was drawn."""
+    """The enabled faults, in order. They are reported even if they were never injected."""
     failures: dict[int, Summary] = field(default_factory=dict)
-    """By seed."""
+    """The failed runs, by seed."""
     digests: dict[int, str] = field(default_factory=dict)
-    """By seed."""
+    """The digest of each run, by seed."""
 
     def add(self, summary: Summary) -> None:
         self.runs += 1
@@ -192,22 +211,22 @@ class Totals:
         self.faults.update(dict.fromkeys(summary.plan.faults))
         for name, count in summary.coverage.items():
             self.coverage[name] += count
-            self.in_runs[name] += count > 0
+            self.runs_covering[name] += count > 0
         if summary.check:
             self.failures[summary.plan.seed] = summary
 
     def digest(self) -> str:
-        """Equal for equal campaigns."""
+        """Return a hash of all seeds and their digests, which is equal for identical campaigns."""
         runs = sorted(self.digests.items())
         return hashlib.blake2b(repr(runs).encode(), digest_size=16).hexdigest()
 
     def first_failures(self) -> list[Summary]:
-        """The failing run with the lowest seed of each check, by seed."""
-        first: dict[str, Summary] = {}
+        """Return the failed run with the lowest seed for each violated check, ordered by seed."""
+        first_by_check: dict[str, Summary] = {}
         for _, summary in sorted(self.failures.items()):
-            first.setdefault(summary.check, summary)
-        return list(first.values())
+            first_by_check.setdefault(summary.check, summary)
+        return list(first_by_check.values())
 
-    def missing(self, required: Collection[str]) -> list[str]:
-        """What no run exercised, though it had to be."""
+    def missing_coverage(self, required: Collection[str]) -> list[str]:
+        """Return the required coverage counters that no run hit."""
         return [name for name in required if not self.coverage[name]]

@@ -1,17 +1,17 @@
-"""What goes wrong in a run, drawn from its seed.
+"""Generates the random fault schedule of a simulated run from its seed.
 
-Runs differ in kind, not only in their dates (Groce and others, "Swarm Testing", ISSTA 2012): a fault that is
-left out lets others do what they could not do beside it.  So each seed draws its own faults, and how
-often each comes.  They come in bouts; between two bouts nothing new goes wrong and the cluster
-recovers, because without progress there is nothing that could be lost.
+Runs differ in which faults they use, not only in timing (Groce et al., "Swarm Testing", ISSTA 2012), because omitting
+one fault lets the others reach states that it would prevent. Each seed therefore chooses its own subset of the faults
+and a frequency for each. Faults are injected in bursts. The quiet period between bursts lets the cluster recover, since
+a cluster that makes no progress has no data to lose.
 
-Some accidents are sequences of faults whose dates hang together, which random dates would seldom
-hit.  `sequences` has those; they are drawn where all of their parts are wanted.
+Some failures need several faults with related timing, which independent random times would rarely produce.
+`faults.scenarios.general` defines such sequences. A sequence is used only if all of its faults are enabled.
 
-Half of the seeds have an accident besides (`accidents`), in the place of what else would go wrong in its time.  It is
-drawn from random numbers of its own, so the others go wrong as they did before there were any.
+Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, which replaces the faults that overlap it.
+It uses a separate random generator, so it does not affect the rest of the schedule.
 
-In some seeds disks are slow for the whole run and beyond it, whatever else goes wrong.
+With some seeds, disks are also slow for the entire run, including the healing phase.
 """
 
 from __future__ import annotations
@@ -20,121 +20,129 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from quorate.simulation.faults import ACCIDENTAL, FAULTS
-from quorate.simulation.faults.base import Setting
-from quorate.simulation.faults.disks import LastingSlowDisk
+from quorate.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS
+from quorate.simulation.faults.base import FaultContext
+from quorate.simulation.faults.disks import PersistentSlowDisk
 from quorate.simulation.faults.scenarios.general import SEQUENCES
-from quorate.simulation.faults.scenarios.rare_paths import ACCIDENTS
+from quorate.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
 from quorate.simulation.runtime.plan import Injection
 
-FIRST_BOUT_S = (0.2, 4.0)
-BOUT_S = (1.0, 8.0)
-QUIET_S = (1.5, 6.0)
-PACES = (0.4, 0.7, 1.0, 2.0)
-"""What the quiet is multiplied with: one of them for a whole run."""
-COUNTS = (1, 2, 3, 5, 8)
-"""Most faults in a bout: one of them for a whole run."""
-SINGLE_SHARE, ALL_SHARE = 0.15, 0.15
-"""Of the seeds: those with one fault only, and those with all of them."""
-SEQUENCE_SHARE = 0.35
-"""Of the bouts."""
-MILD_SHARE = 0.3
-"""Of the faults that can bear it: how often they go on for the whole run, mildly."""
-LASTING_SHARE = 0.15
-"""Of the seeds: those in which disks stay slow."""
-ACCIDENT_SHARE = 0.5
-"""Of the seeds."""
-ACCIDENT_ROOM_S = 20.0
-"""A run must last as long, so that there is something before the accident and after it."""
-ACCIDENT_NODES = 3
-"""A leader, a follower, and one that is away or elected."""
+FIRST_BURST_DELAY_RANGE_S = (0.2, 4.0)
+BURST_LENGTH_RANGE_S = (1.0, 8.0)
+QUIET_PERIOD_RANGE_S = (1.5, 6.0)
+QUIET_PERIOD_FACTORS = (0.4, 0.7, 1.0, 2.0)
+"""Multipliers for the length of the quiet periods. Each run picks one."""
+MAX_FAULTS_PER_BURST_CHOICES = (1, 2, 3, 5, 8)
+"""Upper limits on the number of faults in a burst. Each run picks one."""
+SINGLE_FAULT_PROBABILITY, ALL_FAULTS_PROBABILITY = 0.15, 0.15
+"""The fractions of seeds that use only one fault and that use all faults."""
+SEQUENCE_PROBABILITY = 0.35
+"""The fraction of bursts that are a predefined fault sequence."""
+MILD_FAULT_PROBABILITY = 0.3
+"""The probability that a fault with a mild variant is active at low intensity for the whole run."""
+SLOW_DISKS_PROBABILITY = 0.15
+"""The fraction of seeds in which disks are permanently slow."""
+RARE_SCENARIO_PROBABILITY = 0.5
+"""The fraction of seeds that include a rare-path scenario."""
+RARE_SCENARIO_MIN_RUN_S = 20.0
+"""The minimum run length for a rare-path scenario, which leaves time for activity before and after it."""
+RARE_SCENARIO_MIN_NODES = 3
+"""The scenarios need a leader, a follower, and a third node that is absent or gets elected."""
 
 
-def draw_injections(seed: int | str, setting: Setting, names: Sequence[str]) -> tuple[Injection, ...]:
-    """The faults of a run, in the order of their beginnings.  `setting` spans the safety phase."""
+def generate_injections(seed: int | str, setting: FaultContext, names: Sequence[str]) -> tuple[Injection, ...]:
+    """Return the fault injections of a run, sorted by start time. `setting` spans the safety phase."""
     if setting.end_s <= setting.begin_s:
         return ()
-    found = _draw_lasting(Random(f"{seed}/lasting"), setting, names) + _draw_passing(seed, setting, names)
-    return tuple(sorted(found, key=lambda injection: injection.at_s))
+    injections = _generate_slow_disks(Random(f"{seed}/lasting"), setting, names) + _generate_transient(
+        seed, setting, names
+    )
+    return tuple(sorted(injections, key=lambda injection: injection.at_s))
 
 
-def _draw_lasting(random: Random, setting: Setting, names: Sequence[str]) -> list[Injection]:
-    if LastingSlowDisk.name not in names or (len(names) > 1 and random.random() >= LASTING_SHARE):
+def _generate_slow_disks(random: Random, setting: FaultContext, names: Sequence[str]) -> list[Injection]:
+    if PersistentSlowDisk.name not in names or (len(names) > 1 and random.random() >= SLOW_DISKS_PROBABILITY):
         return []
-    return FAULTS[LastingSlowDisk.name].draw(random, setting)
+    return FAULTS[PersistentSlowDisk.name].generate(random, setting)
 
 
-def _draw_passing(seed: int | str, setting: Setting, names: Sequence[str]) -> list[Injection]:
+def _generate_transient(seed: int | str, setting: FaultContext, names: Sequence[str]) -> list[Injection]:
     random = Random(f"{seed}/faults")
-    apart = {*ACCIDENTAL, LastingSlowDisk.name}
-    wanted = [name for name in FAULTS if name in names and name not in apart]
-    if not wanted:
+    excluded = {*RARE_PATH_ONLY_FAULTS, PersistentSlowDisk.name}
+    enabled = [name for name in FAULTS if name in names and name not in excluded]
+    if not enabled:
         return []
-    chosen = _choose(random, wanted)
+    chosen = _choose_faults(random, enabled)
     weights = {name: 0.05 + random.random() ** 2 for name in chosen}
-    per_bout, pace = random.choice(COUNTS), random.choice(PACES)
-    found = _draw_mild(random, setting, chosen)
+    max_per_burst, quiet_factor = random.choice(MAX_FAULTS_PER_BURST_CHOICES), random.choice(QUIET_PERIOD_FACTORS)
+    injections = _generate_mild(random, setting, chosen)
     sequences = [
         sequence
         for sequence in SEQUENCES
-        if len(chosen) > 1 and sequence.parts <= set(wanted) and sequence.suits(setting)
+        if len(chosen) > 1 and sequence.faults <= set(enabled) and sequence.applies_to(setting)
     ]
-    at_s = setting.begin_s + random.uniform(*FIRST_BOUT_S)
-    while at_s < setting.end_s - BOUT_S[0]:
-        sequence = random.choice(sequences) if sequences and random.random() < SEQUENCE_SHARE else None
-        length_s = random.uniform(*(sequence.length_s if sequence is not None else BOUT_S))
-        bout = replace(setting, begin_s=at_s, end_s=min(at_s + length_s, setting.end_s))
+    at_s = setting.begin_s + random.uniform(*FIRST_BURST_DELAY_RANGE_S)
+    while at_s < setting.end_s - BURST_LENGTH_RANGE_S[0]:
+        sequence = random.choice(sequences) if sequences and random.random() < SEQUENCE_PROBABILITY else None
+        length_s = random.uniform(*(sequence.duration_range_s if sequence is not None else BURST_LENGTH_RANGE_S))
+        burst = replace(setting, begin_s=at_s, end_s=min(at_s + length_s, setting.end_s))
         if sequence is None:
-            found += _draw_bout(random, bout, chosen, weights, random.randint(1, per_bout))
-        elif bout.end_s - bout.begin_s >= sequence.length_s[0]:
-            found += sequence.draw(random, bout)
-        at_s = bout.end_s + pace * random.uniform(*QUIET_S)
-    return _with_accident(Random(f"{seed}/accident"), setting, names, found)
+            injections += _generate_burst(random, burst, chosen, weights, random.randint(1, max_per_burst))
+        elif burst.end_s - burst.begin_s >= sequence.duration_range_s[0]:
+            injections += sequence.generate(random, burst)
+        at_s = burst.end_s + quiet_factor * random.uniform(*QUIET_PERIOD_RANGE_S)
+    return _add_rare_scenario(Random(f"{seed}/accident"), setting, names, injections)
 
 
-def _with_accident(random: Random, setting: Setting, names: Sequence[str], found: list[Injection]) -> list[Injection]:
-    accidents = [accident for accident in ACCIDENTS if accident.parts <= set(names) and accident.suits(setting)]
-    has_room = setting.end_s - setting.begin_s >= ACCIDENT_ROOM_S and setting.nodes >= ACCIDENT_NODES
-    if not accidents or not has_room or random.random() >= ACCIDENT_SHARE:
-        return found
-    # Those that are meant for one protocol alone count double: no other campaign has them.
-    accident = random.choice([*accidents, *(each for each in accidents if each.protocol is not None)])
-    length_s = random.uniform(*accident.length_s)
-    begin_s = random.uniform(setting.begin_s + FIRST_BOUT_S[1], setting.end_s - length_s)
-    bout = replace(setting, begin_s=begin_s, end_s=begin_s + length_s)
-    # What is mild goes on for the whole run.
-    others = [
-        each
-        for each in found
-        if each.at_s == setting.begin_s or each.at_s > bout.end_s or each.at_s + each.for_s < bout.begin_s
+def _add_rare_scenario(
+    random: Random, setting: FaultContext, names: Sequence[str], injections: list[Injection]
+) -> list[Injection]:
+    scenarios = [
+        scenario for scenario in RARE_PATH_SEQUENCES if scenario.faults <= set(names) and scenario.applies_to(setting)
     ]
-    return others + accident.draw(random, bout)
+    is_large_enough = (
+        setting.end_s - setting.begin_s >= RARE_SCENARIO_MIN_RUN_S and setting.nodes >= RARE_SCENARIO_MIN_NODES
+    )
+    if not scenarios or not is_large_enough or random.random() >= RARE_SCENARIO_PROBABILITY:
+        return injections
+    # Protocol-specific scenarios get double weight, because campaigns for other protocols never run them.
+    scenario = random.choice([*scenarios, *(item for item in scenarios if item.protocol is not None)])
+    length_s = random.uniform(*scenario.duration_range_s)
+    begin_s = random.uniform(setting.begin_s + FIRST_BURST_DELAY_RANGE_S[1], setting.end_s - length_s)
+    burst = replace(setting, begin_s=begin_s, end_s=begin_s + length_s)
+    # Remove the injections that overlap the scenario, but keep the mild faults, which last for the whole run.
+    non_overlapping = [
+        item
+        for item in injections
+        if item.at_s == setting.begin_s or item.at_s > burst.end_s or item.at_s + item.for_s < burst.begin_s
+    ]
+    return non_overlapping + scenario.generate(random, burst)
 
 
-def _choose(random: Random, wanted: list[str]) -> list[str]:
-    kind = random.random()
-    if kind < SINGLE_SHARE:
-        return [random.choice(wanted)]
-    if kind < SINGLE_SHARE + ALL_SHARE:
-        return wanted
-    share = random.uniform(0.15, 0.75)
-    return [name for name in wanted if random.random() < share] or [random.choice(wanted)]
+def _choose_faults(random: Random, enabled: list[str]) -> list[str]:
+    roll = random.random()
+    if roll < SINGLE_FAULT_PROBABILITY:
+        return [random.choice(enabled)]
+    if roll < SINGLE_FAULT_PROBABILITY + ALL_FAULTS_PROBABILITY:
+        return enabled
+    probability = random.uniform(0.15, 0.75)
+    return [name for name in enabled if random.random() < probability] or [random.choice(enabled)]
 
 
-def _draw_mild(random: Random, setting: Setting, chosen: list[str]) -> list[Injection]:
-    found = []
+def _generate_mild(random: Random, setting: FaultContext, chosen: list[str]) -> list[Injection]:
+    injections = []
     for name in chosen:
-        amounts = FAULTS[name].mild
-        if amounts is not None and random.random() < MILD_SHARE:
+        amount_range = FAULTS[name].background_range
+        if amount_range is not None and random.random() < MILD_FAULT_PROBABILITY:
             at_s = setting.begin_s
-            found.append(Injection(name, at_s, setting.end_s - at_s, "all", random.uniform(*amounts)))
-    return found
+            injections.append(Injection(name, at_s, setting.end_s - at_s, "all", random.uniform(*amount_range)))
+    return injections
 
 
-def _draw_bout(
-    random: Random, bout: Setting, names: list[str], weights: dict[str, float], count: int
+def _generate_burst(
+    random: Random, burst: FaultContext, names: list[str], weights: dict[str, float], count: int
 ) -> list[Injection]:
     if not names:
         return []
-    drawn = random.choices(names, [weights[name] for name in names], k=count)
-    return [injection for name in drawn for injection in FAULTS[name].draw(random, bout)]
+    selected = random.choices(names, [weights[name] for name in names], k=count)
+    return [injection for name in selected for injection in FAULTS[name].generate(random, burst)]

@@ -1,13 +1,15 @@
-"""Work done in other processes, any of which may hang or die without taking the rest along.
+"""A process pool in which a worker can hang or crash without affecting the other tasks.
 
-Not `concurrent.futures`: there, one process that dies ends the whole pool, and a task that hangs cannot be ended at
-all.  Here each process has one task at a time and a limit for it, and a process that exceeds the limit is ended and
-replaced.  The limit is of processor time: on a busy machine sound work takes long, and does not hang.
+`concurrent.futures` is unsuitable because one dead process breaks its whole pool, and a hung task cannot be stopped.
+Here each process runs one task at a time with a time limit, and a process that exceeds the limit is killed and
+replaced. The limit is on CPU time, so that a healthy task on a busy machine is not mistaken for a hung one.
 
-    with Workers(2, perform) as workers:
-        workers.begin(workers.idle[0], task, limit_s=60)
-        for worker, task, result in workers.wait(timeout_s=1):
-            ...
+```python
+with ProcessPool(2, function) as pool:
+    pool.submit(pool.idle[0], task, limit_s=60)
+    for worker, task, result in pool.wait(timeout_s=1):
+        ...
+```
 """
 
 from __future__ import annotations
@@ -31,25 +33,27 @@ R = TypeVar("R")
 
 HANG = "hang"
 HANG_EXIT_CODE = 93
-"""Of a process that used up the limit of its task."""
-PATIENCE = 10
-"""Times its limit, in real time, a task may take that uses no processor time."""
-LOOK_S = 0.5
-"""Between two looks of a process at how much it has used."""
+"""The exit code of a worker that exceeded its task's CPU time limit."""
+REAL_TIME_LIMIT_FACTOR = 10
+"""A task's real time limit is its CPU time limit times this factor. It catches tasks that hang without using the
+CPU.
+"""
+CPU_POLL_INTERVAL_S = 0.5
+"""The interval at which a worker checks its own CPU time."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
-    """There is no result of a task, and why."""
+class TaskFailure:
+    """Describes why a task produced no result: it hung, its process died, or it raised an exception."""
 
-    why: str
-    """Short: HANG, "died", or "error" and the exception's name."""
+    reason: str
+    """`HANG`, "died", or "error" followed by the name of the exception class."""
     text: str
 
 
 @dataclass(slots=True)
-class _Under(Generic[T]):
-    """A task under way."""
+class _RunningTask(Generic[T]):
+    """A task that has been submitted to a worker and has not finished, with its time limits."""
 
     task: T
     deadline: float
@@ -58,152 +62,156 @@ class _Under(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class _Worker:
+    """A worker process and the parent's end of the pipe to it."""
+
     process: BaseProcess
     connection: Connection
 
 
-class Workers(Generic[T, R]):
-    """Up to `jobs` processes, each started when it is first given a task.
+class ProcessPool(Generic[T, R]):
+    """Runs tasks in up to `jobs` worker processes, and replaces any worker that hangs or dies.
 
-    `perform` is called in them, so it must be a function of some module, or a `functools.partial` of one; it, its
-    tasks and its results must pickle.
+    Each process is started when it receives its first task. `function` is called in the workers, so it must be a
+    module-level function or a `functools.partial` of one. The function, its tasks and its results must be picklable.
     """
 
-    def __init__(self, jobs: int, perform: Callable[[T], R]) -> None:
-        assert jobs > 0, f"{jobs} processes"
-        self._perform = perform
+    def __init__(self, jobs: int, function: Callable[[T], R]) -> None:
+        assert jobs > 0, f"jobs must be positive, got {jobs}"
+        self._function = function
         self._workers: list[_Worker | None] = [None] * jobs
-        self._under: list[_Under[T] | None] = [None] * jobs
+        self._tasks: list[_RunningTask[T] | None] = [None] * jobs
 
     @property
     def idle(self) -> list[int]:
-        return [worker for worker, under in enumerate(self._under) if under is None]
+        return [worker for worker, running_task in enumerate(self._tasks) if running_task is None]
 
     @property
     def busy(self) -> list[int]:
-        return [worker for worker, under in enumerate(self._under) if under is not None]
+        return [worker for worker, running_task in enumerate(self._tasks) if running_task is not None]
 
-    def begin(self, worker: int, task: T, limit_s: float) -> None:
-        """Give an idle worker a task, and so many seconds of processor time for it."""
-        assert self._under[worker] is None, f"worker {worker} is busy"
-        running = self._workers[worker]
-        if running is None or not running.process.is_alive():
+    def submit(self, worker: int, task: T, limit_s: float) -> None:
+        """Give a task to an idle worker, with a limit of `limit_s` seconds of CPU time."""
+        assert self._tasks[worker] is None, f"worker {worker} is busy"
+        handle = self._workers[worker]
+        if handle is None or not handle.process.is_alive():
             self._discard(worker)
-            running = self._workers[worker] = _start(self._perform)
-        self._under[worker] = _Under(task, time.monotonic() + PATIENCE * limit_s, limit_s)
+            handle = self._workers[worker] = _start_worker(self._function)
+        self._tasks[worker] = _RunningTask(task, time.monotonic() + REAL_TIME_LIMIT_FACTOR * limit_s, limit_s)
         try:
-            running.connection.send((task, limit_s))
+            handle.connection.send((task, limit_s))
         except OSError:
-            return  # it died just now, and `wait` sees that
+            return  # the worker has just died, which `wait` will report
 
-    def wait(self, timeout_s: float) -> list[tuple[int, T, R | Lost]]:
-        """The tasks that ended, by worker; none where nothing did in that time."""
-        deadlines = [under.deadline for under in self._under if under is not None]
-        until = max(0.0, min([timeout_s, *(deadline - time.monotonic() for deadline in deadlines)]))
-        wait([running.connection for worker in self.busy if (running := self._workers[worker])], until)
-        ended: list[tuple[int, T, R | Lost]] = []
+    def wait(self, timeout_s: float) -> list[tuple[int, T, R | TaskFailure]]:
+        """Wait up to `timeout_s` for a task to finish, and return (worker, task, result) for every finished task."""
+        deadlines = [running_task.deadline for running_task in self._tasks if running_task is not None]
+        wait_s = max(0.0, min([timeout_s, *(deadline - time.monotonic() for deadline in deadlines)]))
+        wait([handle.connection for worker in self.busy if (handle := self._workers[worker])], wait_s)
+        finished: list[tuple[int, T, R | TaskFailure]] = []
         for worker in self.busy:
-            under, running = self._under[worker], self._workers[worker]
-            assert under is not None and running is not None
-            result = self._result(worker, under, running)
+            running_task, handle = self._tasks[worker], self._workers[worker]
+            assert running_task is not None and handle is not None
+            result = self._poll_result(worker, running_task, handle)
             if result is not None:
-                self._under[worker] = None
-                ended.append((worker, under.task, result))
-        return ended
+                self._tasks[worker] = None
+                finished.append((worker, running_task.task, result))
+        return finished
 
-    def _result(self, worker: int, under: _Under[T], running: _Worker) -> R | Lost | None:
-        """None where the task is still under way."""
-        if running.connection.poll():
+    def _poll_result(self, worker: int, running_task: _RunningTask[T], handle: _Worker) -> R | TaskFailure | None:
+        """Return the task's result or failure, or None if it is still running."""
+        if handle.connection.poll():
             try:
-                return cast("R | Lost", running.connection.recv())
+                return cast("R | TaskFailure", handle.connection.recv())
             except (EOFError, OSError):
-                running.process.join(1.0)  # to learn with which code it ended by itself
+                handle.process.join(1.0)  # get its own exit code before `_discard` kills it
                 self._discard(worker)
-                if running.process.exitcode == HANG_EXIT_CODE:
-                    return Lost(HANG, f"no end after {under.limit_s:.0f} s of processor time")
-                return Lost("died", f"the process that ran it ended with code {running.process.exitcode}")
-        if time.monotonic() >= under.deadline:
+                if handle.process.exitcode == HANG_EXIT_CODE:
+                    return TaskFailure(HANG, f"did not finish within {running_task.limit_s:.0f} s of CPU time")
+                return TaskFailure("died", f"the worker process exited with code {handle.process.exitcode}")
+        if time.monotonic() >= running_task.deadline:
             self._discard(worker)
-            return Lost(HANG, f"no end after {PATIENCE * under.limit_s:.0f} s of real time")
+            return TaskFailure(
+                HANG, f"did not finish within {REAL_TIME_LIMIT_FACTOR * running_task.limit_s:.0f} s of real time"
+            )
         return None
 
     def _discard(self, worker: int) -> None:
-        running, self._workers[worker] = self._workers[worker], None
-        if running is not None:
-            running.process.kill()
-            running.process.join()
-            running.connection.close()
+        handle, self._workers[worker] = self._workers[worker], None
+        if handle is not None:
+            handle.process.kill()
+            handle.process.join()
+            handle.connection.close()
 
     def close(self) -> None:
-        """End all processes, whatever they do."""
+        """Kill all worker processes, including busy ones."""
         for worker in range(len(self._workers)):
-            self._under[worker] = None
+            self._tasks[worker] = None
             self._discard(worker)
 
-    def __enter__(self) -> Workers[T, R]:
+    def __enter__(self) -> ProcessPool[T, R]:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, exc_traceback: TracebackType | None
     ) -> None:
         self.close()
 
 
-def _start(perform: Callable[[T], R]) -> _Worker:
-    # Started afresh rather than forked: no state of this process can reach a run, and each has another hash seed.
+def _start_worker(function: Callable[[T], R]) -> _Worker:
+    # Spawn instead of forking, so that no state of this process can affect a run and each worker has its own hash seed.
     context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=_serve, args=(theirs, perform), daemon=True)
-    # Ctrl-C goes to every process of the terminal.  A child that is born deaf to it prints no traceback.
+    parent_end, child_end = context.Pipe()
+    process = context.Process(target=_worker_main, args=(child_end, function), daemon=True)
+    # Ctrl-C signals every process of the terminal. A child that ignores SIGINT from the start prints no traceback.
     is_main = threading.current_thread() is threading.main_thread()
-    before = signal.signal(signal.SIGINT, signal.SIG_IGN) if is_main else None
+    previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN) if is_main else None
     try:
         process.start()
     finally:
-        if before is not None:
-            signal.signal(signal.SIGINT, before)
-        theirs.close()
-    return _Worker(process, ours)
+        if previous_handler is not None:
+            signal.signal(signal.SIGINT, previous_handler)
+        child_end.close()
+    return _Worker(process, parent_end)
 
 
-def _serve(connection: Connection, perform: Callable[[T], R]) -> None:
-    """The life of a worker process."""
+def _worker_main(connection: Connection, function: Callable[[T], R]) -> None:
+    """Run the main loop of a worker process: receive a task, execute it and send the result."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    logging.getLogger().addHandler(logging.NullHandler())  # the warnings of simulated nodes are for nobody
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    limit = _Limit()
-    threading.Thread(target=limit.watch, daemon=True).start()
+    logging.getLogger().addHandler(logging.NullHandler())  # suppress the warnings of simulated nodes
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    watchdog = _CpuWatchdog()
+    threading.Thread(target=watchdog.run, daemon=True).start()
     while True:
-        limit.at_s = None
+        watchdog.deadline_s = None
         try:
             task, limit_s = cast("tuple[T, float]", connection.recv())
         except EOFError:
             return
-        limit.at_s = time.process_time() + limit_s
-        result: R | Lost
+        watchdog.deadline_s = time.process_time() + limit_s
+        result: R | TaskFailure
         try:
-            result = perform(task)
+            result = function(task)
         except Exception as error:
-            result = Lost(f"error {type(error).__name__}", traceback.format_exc())
+            result = TaskFailure(f"error {type(error).__name__}", traceback.format_exc())
         connection.send(result)
 
 
-class _Limit:
-    """Ends this process when it has used so much processor time: from a thread, since what hangs sees to nothing."""
+class _CpuWatchdog:
+    """Exits the process when its CPU time reaches a deadline. It runs in a thread because a hung task cannot check."""
 
     def __init__(self) -> None:
-        self.at_s: float | None = None
+        self.deadline_s: float | None = None
 
-    def watch(self) -> None:
+    def run(self) -> None:
         while True:
-            time.sleep(LOOK_S)
-            at_s = self.at_s
-            if at_s is not None and time.process_time() >= at_s:
+            time.sleep(CPU_POLL_INTERVAL_S)
+            deadline_s = self.deadline_s
+            if deadline_s is not None and time.process_time() >= deadline_s:
                 os._exit(HANG_EXIT_CODE)
 
 
-def _end_with_parent() -> None:
-    """However the parent ends, no worker outlives it."""
+def _exit_with_parent() -> None:
+    """Exit this worker as soon as the parent process exits, for whatever reason."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     wait([parent.sentinel])

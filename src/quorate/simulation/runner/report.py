@@ -1,4 +1,4 @@
-"""What is told of runs: text for people, data for machines, and the record of one run as files and a diagram."""
+"""Formats simulation results as text and JSON, and records a single run as a trace file and a sequence diagram."""
 
 from __future__ import annotations
 
@@ -9,149 +9,159 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorate.simulation.runner.campaign import Runner, Summary, Totals, summary_of
-from quorate.simulation.runner.shrink import clients_of
-from quorate.simulation.runtime.plan import Injection, Outcome, Plan
+from quorate.simulation.runner.campaign import CampaignTotals, Runner, Summary, summarize_result
+from quorate.simulation.runner.shrink import active_clients
+from quorate.simulation.runtime.plan import Injection, Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
-from quorate.simulation.tracing.diagram_html import Report, render_html
-from quorate.simulation.tracing.diagram_text import Verdict, render_text
+from quorate.simulation.tracing.diagram_html import RunSummary, render_html
+from quorate.simulation.tracing.diagram_text import LateViolation, render_text
 from quorate.simulation.tracing.trace import Trace, TraceEvent, relevant
 
-TEXT_EVENTS = 60
-"""Events of a diagram in the terminal."""
-PAGE_EVENTS = 400
-"""Events of a diagram as a page."""
-MAX_TEXT = 100
-"""Letters of a violation in a table, and of a line of its text elsewhere."""
-MAX_LINES = 20
-"""Of the text of a violation that is told a second time."""
-SEEN = "  seen     "
+MAX_TEXT_DIAGRAM_EVENTS = 60
+"""The number of events in a sequence diagram for the terminal."""
+MAX_HTML_DIAGRAM_EVENTS = 400
+"""The number of events in an HTML sequence diagram."""
+MAX_LINE_CHARS = 100
+"""A violation message is truncated to this width in tables, and wrapped at it elsewhere."""
+MAX_SHRUNK_MESSAGE_LINES = 20
+"""The number of lines shown of a shrunk run's violation message, which follows the original message."""
+MESSAGE_PREFIX = "  seen     "
 
 
-# --- one run, recorded ---------------------------------------------------------------------------
+# --- recording a run ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Recording:
-    """A run that is to be recorded: what to write, and how to draw."""
+class RecordingOptions:
+    """Specifies a run to record, the files to write, and how to draw its sequence diagram."""
 
     plan: Plan
     command: str
-    """What to type to see the same again."""
+    """The shell command that reproduces the run."""
     width: int
-    """Of the diagram as text, in letters."""
-    trace: Path | None = None
+    """The width of the text diagram, in characters."""
+    trace_path: Path | None = None
     """Where to write the events as JSON lines."""
-    page: Path | None = None
+    html_path: Path | None = None
     """Where to write the diagram as HTML."""
     ascii_only: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
+class RecordedRun:
+    """The result of recording a run: its summary, its text diagram and any errors from writing files."""
+
     summary: Summary
     diagram: str
-    """The last relevant events as text; "" where there is no trace."""
-    unwritten: tuple[str, ...] = ()
-    """Why a file could not be written, of each."""
+    """A text diagram of the last relevant events, or "" if there is no trace."""
+    write_errors: tuple[str, ...] = ()
+    """An error message for each file that could not be written."""
 
 
-def record(run: Runner, recording: Recording) -> Recorded:
-    """Do a run with a trace, draw its end, and write what is to be written."""
-    started = time.perf_counter()
+def record_run(run: Runner, options: RecordingOptions) -> RecordedRun:
+    """Execute a plan with tracing, draw a diagram of its last relevant events, and write the requested files."""
+    started_s = time.perf_counter()
     try:
-        outcome = run(recording.plan, record=True)
+        result = run(options.plan, record=True)
     except Violation as violation:
-        outcome = Outcome(recording.plan, violation)
-    summary = summary_of(outcome, time.perf_counter() - started)
-    around = _event_to_explain(outcome.trace, outcome.violation) if outcome.trace is not None else None
-    if outcome.trace is None or around is None:
-        return Recorded(summary, "")
-    events = relevant(outcome.trace, around, TEXT_EVENTS)
-    # A violation that was found in the end is no event of its own.
-    verdict = Verdict(around, str(outcome.violation)) if outcome.violation and around.kind != "violation" else None
-    diagram = render_text(events, recording.width, verdict, ascii_only=recording.ascii_only)
-    unwritten = []
-    for file, write in ((recording.trace, _write_trace), (recording.page, _write_page)):
+        result = RunResult(options.plan, violation)
+    summary = summarize_result(result, time.perf_counter() - started_s)
+    focus_event = _event_to_explain(result.trace, result.violation) if result.trace is not None else None
+    if result.trace is None or focus_event is None:
+        return RecordedRun(summary, "")
+    events = relevant(result.trace, focus_event, MAX_TEXT_DIAGRAM_EVENTS)
+    # A violation found by the final checks has no event of its own at this point in the trace.
+    verdict = (
+        LateViolation(focus_event, str(result.violation))
+        if result.violation and focus_event.kind != "violation"
+        else None
+    )
+    diagram = render_text(events, options.width, verdict, ascii_only=options.ascii_only)
+    write_errors = []
+    for file, write in ((options.trace_path, _write_trace), (options.html_path, _write_html)):
         if file is None:
             continue
         try:
-            write(file, recording, summary, outcome.trace, around)
+            write(file, options, summary, result.trace, focus_event)
         except OSError as error:
-            unwritten.append(f"cannot write {file}: {error.strerror}")
-    return Recorded(summary, diagram, tuple(unwritten))
+            write_errors.append(f"cannot write {file}: {error.strerror}")
+    return RecordedRun(summary, diagram, tuple(write_errors))
 
 
-def _write_trace(file: Path, recording: Recording, summary: Summary, trace: Trace, around: TraceEvent) -> None:
+def _write_trace(
+    file: Path, options: RecordingOptions, summary: Summary, trace: Trace, focus_event: TraceEvent
+) -> None:
     with file.open("wb") as stream:
         stream.writelines(trace.lines())
 
 
-def _write_page(file: Path, recording: Recording, summary: Summary, trace: Trace, around: TraceEvent) -> None:
-    head = Report(recording.plan.seed, summary.check, summary.text, recording.command)
-    violation = around if summary.check else None
-    page = render_html(relevant(trace, around, PAGE_EVENTS), head, violation)
+def _write_html(file: Path, options: RecordingOptions, summary: Summary, trace: Trace, focus_event: TraceEvent) -> None:
+    header = RunSummary(options.plan.seed, summary.check, summary.text, options.command)
+    violation = focus_event if summary.check else None
+    page = render_html(relevant(trace, focus_event, MAX_HTML_DIAGRAM_EVENTS), header, violation)
     file.write_text(page, encoding="utf-8")
 
 
 def _event_to_explain(trace: Trace, violation: Violation | None) -> TraceEvent | None:
-    """Where the violation showed; the last event where there is none; None where nothing happened."""
+    """Return the event at which the violation occurred, or else the last event, or None if the trace is empty."""
     events = trace.events
     if violation is not None and violation.at_s is not None:
-        # Found out in the end, from what a client had seen.
-        seen = [event for event in events if event.place == violation.place and event.time_s <= violation.at_s]
-        if seen:
-            return seen[-1]
+        # The violation was found after the run, in a client's history.
+        earlier_events = [
+            event for event in events if event.place == violation.place and event.time_s <= violation.at_s
+        ]
+        if earlier_events:
+            return earlier_events[-1]
     return next((event for event in events if event.kind == "violation"), events[-1] if events else None)
 
 
 # --- plans ---------------------------------------------------------------------------------------
 
 
-def command_of(plan: Plan, all_faults: Sequence[str]) -> str:
-    """The command that draws this plan from its seed and runs it."""
-    usual = Plan(seed=0)
-    words = ["quorate", "simulate", "--seed", str(plan.seed)]
+def command_for_seed(plan: Plan, all_faults: Sequence[str]) -> str:
+    """Return the shell command that regenerates this plan from its seed and runs it."""
+    defaults = Plan(seed=0)
+    argv = ["quorate", "simulate", "--seed", str(plan.seed)]
     for option, value, default in (
         ("--protocol", plan.protocol or "", ""),
-        ("--service", plan.service, usual.service),
-        ("--nodes", str(plan.nodes), str(usual.nodes)),
-        ("--clients", str(plan.clients), str(usual.clients)),
-        ("--rate", _exact(plan.operations_per_s), _exact(usual.operations_per_s)),
-        ("--duration", _exact(plan.duration_s), _exact(usual.duration_s)),
+        ("--service", plan.service, defaults.service),
+        ("--nodes", str(plan.nodes), str(defaults.nodes)),
+        ("--clients", str(plan.clients), str(defaults.clients)),
+        ("--rate", _format_exact(plan.operations_per_s), _format_exact(defaults.operations_per_s)),
+        ("--duration", _format_exact(plan.duration_s), _format_exact(defaults.duration_s)),
         ("--faults", ",".join(plan.faults) or "none", ",".join(all_faults)),
     ):
         if value != default:
-            words += [option, value]
-    return shlex.join(words)
+            argv += [option, value]
+    return shlex.join(argv)
 
 
-def _exact(number: float) -> str:
-    """So that it reads as the same number again."""
+def _format_exact(number: float) -> str:
+    """Format a number so that parsing it gives exactly the same value."""
     return repr(number).removesuffix(".0")
 
 
-def command_of_file(file: Path) -> str:
+def command_for_plan_file(file: Path) -> str:
     return shlex.join(["quorate", "simulate", "--plan", str(file)])
 
 
 def describe_size(plan: Plan) -> str:
-    """One line: what there is to look at in a run of this plan."""
-    operations = "" if plan.max_operations is None else f" with {_count(plan.max_operations, 'operation')} each"
+    """Return a one-line description of a plan's size: its faults, clients, operations and duration."""
+    operations = "" if plan.max_operations is None else f" with {_pluralize(plan.max_operations, 'operation')} each"
     return (
-        f"{_count(len(plan.injections), 'fault')}, {_count(len(clients_of(plan)), 'client')}{operations}, "
+        f"{_pluralize(len(plan.injections), 'fault')}, {_pluralize(len(active_clients(plan)), 'client')}{operations}, "
         f"{plan.duration_s:g} s"
     )
 
 
 def describe_injection(injection: Injection) -> str:
-    lasts = f" for {injection.for_s:g} s" if injection.for_s else ""
+    duration = f" for {injection.for_s:g} s" if injection.for_s else ""
     target = f", target {injection.target}" if injection.target else ""
     amount = f", amount {injection.amount:g}" if injection.amount else ""
-    return f"{injection.fault} at {injection.at_s:g} s{lasts}{target}{amount}"
+    return f"{injection.fault} at {injection.at_s:g} s{duration}{target}{amount}"
 
 
-def _count(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
@@ -162,70 +172,74 @@ def render_violation(summary: Summary, command: str) -> str:
     when = f" after {summary.violated_at_s:.3f} simulated s" if summary.violated_at_s else ""
     return (
         f"VIOLATION in seed {summary.plan.seed}{when}\n"
-        f"  check    {summary.check}\n{_indented(_wrapped(summary.text))}\n  repeat   {command}"
+        f"  check    {summary.check}\n{_indent(_wrap(summary.text))}\n  repeat   {command}"
     )
 
 
-def render_seen(text: str) -> str:
-    """What was seen of a smaller run: its violation, of a traceback the line that says most."""
-    lines = [first_line(text)] if text.startswith("Traceback") else _wrapped(text)
-    more = [f"... and {len(lines) - MAX_LINES} lines more"] if len(lines) > MAX_LINES else []
-    return _indented(lines[:MAX_LINES] + more)
+def render_shrunk_message(text: str) -> str:
+    """Format the violation message of a shrunk run. A traceback is reduced to its last line."""
+    lines = [headline(text)] if text.startswith("Traceback") else _wrap(text)
+    more = (
+        [f"... and {len(lines) - MAX_SHRUNK_MESSAGE_LINES} more lines"] if len(lines) > MAX_SHRUNK_MESSAGE_LINES else []
+    )
+    return _indent(lines[:MAX_SHRUNK_MESSAGE_LINES] + more)
 
 
-def _wrapped(text: str) -> list[str]:
-    options = textwrap.TextWrapper(MAX_TEXT, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
-    return [part for line in text.strip().splitlines() for part in options.wrap(line) or [""]] or [""]
+def _wrap(text: str) -> list[str]:
+    wrapper = textwrap.TextWrapper(
+        MAX_LINE_CHARS, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+    )
+    return [part for line in text.strip().splitlines() for part in wrapper.wrap(line) or [""]] or [""]
 
 
-def _indented(lines: Sequence[str]) -> str:
-    return SEEN + f"\n{' ' * len(SEEN)}".join(lines)
+def _indent(lines: Sequence[str]) -> str:
+    return MESSAGE_PREFIX + f"\n{' ' * len(MESSAGE_PREFIX)}".join(lines)
 
 
 def failure_rows(failures: Iterable[Summary]) -> list[list[str]]:
-    """Of each: seed, check, simulated time, what was seen."""
+    """Return a table row for each failure: seed, check, simulated time and message."""
     return [
-        [str(summary.plan.seed), summary.check, f"{summary.violated_at_s:.3f}", first_line(summary.text)]
+        [str(summary.plan.seed), summary.check, f"{summary.violated_at_s:.3f}", headline(summary.text)]
         for summary in failures
     ]
 
 
-def first_line(text: str) -> str:
-    """The line that says most: the last of a traceback, the first of anything else."""
+def headline(text: str) -> str:
+    """Return the most informative line, truncated: the last line of a traceback, or the first line of other text."""
     lines = text.strip().splitlines() or [""]
     line = lines[-1] if lines[0].startswith("Traceback") else lines[0]
-    return line if len(line) <= MAX_TEXT else line[: MAX_TEXT - 3] + "..."
+    return line if len(line) <= MAX_LINE_CHARS else line[: MAX_LINE_CHARS - 3] + "..."
 
 
 # --- campaigns -----------------------------------------------------------------------------------
 
 
-def coverage_rows(totals: Totals, names: Iterable[str]) -> list[list[str]]:
-    """Of each: name, how often it was exercised, in how many of the runs; the most frequent first."""
-    often_first = sorted(names, key=lambda name: (-totals.coverage[name], name))
-    return [[name, str(totals.coverage[name]), str(totals.in_runs[name])] for name in often_first]
+def coverage_rows(totals: CampaignTotals, names: Iterable[str]) -> list[list[str]]:
+    """Return a table row for each coverage counter, highest count first: name, count and number of runs that hit it."""
+    by_frequency = sorted(names, key=lambda name: (-totals.coverage[name], name))
+    return [[name, str(totals.coverage[name]), str(totals.runs_covering[name])] for name in by_frequency]
 
 
-def render_totals(totals: Totals, real_s: float) -> str:
+def render_totals(totals: CampaignTotals, real_s: float) -> str:
     speed = totals.simulated_s / real_s if real_s else 0.0
-    verdict = _count(len(totals.failures), "violation") if totals.failures else "no violation"
+    verdict = _pluralize(len(totals.failures), "violation") if totals.failures else "no violation"
     return (
-        f"{_count(totals.runs, 'run')}, {totals.simulated_s:.0f} simulated s in {real_s:.1f} s "
+        f"{_pluralize(totals.runs, 'run')}, {totals.simulated_s:.0f} simulated s in {real_s:.1f} s "
         f"({speed:.1f} per s), digest {totals.digest()[:16]}: {verdict}"
     )
 
 
-def render_missing(missing: Sequence[str], runs: int) -> str:
+def render_missing_coverage(missing: Sequence[str], runs: int) -> str:
     return (
-        f"NOT EXERCISED in {runs} runs: {', '.join(missing)}\n"
-        "  A campaign with all faults that never meets these says nothing about them. Run more seeds, or longer ones\n"
-        "  (--seeds, --duration), with more clients and operations (--clients, --rate); if that does not help, the\n"
-        "  faults or the workload have to be mended. A campaign with only some of the --faults need not meet all."
+        f"NOT EXERCISED in {runs} runs: {', '.join(missing)}\n  All faults were enabled, but no run reached these "
+        "cases, so they are untested. Run more seeds or longer runs\n  (--seeds, --duration), or use more clients "
+        "and operations (--clients, --rate). If that does not help, the\n  faults or the workload need to be fixed. "
+        "This requirement does not apply if you select a subset with --faults."
     )
 
 
-def as_data(totals: Totals, real_s: float) -> dict[str, object]:
-    """The part of `--json` that is of the runs."""
+def totals_to_json(totals: CampaignTotals, real_s: float) -> dict[str, object]:
+    """Return the campaign's totals for the `--json` output."""
     return {
         "runs": totals.runs,
         "simulated_s": round(totals.simulated_s, 3),
@@ -236,7 +250,7 @@ def as_data(totals: Totals, real_s: float) -> dict[str, object]:
     }
 
 
-def failure_as_data(summary: Summary, command: str) -> dict[str, object]:
+def failure_to_json(summary: Summary, command: str) -> dict[str, object]:
     return {
         "seed": summary.plan.seed,
         "check": summary.check,

@@ -1,13 +1,18 @@
-"""One run of the simulator: boot, work under faults, heal, demand progress, check everything.
+"""Executes one simulated run: starts a cluster, runs a workload under faults, heals it and checks the results.
 
-    outcome = run(draw_plan(seed=7, options=Options(faults=("crash", "partition-isolation"))))
+```python
+result = run(generate_plan(seed=7, options=PlanOptions(faults=("crash", "partition-isolation"))))
+```
 
-*Safety phase.*  From 0 to `plan.duration_s` clients work while faults come and go.  Nothing need succeed;
-nothing may go wrong.  *Healing phase.*  All faults end, and now the cluster must come back: a leader, progress for
-every client, all nodes that may run at the same position with equal stores.  Then what the clients recorded is
-checked.  Protocol invariants and the agreement of stores are checked all along, and the first violation ends the run.
+The *safety phase* lasts from 0 to `plan.duration_s`. Clients run their workload while faults are injected. Operations
+may fail, but no invariant may be violated.
 
-Nothing follows from anything but the plan: the same plan gives the same `Outcome.digest`.
+In the *healing phase*, all faults end and the cluster must recover: it must have a leader, every client must make
+progress, and all members must converge to the same state. Finally, the histories that the clients recorded are checked.
+
+The protocol invariants and the agreement between stores are checked throughout, and the first violation ends the run.
+
+A run depends only on its plan, so the same plan always gives the same `RunResult.digest`.
 """
 
 from __future__ import annotations
@@ -22,11 +27,11 @@ from typing import Any
 
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.config.protocols import CLUSTER_GROUP, protocols_of, quorum_sizes
-from quorate.node.node import named_protocol
+from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols, quorum_sizes
+from quorate.node.node import resolve_protocol
 from quorate.services.api import Service
-from quorate.simulation.faults import CHANGES_OF_MEMBERS, FAULTS, Setting
-from quorate.simulation.faults.disks import LastingSlowDisk
+from quorate.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
+from quorate.simulation.faults.disks import PersistentSlowDisk
 from quorate.simulation.harness.api import ServiceUnderTest
 from quorate.simulation.harness.cluster import (
     CLIENT_PORT,
@@ -34,46 +39,50 @@ from quorate.simulation.harness.cluster import (
     SERVICE_GROUP,
     ClusterSettings,
     SimulatedCluster,
-    host_of,
+    node_host,
 )
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.harness.operator import members_of
 from quorate.simulation.invariants.observer import Observer
-from quorate.simulation.invariants.registry import OWN_COVERAGE
-from quorate.simulation.invariants.state_hash import StoreAgreement
-from quorate.simulation.runner.campaign import EVERY_FAULT_RUNS
-from quorate.simulation.runner.fault_generator import draw_injections
-from quorate.simulation.runtime.cpu_cost import Labour
-from quorate.simulation.runtime.gc_control import undisturbed
+from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
+from quorate.simulation.runner.fault_generator import generate_injections
+from quorate.simulation.runtime.cpu_cost import CpuCostModel
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.machine import Machine
-from quorate.simulation.runtime.message_faults import MailboxFaults
+from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.network import Address
-from quorate.simulation.runtime.plan import Outcome, Plan
-from quorate.simulation.runtime.scheduler import Deadlock, Simulation
+from quorate.simulation.runtime.plan import Plan, RunResult
+from quorate.simulation.runtime.scheduler import DeadlockError, Simulation
 from quorate.simulation.runtime.violation import Violation
-from quorate.simulation.tracing.labels import Labels
-from quorate.simulation.tracing.trace import FAULTS as FAULTS_PLACE
+from quorate.simulation.tracing.labels import TrafficLabeler
+from quorate.simulation.tracing.trace import FAULTS_PLACE as FAULTS_PLACE
 from quorate.simulation.tracing.trace import Trace
 from quorate.simulation.workloads.registry import SERVICES
 
-SPARES = 2
+SPARE_NODES = 2
 CLIENTS_START_S = 0.5
 FAULTS_START_S = 1.0
-PROGRESS_LIMIT_S = 40.0
-"""After the faults: sessions may have to expire and clients to find their way back."""
-FINISH_LIMIT_S = 40.0
-SETTLING_LIMIT_S = 40.0
-"""Several nodes may have to be filled one after the other."""
-AGREEMENT_LIMIT_S = 20.0
-ANSWER_LIMIT_S = 5.0
-"""Nobody asks for anything any more, and all nodes have a leader: far longer than any barrier waits."""
-PACES = 40.0
-"""And as much longer as a client takes over so many operations: where few are asked for, each waits long."""
-SLOW_FACTOR = 3.0
-"""All these limits are so many times as long where disks stay slow."""
-LEADERLESS_LIMIT_S = 30.0
-"""After the faults, no group may be without a leader for longer than this, however slow the disks are."""
-LOOK_S = 0.25
+PROGRESS_TIMEOUT_S = 40.0
+"""The time for all clients to make progress after the faults end. Sessions may have to expire and clients to
+reconnect.
+"""
+FINISH_TIMEOUT_S = 40.0
+MEMBERSHIP_TIMEOUT_S = 40.0
+"""The time for membership changes to finish. Several nodes may have to resync, one after another."""
+CONVERGENCE_TIMEOUT_S = 20.0
+PENDING_READS_TIMEOUT_S = 5.0
+"""The time for pending reads to finish. It is generous, because by then all clients have stopped and there is a
+leader.
+"""
+GRACE_OPERATIONS = 40.0
+"""Client timeouts are extended by the time that a client takes for this many operations, which is long at low rates."""
+SLOW_DISK_TIMEOUT_FACTOR = 3.0
+"""The timeouts above are multiplied by this factor when disks are permanently slow."""
+MAX_LEADERLESS_S = 30.0
+"""The longest that a group may have no leader after the faults end, even with slow disks."""
+POLL_INTERVAL_S = 0.25
 REQUIRED_COVERAGE = (
     *("elections", "step downs", "snapshots sent", "snapshots installed", "barriers passed"),
     *("barriers failed", "messages dropped", "messages delayed", "messages duplicated", "connections reset"),
@@ -82,24 +91,30 @@ REQUIRED_COVERAGE = (
     *("members removed", "leaders removed", "refills", "transfers done", "transfers given up"),
     *("nodes ended as removed", "wipe", "checksums compared"),
 )
-"""What a campaign with all faults must have exercised, beside what its protocols and its service ask for.
+"""The coverage counters that a campaign with all faults must hit, in addition to those of its protocols and service.
 
-A check of something that never happens checks nothing.
+A check proves nothing if the situation that it checks never occurs.
 """
-ACCIDENTAL_COVERAGE = (
+RARE_SCENARIO_COVERAGE = (
     *("elections amid joint configurations", "answers of earlier leaderships", "barriers answered after a restart"),
 )
-"""Places to which `faults.accidents` lead, whatever the protocol."""
-TAILS = "tails cut for snapshots"
-RARE_COVERAGE = ("gaps filled", "void entries", "members told by a promise", TAILS, *ACCIDENTAL_COVERAGE)
-"""What of that only long campaigns must have."""
-KEPT_EVENTS = 50_000
-"""Of a recorded run: far more than anybody looks at, and no more memory than a machine has."""
+"""The coverage counters that the scenarios in `faults.scenarios.rare_paths` hit with every protocol."""
+SNAPSHOT_TRUNCATION_KEY = "tails cut for snapshots"
+RARE_COVERAGE = (
+    "gaps filled",
+    "void entries",
+    "members told by a promise",
+    SNAPSHOT_TRUNCATION_KEY,
+    *RARE_SCENARIO_COVERAGE,
+)
+"""The coverage counters that only long campaigns are required to hit."""
+MAX_TRACE_EVENTS = 50_000
+"""The number of events that a trace keeps. It is far more than a report shows, but still bounds memory use."""
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """What plans are drawn within.  The same as in `Plan`."""
+class PlanOptions:
+    """The parameters from which plans are generated. The fields mean the same as in `Plan`."""
 
     protocol: str | None = None
     service: str = "zookeeper"
@@ -111,34 +126,45 @@ class Options:
 
 
 def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
-    """What a campaign of so many plans like this one with all faults must have exercised."""
+    """Return the coverage counters that a campaign of `runs` plans like this one must hit if all faults are enabled."""
     protocols = _protocols_of(plan.protocol, plan.service)
-    own = dict.fromkeys(name for protocol in sorted(protocols) for name in OWN_COVERAGE[protocol.partition(":")[0]])
-    of_service = SERVICES[plan.service].required_coverage
-    required = (*REQUIRED_COVERAGE, *ACCIDENTAL_COVERAGE, *own, *of_service)
-    if not SERVICES[plan.service].clients_hurry:
-        # Only who does not wait for answers leaves so much to a leader that is cut off.
-        required = tuple(name for name in required if name != TAILS)
-    return required if runs >= EVERY_FAULT_RUNS else tuple(name for name in required if name not in RARE_COVERAGE)
+    protocol_keys = dict.fromkeys(
+        name for protocol in sorted(protocols) for name in PROTOCOL_COVERAGE_KEYS[protocol.partition(":")[0]]
+    )
+    service_keys = SERVICES[plan.service].required_coverage
+    required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
+    if not SERVICES[plan.service].supports_write_burst:
+        # Only clients that write without waiting for responses leave such a long uncommitted tail on an isolated
+        # leader.
+        required = tuple(name for name in required if name != SNAPSHOT_TRUNCATION_KEY)
+    return required if runs >= FULL_COVERAGE_MIN_RUNS else tuple(name for name in required if name not in RARE_COVERAGE)
 
 
-def draw_plan(seed: int, options: Options, *, service: ServiceUnderTest | None = None) -> Plan:
-    """The plan of a seed.  Raises KeyError for a fault that does not exist.
+def generate_plan(seed: int, options: PlanOptions, *, service: ServiceUnderTest | None = None) -> Plan:
+    """Generate the plan for a seed.
 
-    `service` stands for a service that is not in `SERVICES`.
+    A protocol with explicit quorum sizes does not support membership changes, so faults that need them are omitted.
 
-    Where quorums have sizes of their own the members cannot change, and faults that need that are left out.
+    Args:
+        seed: Determines the fault schedule and all other random choices of the run.
+        options: The cluster size, workload and enabled faults.
+        service: A custom service to use instead of `SERVICES[options.service]`.
+
+    Raises:
+        KeyError: `options.faults` names an unknown fault.
     """
     for name in options.faults:
         if name not in FAULTS:
             raise KeyError(name)
     protocols = _protocols_of(options.protocol, options.service)
-    kinds = frozenset(name.partition(":")[0] for name in protocols)
-    clients_return = (service or SERVICES[options.service]).clients_return
-    setting = Setting(options.nodes, options.clients, FAULTS_START_S, options.duration_s, kinds, clients_return)
+    base_protocols = frozenset(name.partition(":")[0] for name in protocols)
+    clients_can_restart = (service or SERVICES[options.service]).clients_can_restart
+    setting = FaultContext(
+        options.nodes, options.clients, FAULTS_START_S, options.duration_s, base_protocols, clients_can_restart
+    )
     faults = options.faults
     if any(quorum_sizes(name) is not None for name in protocols):
-        faults = tuple(name for name in faults if name not in CHANGES_OF_MEMBERS)
+        faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)
     return Plan(
         seed=seed,
         protocol=options.protocol,
@@ -148,149 +174,160 @@ def draw_plan(seed: int, options: Options, *, service: ServiceUnderTest | None =
         operations_per_s=options.operations_per_s,
         duration_s=options.duration_s,
         faults=faults,
-        injections=tuple(draw_injections(seed, setting, faults)),
+        injections=tuple(generate_injections(seed, setting, faults)),
     )
 
 
 def _protocols_of(protocol: str | None, service: str) -> frozenset[str]:
-    """The names of all that some group runs on."""
-    return frozenset(protocols_of(protocol, (service,)).values())
+    """Return the names of all protocols that some group uses."""
+    return frozenset(parse_protocols(protocol, (service,)).values())
 
 
-def run_seed(seed: int, options: Options, *, record: bool = False) -> Outcome:
-    return run(draw_plan(seed, options), record=record)
+def run_seed(seed: int, options: PlanOptions, *, record: bool = False) -> RunResult:
+    return run(generate_plan(seed, options), record=record)
 
 
-def run(plan: Plan, *, record: bool = False, service: ServiceUnderTest | None = None) -> Outcome:
-    """Carry a plan out.  With `record`, the outcome holds a trace; that changes nothing of the run.
+def run(plan: Plan, *, record: bool = False, service: ServiceUnderTest | None = None) -> RunResult:
+    """Execute a plan and return its result. A violation is returned in the result, not raised.
 
-    `service` stands for a service that is not in `SERVICES`.
+    Args:
+        plan: The run to execute.
+        record: Whether to include a trace in the result. Tracing does not affect the run.
+        service: A custom service to use instead of `SERVICES[plan.service]`.
     """
-    outcome = Outcome(plan)
-    with undisturbed():
-        running = _Run(plan, service or SERVICES[plan.service], record)
+    result = RunResult(plan)
+    with isolated_run():
+        simulated_run = _Run(plan, service or SERVICES[plan.service], record)
         try:
-            running.go()
+            simulated_run.execute()
         except Violation as violation:
-            outcome.violation = violation
-            outcome.violated_at_s = running.simulation.now_s
-            running.found(violation)
-            _forget_locals(violation)
-        outcome.coverage = running.coverage()
-        outcome.digest = running.simulation.digest()
-        outcome.simulated_s = running.simulation.now_s
-        outcome.trace = running.simulation.trace
-        running.end()
-        del running
+            result.violation = violation
+            result.violated_at_s = simulated_run.simulation.now_s
+            simulated_run.record_final_violation(violation)
+            _clear_tracebacks(violation)
+        result.coverage = simulated_run.coverage()
+        result.digest = simulated_run.simulation.digest()
+        result.simulated_s = simulated_run.simulation.now_s
+        result.trace = simulated_run.simulation.trace
+        simulated_run.close()
+        del simulated_run
         gc.collect()
-    return outcome
+    return result
 
 
-def _forget_locals(error: BaseException | None) -> None:
-    """A traceback holds all variables of its frames, and so the whole world: it would be collected who knows when."""
+def _clear_tracebacks(error: BaseException | None) -> None:
+    """Clear the local variables in an exception's tracebacks, which would otherwise keep the whole simulation alive."""
     while error is not None:
         traceback.clear_frames(error.__traceback__)
         error = error.__cause__ or error.__context__
 
 
 class _Run:
-    """The parts of one run, put together."""
+    """Connects the simulation, cluster, faults, workload and checkers of one run, and drives the run's phases."""
 
     def __init__(self, plan: Plan, service: ServiceUnderTest, record: bool) -> None:
         self.plan = plan
         self.simulation = Simulation(plan.seed)
         self._service = service
-        self._faults = Counter[str]()
+        self._fault_coverage = Counter[str]()
         simulation = self.simulation
         if record:
-            simulation.trace = Trace(KEPT_EVENTS)
-            simulation.network.describe = Labels(PEER_PORT, CLIENT_PORT, service.describe)
-        simulation.on_unhandled = self._unhandled
-        mailbox = MailboxFaults(Random(f"{plan.seed}/mailbox"))
+            simulation.trace = Trace(MAX_TRACE_EVENTS)
+            simulation.network.describe = TrafficLabeler(PEER_PORT, CLIENT_PORT, service.describe)
+        simulation.on_unhandled = self._on_unhandled_error
+        message_faults = MessageFaults(Random(f"{plan.seed}/mailbox"))
         members = range(plan.nodes)
-        protocols = {name: named_protocol(name, PROTOCOLS) for name in _protocols_of(plan.protocol, plan.service)}
-        self._observer = Observer(members, self._violated, mailbox, self._note if record else None, protocols)
-        self._agreement = StoreAgreement(self._violated, Labour(simulation.turning, self._violated).changed)
+        protocols = {name: resolve_protocol(name, PROTOCOLS) for name in _protocols_of(plan.protocol, plan.service)}
+        self._observer = Observer(
+            members, self._on_violation, message_faults, self._trace if record else None, protocols
+        )
+        self._state_checker = StateHashChecker(
+            self._on_violation, CpuCostModel(simulation.running_machine, self._on_violation).record_changes
+        )
         self._stores: dict[NodeId, object] = {}
         self._starts: dict[str, tuple[NodeId, float, int]] = {}
-        """By host: the node, when it started last, and how far the furthest store was then."""
-        simulation.network.on_listening = self._listens
+        """Maps each host to (node, time of its last start, highest state version of any store at that time)."""
+        simulation.network.on_listening = self._on_listening
         self._violation: Violation | None = None
         self._leaderless_since_s: dict[int, float] = {}
         self._cluster = SimulatedCluster(
             simulation,
-            ClusterSettings(plan.nodes, service.service(0, self._agreement), plan.protocol, SPARES),
-            protocols=self._protocols,
-            service=self._service_of,
+            ClusterSettings(plan.nodes, service.service(0, self._state_checker), plan.protocol, SPARE_NODES),
+            protocols=self._observed_protocols,
+            service=self._create_service,
         )
         self._world = World(
             simulation,
             self._cluster,
             self._observer,
             plan.clients,
-            self._violated,
-            mailbox=mailbox,
-            coverage=self._faults,
+            self._on_violation,
+            message_faults=message_faults,
+            coverage=self._fault_coverage,
         )
         self._workload = service.workload(simulation, self._cluster.client_addresses(), plan)
 
-    # --- parts -------------------------------------------------------------------------------
+    # --- callbacks -------------------------------------------------------------------------------------
 
-    def _protocols(self, node: NodeId) -> Any:
+    def _observed_protocols(self, node: NodeId) -> Any:
         def receive(sender: NodeId, items: list[tuple[int, Message]]) -> None:
-            self._cluster.nodes[node].received(sender, items)
+            self._cluster.nodes[node].on_messages(sender, items)
 
         return self._observer.protocols(
             node, [SERVICE_GROUP, CLUSTER_GROUP], self._cluster.machine(node).true_s, receive
         )
 
-    def _service_of(self, node: NodeId) -> Service:
-        service = self._service.service(node, self._agreement)
+    def _create_service(self, node: NodeId) -> Service:
+        service = self._service.service(node, self._state_checker)
 
         def create_store() -> object:
-            furthest = max(map(self._service.position, self._stores.values()), default=0)
-            self._starts[host_of(node)] = node, self.simulation.now_s, furthest
+            max_version = max(map(self._service.state_version, self._stores.values()), default=0)
+            self._starts[node_host(node)] = node, self.simulation.now_s, max_version
             store: object = service.create_store()
             self._stores[node] = store
             return store
 
         return replace(service, create_store=create_store)
 
-    def _listens(self, address: Address) -> None:
-        """A node has clients come once it has applied what was committed when it started; or when nobody can tell."""
+    def _on_listening(self, address: Address) -> None:
+        """Check that a node accepts clients only after catching up to the state at its start, or after timing out."""
         host, port = address
         if port != CLIENT_PORT or host not in self._starts:
             return
-        node, started_s, furthest = self._starts[host]
-        position = self._service.position(self._stores[node])
-        patience_s = self._cluster.config(node).timing.longest_election_timeout_ms / 1000
-        # Its clock may be fast.
-        if position < furthest and self.simulation.now_s - started_s < patience_s / 2:
-            text = f"node {node} serves clients, and has applied {position} of {furthest}"
-            self._violated(Violation("opening", text))
+        node, started_s, max_version = self._starts[host]
+        version = self._service.state_version(self._stores[node])
+        election_timeout_s = self._cluster.config(node).timing.longest_election_timeout_ms / 1000
+        # Require only half of the timeout, because the node's clock may run fast.
+        if version < max_version and self.simulation.now_s - started_s < election_timeout_s / 2:
+            text = (
+                f"node {node} started serving clients at state version {version}, before catching up to {max_version}"
+            )
+            self._on_violation(Violation("opening", text))
 
-    def _unhandled(self, machine: Machine, context: dict[str, Any]) -> None:
+    def _on_unhandled_error(self, machine: Machine, context: dict[str, Any]) -> None:
         error = context.get("exception")
         text = f"{machine.name}: {context.get('message')}: {error!r}"
         self.simulation.stop(Violation("unhandled error", text, machine.name).caused_by(error))
 
-    def _violated(self, violation: Violation) -> None:
-        """Whatever watches saw it in the turn of some machine, or in none."""
-        machine = self.simulation.turning()
+    def _on_violation(self, violation: Violation) -> None:
+        """Stop the run because a checker found a violation. It is attributed to the running machine, if there is
+        one.
+        """
+        machine = self.simulation.running_machine()
         if not violation.place and machine is not None:
             violation.place = machine.name
-        self._note_violation(violation, self.simulation.now_s if machine is None else machine.true_s())
+        self._record_violation(violation, self.simulation.now_s if machine is None else machine.true_s())
         self.simulation.stop(violation)
 
-    def _note(self, node: NodeId, kind: str, text: str) -> None:
+    def _trace(self, node: NodeId, kind: str, text: str) -> None:
         assert self.simulation.trace is not None
         self.simulation.trace.note(f"node-{node}", self._cluster.machine(node).true_s(), kind, text)
 
-    def found(self, violation: Violation) -> None:
-        """The run has ended with it; where it was found out only now, the trace says so now."""
-        self._note_violation(violation, self.simulation.now_s)
+    def record_final_violation(self, violation: Violation) -> None:
+        """Add the violation that ended the run to the trace, unless one has already been recorded."""
+        self._record_violation(violation, self.simulation.now_s)
 
-    def _note_violation(self, violation: Violation, time_s: float) -> None:
+    def _record_violation(self, violation: Violation, time_s: float) -> None:
         trace = self.simulation.trace
         if trace is not None and self._violation is None:
             trace.note(violation.place or FAULTS_PLACE, time_s, "violation", str(violation))
@@ -298,48 +335,55 @@ class _Run:
 
     # --- phases ------------------------------------------------------------------------------
 
-    def go(self) -> None:
-        """All phases.  Raises Violation."""
+    def execute(self) -> None:
+        """Run the safety phase, the healing phase and the final checks. Raise `Violation` if a check fails."""
         plan, simulation = self.plan, self.simulation
         try:
             self._world.start()
             simulation.at(CLIENTS_START_S, self._workload.start)
             self._world.schedule(plan.injections, FAULTS)
-            simulation.pass_until(plan.duration_s)
+            simulation.run_until(plan.duration_s)
             self._world.heal()
-            self._workload.demand_progress()
-            unhurried_s = PACES * plan.clients / plan.operations_per_s
-            self._demand(self._has_progress, PROGRESS_LIMIT_S + unhurried_s, "progress for all clients")
+            self._workload.require_progress()
+            grace_s = GRACE_OPERATIONS * plan.clients / plan.operations_per_s
+            self._wait_for(self._has_progress, PROGRESS_TIMEOUT_S + grace_s, "all clients to make progress")
             self._workload.stop()
-            self._demand(self._workload.is_done, FINISH_LIMIT_S + unhurried_s, "an end of all clients' work")
-            self._demand(self._is_settled, SETTLING_LIMIT_S, "end of all changes of the members")
-            self._demand(self._has_agreement, AGREEMENT_LIMIT_S, "all nodes at the same position")
-            self._demand(self._has_answered, ANSWER_LIMIT_S, "answer to every read barrier")
-        except Deadlock as error:
+            self._wait_for(self._workload.is_done, FINISH_TIMEOUT_S + grace_s, "all clients to finish")
+            self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
+            self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
+            self._wait_for(
+                self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish"
+            )
+        except DeadlockError as error:
             raise Violation("deadlock", str(error)) from error
-        # As a step of the simulation, which is what ends with the violation that it finds.
-        simulation.after(0.0, self._look)
-        simulation.pass_until(simulation.now_s)
+        # Run the check as a simulation step, so that a violation stops the simulation and is raised here.
+        simulation.after(0.0, self._check_final_state)
+        simulation.run_until(simulation.now_s)
         for violation in self._workload.violations():
             raise violation
 
-    def _look(self) -> None:
+    def _check_final_state(self) -> None:
         for node in self._members():
-            self._service.look(self._stores[node])
+            self._service.check_state(self._stores[node])
             for group in self._cluster.nodes[node].groups():
-                if differing := group.comparison.differing():
-                    text = f"node {node} says that nodes {differing} hold other data in group {group.group_id}"
-                    self._violated(Violation("alarm", text))
+                if divergent := group.corruption_checker.divergent_voters():
+                    text = f"node {node} reports that the data of nodes {divergent} differs in group {group.group_id}"
+                    self._on_violation(Violation("alarm", text))
 
-    def _demand(self, holds: Callable[[], bool], limit_s: float, what: str) -> None:
-        if any(injection.fault == LastingSlowDisk.name for injection in self.plan.injections):
-            limit_s *= SLOW_FACTOR
-        deadline_s = self.simulation.now_s + limit_s
-        while not holds():
+    def _wait_for(self, condition: Callable[[], bool], timeout_s: float, description: str) -> None:
+        """Run the simulation until `condition` holds, or raise a "liveness" violation after `timeout_s`."""
+        if any(injection.fault == PersistentSlowDisk.name for injection in self.plan.injections):
+            timeout_s *= SLOW_DISK_TIMEOUT_FACTOR
+        deadline_s = self.simulation.now_s + timeout_s
+        while not condition():
             if self.simulation.now_s >= deadline_s:
-                raise Violation("liveness", f"no {what} within {limit_s:.0f} s after the faults: {self._describe()}")
+                raise Violation(
+                    "liveness",
+                    f"timed out after {timeout_s:.0f} s waiting for {description} after the faults ended: "
+                    f"{self._describe()}",
+                )
             self._check_elections()
-            self.simulation.pass_until(self.simulation.now_s + LOOK_S)
+            self.simulation.run_until(self.simulation.now_s + POLL_INTERVAL_S)
 
     def _check_elections(self) -> None:
         """Detect an election livelock. The other limits are so generous that a lucky election would hide one."""
@@ -347,51 +391,53 @@ class _Run:
         for group in (CLUSTER_GROUP, SERVICE_GROUP):
             if self._cluster.leader(group) is not None:
                 self._leaderless_since_s.pop(group, None)
-            elif now_s - self._leaderless_since_s.setdefault(group, now_s) > LEADERLESS_LIMIT_S:
-                text = f"group {group} has had no leader for {LEADERLESS_LIMIT_S:.0f} s after the faults"
+            elif now_s - self._leaderless_since_s.setdefault(group, now_s) > MAX_LEADERLESS_S:
+                text = f"group {group} has had no leader for {MAX_LEADERLESS_S:.0f} s since the faults ended"
                 raise Violation("liveness", f"{text}: {self._describe()}")
 
     def _has_progress(self) -> bool:
-        return self._cluster.leader() is not None and self._workload.is_content()
+        return self._cluster.leader() is not None and self._workload.has_progressed()
 
-    def _has_agreement(self) -> bool:
+    def _has_converged(self) -> bool:
         members = self._members()
-        if self._world.operator.unsettled() or not members:
+        if self._world.operator.unsettled_reason() or not members:
             return False
-        return len({self._service.position(self._stores[node]) for node in members}) == 1
+        return len({self._service.state_version(self._stores[node]) for node in members}) == 1
 
     def _members(self) -> list[NodeId]:
-        return sorted(members_of(self._world.operator.newest()))
+        return sorted(members_of(self._world.operator.latest_members()))
 
-    def _is_settled(self) -> bool:
-        return not self._world.operator.unsettled()
+    def _is_membership_settled(self) -> bool:
+        return not self._world.operator.unsettled_reason()
 
-    def _has_answered(self) -> bool:
-        """No node's replica owes anybody an answer: a client would wait for it until it gives its connection up."""
+    def _has_no_pending_reads(self) -> bool:
+        """Return whether every read has been confirmed or failed. A client would wait for a pending one until it
+        disconnects.
+        """
         group = self._observer.groups[SERVICE_GROUP]
-        return not any(group.unanswered_barriers(node) for node in self._members())
+        return not any(group.pending_read_ids(node) for node in self._members())
 
     def _describe(self) -> str:
         nodes = "; ".join(
-            f"node {node}: {role} of {leader} in generation {generation}, applied {applied}"
-            for node, (role, leader, generation, applied) in sorted(self._cluster.describe().items())
+            f"node {node}: {role} in term {term}, leader {leader}, applied {applied}"
+            for node, (role, leader, term, applied) in sorted(self._cluster.describe().items())
         )
-        unsettled = self._world.operator.unsettled()
+        unsettled = self._world.operator.unsettled_reason()
         members = f"; members: {unsettled}" if unsettled else ""
-        return f"{nodes}{members}; {self._workload.completed()} operations answered in all"
+        return f"{nodes}{members}; {self._workload.completed()} operations completed in total"
 
-    # --- the end -----------------------------------------------------------------------------
+    # --- results and cleanup ---------------------------------------------------------------------------
 
     def coverage(self) -> Counter[str]:
         coverage = Counter(self._workload.coverage)
-        coverage.update(self._faults)
+        coverage.update(self._fault_coverage)
         coverage.update({name.replace("_", " "): count for name, count in self._observer.coverage().items()})
         coverage["connections reset"] += self.simulation.network.connections_reset
         coverage["operations"] = self._workload.completed()
-        coverage["checksums compared"] = self._agreement.compared
+        coverage["checksums compared"] = self._state_checker.checksums_compared
         return coverage
 
-    def end(self) -> None:
-        """No machine outlives its run."""
+    def close(self) -> None:
+        """Kill all simulated machines, so that none outlives the run."""
         for host in list(self.simulation.machines):
             self.simulation.kill(host)

@@ -1,11 +1,14 @@
-"""Making a failing run smaller: the same check violated with fewer faults, clients, operations, in less time.
+"""Shrinks a failing run to one that violates the same check with fewer faults, clients and operations, in less time.
 
-The lists of a plan are shrunk by delta debugging (Zeller and Hildebrandt, *Simplifying and Isolating Failure-Inducing
-Input*, 2002; complements only, which for one cause is a search by halves), the numbers by trying small ones first.
-Candidates are run side by side in all processes, and the first in order that violates the same check is taken.  So
-what comes out follows from the plan and the number of tries, not from how many processes there are, or how fast.
+The lists in a plan are minimized by delta debugging (Zeller and Hildebrandt, *Simplifying and Isolating
+Failure-Inducing Input*, 2002). Only complements are tested, which amounts to a binary search when there is a single
+cause. Numbers are minimized by trying small values first.
 
-Nodes are never fewer: a cluster of another size has other quorums, and its failure would be another one.
+Candidates run in parallel, but the one adopted is always the first in order that violates the same check. The result
+therefore depends only on the plan and the number of tries, not on the number or speed of the processes.
+
+The number of nodes is never reduced. A cluster of another size has different quorums, so it would show a different
+failure.
 """
 
 from __future__ import annotations
@@ -20,91 +23,93 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from quorate.simulation.runner.campaign import (
-    TICK_S,
+    TICK_INTERVAL_S,
     Runner,
     Summary,
-    nothing,
-    summarize,
-    summary_of_lost,
+    do_nothing,
+    run_and_summarize,
+    summarize_task_failure,
     time_limit_s,
 )
-from quorate.simulation.runner.process_pool import Lost, Workers
+from quorate.simulation.runner.process_pool import ProcessPool, TaskFailure
 from quorate.simulation.runtime.plan import Plan
 
 Item = TypeVar("Item")
 
-AFTER_VIOLATION_S = 0.1
-"""A run is cut so much later than its violation was seen."""
+END_MARGIN_S = 0.1
+"""A shortened run ends this long after its violation or its last injection."""
 
-SHORTEST_S = 0.05
-"""No injection and no run is made shorter: it would be no easier to read."""
+MIN_DURATION_S = 0.05
+"""Injections and runs are not shortened below this duration, because that would not make them easier to read."""
 
-FRACTIONS = (0.125, 0.25, 0.5, 0.75)
+SHRINK_FRACTIONS = (0.125, 0.25, 0.5, 0.75)
 
 
 @dataclass(slots=True)
-class Progress:
-    """How far shrinking has come.  Whoever interrupts it still has `smallest`."""
+class ShrinkProgress:
+    """The smallest failing run found so far and the number of tries used. It stays valid if shrinking is
+    interrupted.
+    """
 
     smallest: Summary
-    """Violates the same check as the run that was to be shrunk."""
+    """The smallest known run that violates the same check as the original run."""
     max_tries: int
     tries: int = 0
-    """Runs whose outcome was asked for.  A few more are begun in advance."""
+    """The number of candidates evaluated. Runs that were only started speculatively are not counted."""
 
 
 def shrink(
-    progress: Progress,
+    progress: ShrinkProgress,
     run: Runner,
     jobs: int,
     *,
     limit_s: Callable[[Plan], float] = time_limit_s,
-    on_tick: Callable[[], None] = nothing,
+    on_tick: Callable[[], None] = do_nothing,
 ) -> None:
-    """Make the plan of a failed run smaller, until nothing can be taken from it or the tries are used up."""
-    assert progress.smallest.check, "a run that went well has nothing to shrink"
-    with Workers(jobs, partial(summarize, run)) as workers:
-        shrink_on(workers, progress, limit_s=limit_s, on_tick=on_tick)
+    """Shrink `progress.smallest` in `jobs` processes, until nothing more can be removed or the tries are used up."""
+    assert progress.smallest.check, "cannot shrink a run that passed"
+    with ProcessPool(jobs, partial(run_and_summarize, run)) as workers:
+        shrink_with(workers, progress, limit_s=limit_s, on_tick=on_tick)
 
 
-class Tries(Protocol):
-    """Whoever runs plans: `Workers`, or something like them where runs cannot go to other processes."""
+class PlanExecutor(Protocol):
+    """The interface for running candidate plans, implemented by `ProcessPool` and by an in-process executor."""
 
     @property
     def idle(self) -> Sequence[int]: ...
 
-    def begin(self, worker: int, task: Plan, limit_s: float) -> None: ...
+    def submit(self, worker: int, task: Plan, limit_s: float) -> None: ...
 
-    def wait(self, timeout_s: float) -> Sequence[tuple[int, Plan, Summary | Lost]]: ...
+    def wait(self, timeout_s: float) -> Sequence[tuple[int, Plan, Summary | TaskFailure]]: ...
 
 
-def shrink_on(
-    workers: Tries,
-    progress: Progress,
+def shrink_with(
+    workers: PlanExecutor,
+    progress: ShrinkProgress,
     *,
     limit_s: Callable[[Plan], float] = time_limit_s,
-    on_tick: Callable[[], None] = nothing,
+    on_tick: Callable[[], None] = do_nothing,
 ) -> None:
-    """As `shrink`, with runs by these workers."""
-    tester = _Tester(progress, workers, limit_s, on_tick)
-    while not tester.is_exhausted:
-        before = tester.plan
+    """Shrink like `shrink`, but run the candidates on the given executor."""
+    shrinker = _Shrinker(progress, workers, limit_s, on_tick)
+    while not shrinker.is_exhausted:
+        previous_plan = shrinker.plan
         for reduce in (_cut_after_violation, _drop_injections, _drop_clients, _drop_operations, _shorten):
-            reduce(tester)
-        if tester.plan == before:
+            reduce(shrinker)
+        if shrinker.plan == previous_plan:
             return
 
 
 @dataclass(slots=True)
-class _Tester:
-    """Tries plans, and keeps the smallest that fails."""
+class _Shrinker:
+    """Runs candidate plans, caches their results, and keeps the smallest plan that still fails."""
 
-    progress: Progress
-    workers: Tries
+    progress: ShrinkProgress
+    workers: PlanExecutor
     limit_s: Callable[[Plan], float]
     on_tick: Callable[[], None]
-    known: dict[Plan, Summary] = field(default_factory=dict)
-    begun: set[Plan] = field(default_factory=set)
+    summaries: dict[Plan, Summary] = field(default_factory=dict)
+    submitted: set[Plan] = field(default_factory=set)
     counted: set[Plan] = field(default_factory=set)
 
     @property
@@ -115,40 +120,44 @@ class _Tester:
     def is_exhausted(self) -> bool:
         return self.progress.tries >= self.progress.max_tries
 
-    def adopt(self, candidates: Sequence[Plan]) -> bool:
-        """Go on with the first of these plans that fails.  False where none does, or the tries are used up."""
+    def try_candidates(self, candidates: Sequence[Plan]) -> bool:
+        """Adopt the first candidate that violates the same check. Return False if none does or the tries are used
+        up.
+        """
         candidates = [plan for plan in candidates if plan != self.plan]
-        for number, plan in enumerate(candidates):
+        for index, plan in enumerate(candidates):
             if plan not in self.counted:
                 if self.is_exhausted:
                     return False
                 self.progress.tries += 1
                 self.counted.add(plan)
-            summary = self._outcome(candidates[number:])
+            summary = self._evaluate_first(candidates[index:])
             if summary.check == self.progress.smallest.check:
                 self.progress.smallest = summary
                 return True
         return False
 
-    def _outcome(self, plans: Sequence[Plan]) -> Summary:
-        """What the first of these plans comes to; processes with nothing to do take up the others meanwhile."""
-        while plans[0] not in self.known:
-            fresh = (plan for plan in plans if plan not in self.begun)
-            for worker, plan in zip(self.workers.idle, fresh, strict=False):
-                self.workers.begin(worker, plan, self.limit_s(plan))
-                self.begun.add(plan)
-            for _, plan, result in self.workers.wait(TICK_S):
-                self.known[plan] = summary_of_lost(plan, result) if isinstance(result, Lost) else result
+    def _evaluate_first(self, plans: Sequence[Plan]) -> Summary:
+        """Return the summary of the first plan. Idle workers run the other plans speculatively in the meantime."""
+        while plans[0] not in self.summaries:
+            unsubmitted = (plan for plan in plans if plan not in self.submitted)
+            for worker, plan in zip(self.workers.idle, unsubmitted, strict=False):
+                self.workers.submit(worker, plan, self.limit_s(plan))
+                self.submitted.add(plan)
+            for _, plan, result in self.workers.wait(TICK_INTERVAL_S):
+                self.summaries[plan] = (
+                    summarize_task_failure(plan, result) if isinstance(result, TaskFailure) else result
+                )
             self.on_tick()
-        return self.known[plans[0]]
+        return self.summaries[plans[0]]
 
 
-def _cut_after_violation(tester: _Tester) -> None:
-    """Let the run end where the violation was seen, and drop what was to be injected later."""
-    plan, violated_at_s = tester.plan, tester.progress.smallest.violated_at_s
+def _cut_after_violation(shrinker: _Shrinker) -> None:
+    """Try to end the run just after the violation, and to drop the injections that start later."""
+    plan, violated_at_s = shrinker.plan, shrinker.progress.smallest.violated_at_s
     earlier = tuple(injection for injection in plan.injections if injection.at_s <= violated_at_s)
-    duration_s = min(plan.duration_s, round(violated_at_s + AFTER_VIOLATION_S, 3))
-    tester.adopt(
+    duration_s = min(plan.duration_s, round(violated_at_s + END_MARGIN_S, 3))
+    shrinker.try_candidates(
         [
             msgspec.structs.replace(plan, injections=earlier, duration_s=duration_s),
             msgspec.structs.replace(plan, injections=earlier),
@@ -156,40 +165,40 @@ def _cut_after_violation(tester: _Tester) -> None:
     )
 
 
-def _drop_injections(tester: _Tester) -> None:
+def _drop_injections(shrinker: _Shrinker) -> None:
     _minimize(
-        tester,
+        shrinker,
         lambda plan: plan.injections,
         lambda plan, injections: msgspec.structs.replace(plan, injections=injections),
     )
 
 
-def clients_of(plan: Plan) -> tuple[int, ...]:
+def active_clients(plan: Plan) -> tuple[int, ...]:
     return tuple(range(plan.clients)) if plan.client_numbers is None else plan.client_numbers
 
 
-def _drop_clients(tester: _Tester) -> None:
+def _drop_clients(shrinker: _Shrinker) -> None:
     _minimize(
-        tester,
-        clients_of,
+        shrinker,
+        active_clients,
         lambda plan, numbers: msgspec.structs.replace(plan, client_numbers=numbers),
     )
 
 
 def _minimize(
-    tester: _Tester,
+    shrinker: _Shrinker,
     items_of: Callable[[Plan], tuple[Item, ...]],
     with_items: Callable[[Plan, tuple[Item, ...]], Plan],
 ) -> None:
-    """Delta debugging: drop parts of a list, first large ones, until no single item can be dropped."""
-    if items_of(tester.plan) and tester.adopt([with_items(tester.plan, ())]):
+    """Minimize a list by delta debugging: drop chunks of decreasing size until no single item can be dropped."""
+    if items_of(shrinker.plan) and shrinker.try_candidates([with_items(shrinker.plan, ())]):
         return
     parts = 2
-    while len(items := items_of(tester.plan)) > 1:
+    while len(items := items_of(shrinker.plan)) > 1:
         parts = min(parts, len(items))
         bounds = [len(items) * part // parts for part in range(parts + 1)]
-        without = [items[:begin] + items[end:] for begin, end in pairwise(bounds)]
-        if tester.adopt([with_items(tester.plan, smaller) for smaller in without]):
+        complements = [items[:begin] + items[end:] for begin, end in pairwise(bounds)]
+        if shrinker.try_candidates([with_items(shrinker.plan, smaller) for smaller in complements]):
             parts = max(2, parts - 1)
         elif parts == len(items):
             return
@@ -197,28 +206,32 @@ def _minimize(
             parts *= 2
 
 
-def _drop_operations(tester: _Tester) -> None:
-    plan, clients = tester.plan, len(clients_of(tester.plan))
+def _drop_operations(shrinker: _Shrinker) -> None:
+    plan, clients = shrinker.plan, len(active_clients(shrinker.plan))
     if not clients:
         return
-    most = plan.max_operations
-    if most is None:
-        most = math.ceil(plan.operations_per_s * plan.duration_s / clients)
-    fewer = [2**power for power in range(most.bit_length()) if 2**power < most]
-    tester.adopt([msgspec.structs.replace(plan, max_operations=number) for number in fewer])
+    current_limit = plan.max_operations
+    if current_limit is None:
+        current_limit = math.ceil(plan.operations_per_s * plan.duration_s / clients)
+    lower_limits = [2**power for power in range(current_limit.bit_length()) if 2**power < current_limit]
+    shrinker.try_candidates([msgspec.structs.replace(plan, max_operations=limit) for limit in lower_limits])
 
 
-def _shorten(tester: _Tester) -> None:
-    """Shorter injections, all of them and one by one; then a shorter run, without what would begin after its end."""
-    plan = tester.plan
-    tester.adopt([_with_shorter_injections(plan, range(len(plan.injections)), part) for part in FRACTIONS])
-    for number in range(len(plan.injections)):
-        tester.adopt([_with_shorter_injections(tester.plan, [number], part) for part in FRACTIONS])
-    plan = tester.plan
+def _shorten(shrinker: _Shrinker) -> None:
+    """Try shorter injections, first all together and then one by one. Then try ending the run earlier."""
+    plan = shrinker.plan
+    shrinker.try_candidates(
+        [_with_shorter_injections(plan, range(len(plan.injections)), fraction) for fraction in SHRINK_FRACTIONS]
+    )
+    for index in range(len(plan.injections)):
+        shrinker.try_candidates(
+            [_with_shorter_injections(shrinker.plan, [index], fraction) for fraction in SHRINK_FRACTIONS]
+        )
+    plan = shrinker.plan
     ends = [injection.at_s + injection.for_s for injection in plan.injections]
-    durations = [plan.duration_s * part for part in FRACTIONS]
-    durations.append(max(ends, default=0.0) + AFTER_VIOLATION_S)
-    tester.adopt(
+    durations = [plan.duration_s * fraction for fraction in SHRINK_FRACTIONS]
+    durations.append(max(ends, default=0.0) + END_MARGIN_S)
+    shrinker.try_candidates(
         [
             msgspec.structs.replace(
                 plan,
@@ -226,16 +239,16 @@ def _shorten(tester: _Tester) -> None:
                 injections=tuple(injection for injection in plan.injections if injection.at_s < duration_s),
             )
             for duration_s in sorted(durations)
-            if SHORTEST_S <= duration_s < plan.duration_s
+            if MIN_DURATION_S <= duration_s < plan.duration_s
         ]
     )
 
 
-def _with_shorter_injections(plan: Plan, numbers: Sequence[int], part: float) -> Plan:
-    """The same plan where nothing can be made shorter."""
+def _with_shorter_injections(plan: Plan, indexes: Sequence[int], fraction: float) -> Plan:
+    """Return the plan with the given injections shortened to `fraction`, except those that would become too short."""
     injections = list(plan.injections)
-    for number in numbers:
-        for_s = round(injections[number].for_s * part, 3)
-        if for_s >= SHORTEST_S:
-            injections[number] = msgspec.structs.replace(injections[number], for_s=for_s)
+    for index in indexes:
+        for_s = round(injections[index].for_s * fraction, 3)
+        if for_s >= MIN_DURATION_S:
+            injections[index] = msgspec.structs.replace(injections[index], for_s=for_s)
     return msgspec.structs.replace(plan, injections=tuple(injections))

@@ -1,1 +1,4 @@
-"""The simulated event loop, machines, network and disks."""
+"""The simulated event loop, machines, network and disks.
+
+Code that is written for asyncio runs on these unchanged, in virtual time. Read `scheduler.py` first.
+"""

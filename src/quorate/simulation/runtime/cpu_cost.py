@@ -1,10 +1,10 @@
-"""What it costs a simulated node to change much: time in which its loop stands still.
+"""Charges virtual CPU time for large commands, and reports those that would stall the event loop.
 
-Virtual time does not pass while code runs, so a store that changed a million keys in one call would do so in no time.
-Therefore observed stores tell how much each call changed.  A command that is done in pieces takes time, far more than
-on a real machine, so that heartbeats, other requests and faults come in between although it changes hundreds of keys
-only.  A command that changes them all in one turn would stop a real node that has hundreds of thousands: it is a
-violation.
+Virtual time does not pass while code runs, so a store could change a million keys in one call at no cost. The observed
+stores therefore report how many changes each call made. A command that is applied incrementally is charged far more
+time than on a real machine, so that heartbeats, other requests and faults interleave with it even though it changes
+only hundreds of keys. A command that makes all its changes in one event loop iteration is a violation, because it would
+stall a real node with hundreds of thousands of keys.
 """
 
 from __future__ import annotations
@@ -15,31 +15,38 @@ from typing import Final
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.violation import Violation
 
-CHANGE_S: Final = 5e-4
-MOST_AT_ONCE: Final = 200
-"""Changes.  What is taken back after a failure counts, and is cheap: a call may do more of that."""
+CHANGE_COST_S: Final = 5e-4
+MAX_CHANGES_PER_ITERATION: Final = 200
+"""Limit on the keys or znodes that a command changes in one iteration. Changes that are rolled back after a failure
+count too. They are cheap, so a store may make more of them per call.
+"""
 
 
-class Labour:
-    """Of all nodes."""
+class CpuCostModel:
+    """Accounts for the CPU time that the stores of all nodes spend on applying commands."""
 
-    def __init__(self, turning: Callable[[], Machine | None], on_violation: Callable[[Violation], None]) -> None:
-        self._turning = turning
+    def __init__(
+        self, running_machine: Callable[[], Machine | None], on_violation: Callable[[Violation], None]
+    ) -> None:
+        self._running_machine = running_machine
         self._on_violation = on_violation
-        self._turn = ("", 0.0)
-        """The last one in which a command was not finished: whose, and when it began."""
-        self._changed = 0
-        """Of that command, in that turn."""
+        self._iteration = ("", 0.0)
+        """Machine name and start time of the last loop iteration in which a command was left unfinished."""
+        self._change_count = 0
+        """Changes made by that command in that iteration."""
 
-    def changed(self, count: int, unfinished: bool) -> None:
-        """The store of the node whose turn it is changed so much in one call, which may have stopped amid a command."""
-        machine = self._turning()
+    def record_changes(self, count: int, unfinished: bool) -> None:
+        """Record that the running node's store made `count` changes in one call.
+
+        `unfinished` is true if the call stopped in the middle of a command.
+        """
+        machine = self._running_machine()
         if unfinished and machine is not None:
-            turn = machine.name, machine.simulation.now_s
-            if turn != self._turn:
-                self._turn, self._changed = turn, 0
-            machine.spend(count * CHANGE_S)
-            self._changed = count = self._changed + count
-        if count > MOST_AT_ONCE:
-            text = f"a command changed {count} keys or znodes while the loop did nothing else"
-            self._on_violation(Violation("standstill", text))
+            iteration = machine.name, machine.simulation.now_s
+            if iteration != self._iteration:
+                self._iteration, self._change_count = iteration, 0
+            machine.spend(count * CHANGE_COST_S)
+            self._change_count = count = self._change_count + count
+        if count > MAX_CHANGES_PER_ITERATION:
+            message = f"a command changed {count} keys or znodes without yielding to the event loop"
+            self._on_violation(Violation("standstill", message))

@@ -1,4 +1,4 @@
-"""What a simulated run needs of the process that it runs in: to be left alone."""
+"""Isolates a simulated run from the garbage collector and the logging of the host process."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def undisturbed() -> Iterator[None]:
-    """Keep this process's own affairs out of the run, and the run's out of them.
+def isolated_run() -> Iterator[None]:
+    """Disable garbage collection, logging and reports of unraisable exceptions during a run.
 
-    The collector would run the `finally` of abandoned coroutines at times that depend on what else the process
-    did.  They run in the end instead, on dead machines, and what they raise then is of no interest.
+    The collector would run the `finally` blocks of abandoned coroutines at times that depend on what else the process
+    has done. Instead, they run at the end, on dead machines, and any exceptions that they raise are ignored.
     """
     was_enabled = gc.isenabled()
     gc.disable()
-    hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
-    level = logging.root.manager.disable
+    previous_hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
+    previous_level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     try:
         with warnings.catch_warnings():
-            # A machine may be killed between the making of a coroutine and its first step.
+            # A machine can be killed after a coroutine is created and before its first step.
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
             yield
     finally:
-        logging.disable(level)
-        sys.unraisablehook = hook
+        logging.disable(previous_level)
+        sys.unraisablehook = previous_hook
         if was_enabled:
             gc.enable()

@@ -1,11 +1,11 @@
 """The asyncio event loop of one simulated machine.
 
-It works in turns, as asyncio's own: what is ready at the start of a turn runs in it, what becomes ready meanwhile
-runs in the next.  A turn begins when the scheduler says so, and the machine is busy for as long as the turn's
-callbacks and operations take.  What is not simulated (TLS, datagrams, signals, subprocesses, file descriptors)
-raises NotImplementedError.
+Like asyncio's own loop, it works in iterations. Callbacks that are ready at the start of an iteration run in it, and
+those that become ready meanwhile run in the next one. The scheduler decides when an iteration starts, and the machine
+is busy for as long as the iteration's callbacks and operations take. Features that are not simulated (TLS, datagrams,
+signals, subprocesses and file descriptors) raise `NotImplementedError`.
 
-tests/simulation/runtime/test_*_conformance.py hold it against asyncio's loop and uvloop.
+tests/simulation/runtime/test_*_conformance.py compare its behavior with asyncio's loop and uvloop.
 """
 
 from __future__ import annotations
@@ -21,28 +21,31 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.sockets import Address, SimulatedServer, SimulatedTransport, StreamProtocol
 
-if TYPE_CHECKING:  # BaseEventLoop has the methods of AbstractEventLoop, and none of them is abstract
+if TYPE_CHECKING:  # BaseEventLoop has the same methods, and none of them is abstract.
     from asyncio import BaseEventLoop as LoopBase
 else:
     from asyncio import AbstractEventLoop as LoopBase
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-TURN_S = 20e-6
-"""What a turn takes besides its callbacks: a look at the sockets."""
-CALLBACK_S = 4e-6
-MAX_TURNS = 100
-"""In one go, so that whoever steps the simulation comes to look even where code spins."""
-EXECUTOR_S = (1e-4, 1e-3)
+ITERATION_COST_S = 20e-6
+"""Fixed cost of an iteration, which models polling the sockets."""
+CALLBACK_COST_S = 4e-6
+MAX_ITERATIONS_PER_STEP = 100
+"""Limit on consecutive iterations, so that the scheduler regains control even if code spins."""
+EXECUTOR_DELAY_S = (1e-4, 1e-3)
 SYN_RETRY_S = 1.0
 SYN_RETRIES = 60
-LOCAL_NAMES = frozenset({None, "", "0.0.0.0", "127.0.0.1", "localhost", "::", "::1"})
+LOCAL_HOSTS = frozenset({None, "", "0.0.0.0", "127.0.0.1", "localhost", "::", "::1"})
 
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
 
 class SimulatedLoop(LoopBase):
-    """See the module's head.  Made by `Simulation.boot`."""
+    """An asyncio event loop that runs in virtual time on one simulated machine.
+
+    `Simulation.boot` creates one for each machine.
+    """
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -50,72 +53,75 @@ class SimulatedLoop(LoopBase):
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timer_count = 0
-        self._turn_at_s: float | None = None
-        """When the next turn is due; agenda items for any other time are stale."""
-        self._in_turn = False
+        self._next_iteration_s: float | None = None
+        """Time of the next iteration. Iterations that were scheduled for any other time are stale."""
+        self._in_iteration = False
         self._stopping = self._closed = False
         self._exception_handler: ExceptionHandler | None = None
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """Those that are not done."""
+        """Tasks that have not finished."""
 
-    # --- turns -------------------------------------------------------------------------------
+    # --- iterations ------------------------------------------------------------------------------------
 
-    def arm(self) -> None:
-        """See to it that the next turn comes when it is due."""
+    def schedule_iteration(self) -> None:
+        """Schedule the next iteration for the time at which it is due, unless one is scheduled by then."""
         machine = self.machine
-        if self._in_turn or not machine.alive:
+        if self._in_iteration or not machine.alive:
             return
         if self._ready:
             due_s = self._simulation.now_s
         elif self._timers:
-            due_s = max(self._simulation.now_s, machine.true_of(self._timers[0][0]))
+            due_s = max(self._simulation.now_s, machine.to_true_s(self._timers[0][0]))
         else:
             return
         due_s = max(due_s, machine.busy_until_s, machine.paused_until_s)
-        if self._turn_at_s is not None and self._turn_at_s <= due_s:
+        if self._next_iteration_s is not None and self._next_iteration_s <= due_s:
             return
         if due_s < float("inf"):
-            self._turn_at_s = due_s
-            self._simulation.at(due_s, self._turn, due_s)
+            self._next_iteration_s = due_s
+            self._simulation.at(due_s, self._iterate, due_s)
 
     def wake(self, callback: Callable[[], None], context: contextvars.Context) -> None:
-        """A socket has become readable: the scheduler says so, no code of any machine.  An idle machine turns now."""
+        """Run `callback` for a socket that has become readable, immediately if the machine is idle.
+
+        Only the scheduler may call this method, not code that runs on a machine.
+        """
         machine, now_s = self.machine, self._simulation.now_s
         self._ready.append(asyncio.Handle(callback, (), self, context))
         if machine.busy_until_s <= now_s and machine.paused_until_s <= now_s:
-            self._turn_at_s = now_s
-            self._turn(now_s)
+            self._next_iteration_s = now_s
+            self._iterate(now_s)
         else:
-            self.arm()
+            self.schedule_iteration()
 
-    def _turn(self, due_s: float) -> None:
+    def _iterate(self, due_s: float) -> None:
         machine, simulation = self.machine, self._simulation
-        if due_s != self._turn_at_s or not machine.alive or self._closed:
+        if due_s != self._next_iteration_s or not machine.alive or self._closed:
             return
-        self._turn_at_s = None
+        self._next_iteration_s = None
         if machine.paused_until_s > due_s:
             return
-        self._in_turn = True
+        self._in_iteration = True
         simulation.enter(self)
         try:
-            self._run_ready()
-            # Most turns leave something for the next.  Where nothing else comes before it, it need not be put on
-            # the agenda only to be the next thing taken from it.
-            for _ in range(MAX_TURNS):
+            self._run_once()
+            # Most iterations leave work for the next one. If no other event comes first, run it directly instead of
+            # passing it through the scheduler's queue.
+            for _ in range(MAX_ITERATIONS_PER_STEP):
                 due_s = machine.busy_until_s
                 if not self._ready or not machine.alive or self._stopping or not simulation.is_next(due_s):
                     break
                 simulation.now_s = due_s
-                self._run_ready()
+                self._run_once()
         finally:
-            self._in_turn = False
-        self.arm()
+            self._in_iteration = False
+        self.schedule_iteration()
 
-    def _run_ready(self) -> None:
-        """One turn."""
+    def _run_once(self) -> None:
+        """Run one iteration: the timers that are due, and the callbacks that are ready."""
         machine, ready, timers = self.machine, self._ready, self._timers
-        # A timer may be due by rounding only once the turn's own time has passed.
-        machine.spent_s = TURN_S
+        # Charge the fixed cost first. Because of rounding, a timer may not be due until this time has passed.
+        machine.spent_s = ITERATION_COST_S
         if timers:
             now_s = machine.local_s()
             while timers and timers[0][0] <= now_s:
@@ -127,32 +133,32 @@ class SimulatedLoop(LoopBase):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            machine.spent_s += CALLBACK_S
+            machine.spent_s += CALLBACK_COST_S
             try:
-                # What Handle._run does: a call less for each callback.
+                # `Handle._run` is inlined to save one call per callback.
                 handle._context.run(handle._callback, *handle._args)  # type: ignore[attr-defined]
             except (SystemExit, KeyboardInterrupt):
                 raise
             except BaseException as error:
-                self._callback_failed(handle, error)
+                self._report_callback_error(handle, error)
             if not machine.alive:
                 break
-        # The traceback of an earlier callback's exception may keep this frame, and with it the last task.
+        # The traceback of an earlier callback's exception can keep this frame alive, and with it the last task.
         handle = None
         machine.busy_until_s = self._simulation.now_s + machine.spent_s
         machine.spent_s = 0.0
 
-    def _callback_failed(self, handle: asyncio.Handle, error: BaseException) -> None:
+    def _report_callback_error(self, handle: asyncio.Handle, error: BaseException) -> None:
         message = f"Exception in callback {handle!r}"
         self.call_exception_handler({"message": message, "exception": error, "handle": handle})
 
     def run_forever(self) -> None:
-        """Let the whole world go on until `stop` is called on this machine."""
+        """Run the whole simulation until `stop` is called on this loop."""
         self._check_closed()
         if asyncio._get_running_loop() is not None:
             raise RuntimeError("Cannot run the event loop while another loop is running")
         if self._stopping:
-            # Stopped before it began: one turn, as asyncio.
+            # Like asyncio, run one iteration if `stop` was called before the loop started.
             self._stopping = False
             self.call_soon(self.stop)
         try:
@@ -161,32 +167,32 @@ class SimulatedLoop(LoopBase):
             self._stopping = False
 
     def run_until_complete(self, future: Any) -> Any:
-        """Let the whole world go on until the future or coroutine is done; its result."""
+        """Run the whole simulation until the future or coroutine is done, and return its result."""
         self._check_closed()
         future = asyncio.ensure_future(future, loop=self)
-        future.add_done_callback(self._stop_after)
+        future.add_done_callback(self._stop_when_done)
         try:
             self.run_forever()
         finally:
-            future.remove_done_callback(self._stop_after)
+            future.remove_done_callback(self._stop_when_done)
         if not future.done():
             raise RuntimeError("Event loop stopped before Future completed.")
         return future.result()
 
-    def _stop_after(self, _future: asyncio.Future[Any]) -> None:
+    def _stop_when_done(self, _future: asyncio.Future[Any]) -> None:
         self.stop()
 
     def stop(self) -> None:
         self._stopping = True
 
     def is_running(self) -> bool:
-        return self._in_turn
+        return self._in_iteration
 
     def is_closed(self) -> bool:
         return self._closed
 
     def close(self) -> None:
-        if self._in_turn:
+        if self._in_iteration:
             raise RuntimeError("Cannot close a running event loop")
         self._closed = True
         self._ready.clear()
@@ -197,16 +203,16 @@ class SimulatedLoop(LoopBase):
             raise RuntimeError("Event loop is closed")
 
     async def shutdown_asyncgens(self) -> None:
-        """Nothing: this loop does not follow asynchronous generators."""
+        """Do nothing, because this loop does not track asynchronous generators."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 (asyncio's signature)
-        """Nothing: there are no threads."""
+        """Do nothing, because this loop has no threads."""
 
     def get_debug(self) -> bool:
         return False
 
     def set_debug(self, enabled: bool) -> None:
-        """Nothing: there is no debug mode."""
+        """Do nothing, because this loop has no debug mode."""
 
     # --- callbacks ---------------------------------------------------------------------------
 
@@ -217,12 +223,12 @@ class SimulatedLoop(LoopBase):
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
-        # The code of a dead machine may still be on its way up the stack; nothing that it starts will run.
+        # The code of a dead machine may still be unwinding its stack. Nothing that it schedules will run.
         if self.machine.alive:
             self._check_closed()
             self._ready.append(handle)
-            if not self._in_turn:
-                self.arm()
+            if not self._in_iteration:
+                self.schedule_iteration()
         return handle
 
     call_soon_threadsafe = call_soon
@@ -240,12 +246,12 @@ class SimulatedLoop(LoopBase):
             self._check_closed()
             self._timer_count += 1
             heapq.heappush(self._timers, (when, self._timer_count, handle))
-            if not self._in_turn:
-                self.arm()
+            if not self._in_iteration:
+                self.schedule_iteration()
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """asyncio's notice of a cancelled timer, which is skipped when its time comes."""
+        """Ignore asyncio's notification. A cancelled timer is skipped when it becomes due."""
 
     # --- errors ------------------------------------------------------------------------------
 
@@ -256,7 +262,7 @@ class SimulatedLoop(LoopBase):
         return self._exception_handler
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        self._simulation.unhandled(self.machine, context)
+        self._simulation.report_unhandled(self.machine, context)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self.machine.alive:
@@ -279,20 +285,20 @@ class SimulatedLoop(LoopBase):
         context: contextvars.Context | None = None,
     ) -> asyncio.Task[T]:
         task: asyncio.Task[T] = asyncio.Task(
-            coro,  # type: ignore[arg-type, unused-ignore]  # newer typesheds refuse generators
+            coro,  # type: ignore[arg-type, unused-ignore]  # Newer typesheds reject generators.
             loop=self,
             name=None if name is None else str(name),
             context=context,
         )
-        # Killed machines leave tasks behind that nobody will ever finish; that is no mistake to warn of.
+        # Killed machines leave unfinished tasks behind. This is expected, so suppress the warning.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
-        # asyncio's own loops hold tasks weakly, so that the collector may end one that nobody else holds, whenever it
-        # happens to come.  What happens here must not depend on that.
+        # asyncio's own loops hold tasks weakly, so the garbage collector can destroy an unreferenced task at any time.
+        # A strong reference keeps the run deterministic.
         self.tasks[task] = None
-        task.add_done_callback(self._forget_task)
+        task.add_done_callback(self._discard_task)
         return task
 
-    def _forget_task(self, task: asyncio.Task[Any]) -> None:
+    def _discard_task(self, task: asyncio.Task[Any]) -> None:
         self.tasks.pop(task, None)
 
     def set_task_factory(self, factory: Any) -> None:
@@ -303,13 +309,13 @@ class SimulatedLoop(LoopBase):
         return None
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """Runs `func` in a later turn, after a delay drawn from the seed."""
+        """Run `func` in a later iteration, after a random delay that is determined by the seed."""
         future: asyncio.Future[T] = self.create_future()
 
         def run() -> None:
             if future.cancelled():
                 return
-            # It is no code of the loop's: in a thread it would not find one running.
+            # In a real executor thread, `func` would not see a running loop.
             asyncio._set_running_loop(None)
             try:
                 result = func(*args)
@@ -320,13 +326,13 @@ class SimulatedLoop(LoopBase):
             finally:
                 asyncio._set_running_loop(self)
 
-        self.call_later(self._simulation.random.uniform(*EXECUTOR_S), run)
+        self.call_later(self._simulation.random.uniform(*EXECUTOR_DELAY_S), run)
         return future
 
     # --- connections -------------------------------------------------------------------------
 
     def _resolve(self, host: str | None) -> str:
-        return self.machine.host if host in LOCAL_NAMES else str(host)
+        return self.machine.host if host in LOCAL_HOSTS else str(host)
 
     def _next_port(self) -> int:
         self.machine.next_port += 1
@@ -341,8 +347,8 @@ class SimulatedLoop(LoopBase):
         start_serving: bool = True,
         **options: Any,
     ) -> Any:
-        """A server on an address of this machine.  Socket options are accepted and have no effect."""
-        _refuse_unsimulated(options)
+        """Create a server on an address of this machine. Socket options are accepted and ignored."""
+        _reject_unsupported(options)
         if not isinstance(host, str | None):
             raise NotImplementedError("a server on several addresses is not simulated")
         address = (self._resolve(host), port or self._next_port())
@@ -356,23 +362,30 @@ class SimulatedLoop(LoopBase):
     async def create_connection(
         self, protocol_factory: Callable[[], StreamProtocol], host: Any = None, port: Any = None, **options: Any
     ) -> tuple[Any, Any]:
-        """Raises ConnectionRefusedError where nobody listens, TimeoutError where nothing answers for a minute."""
-        _refuse_unsimulated(options)
+        """Open a connection to a simulated server.
+
+        Raises `ConnectionRefusedError` if no server is listening, and `TimeoutError` if the host is unreachable for a
+        minute.
+        """
+        _reject_unsupported(options)
         network = self._simulation.network
         address: Address = (self._resolve(host), int(port))
         for _ in range(SYN_RETRIES):
-            await asyncio.sleep(network.draw_delay_s(self.machine.host, address[0]))
-            if network.is_open_both_ways(self.machine.host, address[0]) and address[0] in self._simulation.powered:
+            await asyncio.sleep(network.sample_delay_s(self.machine.host, address[0]))
+            if (
+                network.is_open_both_ways(self.machine.host, address[0])
+                and address[0] in self._simulation.powered_hosts
+            ):
                 break
             await asyncio.sleep(SYN_RETRY_S)
         else:
-            raise TimeoutError(errno.ETIMEDOUT, f"connect to {address}: no answer")
+            raise TimeoutError(errno.ETIMEDOUT, f"connect to {address}: timed out")
         server = network.listeners.get(address)
         if server is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"connect to {address}: refused")
-        local = (self.machine.host, self._next_port())
-        transport = SimulatedTransport(self.machine, contextvars.copy_context(), local, address)
-        transport.peer = SimulatedTransport(server.machine, server.context.copy(), address, local)
+        local_address = (self.machine.host, self._next_port())
+        transport = SimulatedTransport(self.machine, contextvars.copy_context(), local_address, address)
+        transport.peer = SimulatedTransport(server.machine, server.context.copy(), address, local_address)
         transport.peer.peer = transport
         transport.peer.open_soon(server.protocol_factory)
         protocol = protocol_factory()
@@ -385,7 +398,7 @@ class SimulatedLoop(LoopBase):
         return transport, protocol
 
 
-def _refuse_unsimulated(options: dict[str, Any]) -> None:
+def _reject_unsupported(options: dict[str, Any]) -> None:
     for name in ("ssl", "sock"):
         if options.get(name) is not None:
             raise NotImplementedError(f"{name} is not simulated")

@@ -1,4 +1,4 @@
-"""One life of one simulated host: its processor's time, its clocks, its loop."""
+"""One incarnation of a simulated host, with its CPU time, clocks and event loop."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ if TYPE_CHECKING:
 
 EPOCH_MS = 1_800_000_000_000
 """Unix time at true time 0, in milliseconds."""
-CLOCK_READ_S = 5e-6
-"""What a look at the precise clock takes, so that code which waits within a turn for it to move on gets on."""
+CLOCK_READ_COST_S = 5e-6
+"""Cost of reading the precise clock, so that code which polls it within one iteration sees it advance."""
 
 
 class MachineLost(BaseException):
-    """Raised out of a simulated operation in the middle of which the machine died.
+    """Raised by a simulated operation during which the machine died.
 
-    No Exception, so that the code of a node does not take it for an error that it could handle.  What it
-    still does on the way up reaches neither disk nor network.
+    It is not an `Exception`, so that a node's code does not treat it as an error that it can handle. Nothing that the
+    code does while unwinding reaches the disk or the network.
     """
 
 
 class Machine:
-    """A restarted host is a new Machine.  Times in seconds; `true` is the simulation's time, `local` this machine's."""
+    """A simulated host from boot until it is killed. A restart creates a new `Machine`.
+
+    Times are in seconds. "True" time is the simulation's time, and "local" time is the time on this machine's clock.
+    """
 
     def __init__(
         self, simulation: Simulation, host: str, name: str, build_loop: Callable[[Machine], SimulatedLoop]
@@ -38,65 +41,67 @@ class Machine:
         self.transports: dict[SimulatedTransport, None] = {}
         self.next_port = 40_000
         self.spent_s = 0.0
-        """Time that the running turn has taken so far: operations that make their caller wait."""
+        """Time that the current iteration has spent so far, including blocking operations."""
         self.busy_until_s = 0.0
         self.paused_until_s = 0.0
-        self.wall_jump_ms = 0
+        self.wall_offset_ms = 0
         self.on_death: Callable[[], None] | None = None
-        """Called when the machine dies of itself (`die`), before anything else happens."""
-        self.begin_anew: Callable[[], object] | None = None
-        """Of a client: boots the host again after it was killed.  None where nobody does, so it must not be killed."""
+        """Called when the machine loses power through `die`, before anything else happens."""
+        self.restart: Callable[[], object] | None = None
+        """Boots a client's host again after it was killed. If None, the client cannot restart and must not be
+        killed.
+        """
         self._clock_rate = 1.0
         self._true_base_s = simulation.now_s
-        # No two machines have been up for equally long.
+        # Give each machine a different uptime.
         self._local_base_s = simulation.random.uniform(0.0, 1000.0)
         self.loop = build_loop(self)
 
     # --- clocks ------------------------------------------------------------------------------
 
     def true_s(self) -> float:
-        """True time, within a turn too: it moves on with what the turn spends."""
+        """Return the true time, including the time spent in the current iteration."""
         return self.simulation.now_s + self.spent_s
 
     def local_s(self) -> float:
-        """The monotonic clock.  It runs at its own rate."""
+        """Return the time on the monotonic clock, which runs at this machine's rate."""
         return self._local_base_s + (self.simulation.now_s + self.spent_s - self._true_base_s) * self._clock_rate
 
-    def true_of(self, local_s: float) -> float:
-        """The true time at which the monotonic clock will show `local_s`, if its rate stays."""
+    def to_true_s(self, local_s: float) -> float:
+        """Return the true time at which the monotonic clock will reach `local_s` at its current rate."""
         return self._true_base_s + (local_s - self._local_base_s) / self._clock_rate
 
     def clock(self) -> float:
-        """The monotonic clock for durations within a turn (`Environment.clock`)."""
-        self.spent_s += CLOCK_READ_S
+        """Read the monotonic clock to measure durations within an iteration (`Environment.clock`)."""
+        self.spent_s += CLOCK_READ_COST_S
         return self.local_s()
 
     def wall_ms(self) -> int:
-        """Unix time as this machine believes it."""
-        return EPOCH_MS + self.wall_jump_ms + int(self.local_s() * 1000)
+        """Return the Unix time according to this machine's wall clock."""
+        return EPOCH_MS + self.wall_offset_ms + int(self.local_s() * 1000)
 
     def set_clock_rate(self, rate: float) -> None:
-        """From now on the clocks run `rate` times as fast as true time."""
+        """Make the clocks run `rate` times as fast as true time from now on."""
         self._local_base_s, self._true_base_s = self.local_s(), self.true_s()
         self._clock_rate = rate
-        self.loop.arm()
+        self.loop.schedule_iteration()
 
-    # --- processor ---------------------------------------------------------------------------
+    # --- CPU -------------------------------------------------------------------------------------------
 
     def spend(self, duration_s: float) -> None:
-        """The running code is made to wait this long."""
+        """Block the running code for `duration_s` of virtual time."""
         self.spent_s += duration_s
 
     def pause(self) -> None:
-        """SIGSTOP: nothing runs; the kernel goes on receiving."""
+        """Pause the process as SIGSTOP does. The kernel continues to receive data."""
         self.paused_until_s = math.inf
 
     def resume(self) -> None:
         self.paused_until_s = self.simulation.now_s
-        self.loop.arm()
+        self.loop.schedule_iteration()
 
     def die(self) -> None:
-        """Lose power now, in the middle of what the machine is doing.  Raises MachineLost."""
+        """Cut the power in the middle of the current operation, and raise `MachineLost`."""
         if self.alive:
             self.simulation.kill(self.host, power_loss=True)
             if self.on_death is not None:

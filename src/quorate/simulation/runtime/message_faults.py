@@ -1,8 +1,8 @@
-"""Loss, duplication and reordering of consensus messages, at the mailbox of the replica that they reach.
+"""Injects loss, duplication and reordering of consensus messages at the receiving replica.
 
-TCP keeps what it carries whole and in order, so on the links these faults cannot happen one
-message at a time.  Replicas promise to bear them all the same (`replica.Receive`); here is
-where that promise is called in.  Nothing else that travels between nodes is touched.
+TCP delivers data completely and in order, so these faults cannot affect single messages on a connection. Replicas
+guarantee to tolerate them nevertheless (see `replica.Receive`), and this module tests that guarantee. Other traffic
+between nodes is not affected.
 """
 
 from __future__ import annotations
@@ -12,31 +12,34 @@ from random import Random
 
 
 @dataclass(frozen=True, slots=True)
-class MailboxRates:
-    """The part of all messages, from 0 to 1, that meets each fate; together at most 1."""
+class MessageFaultRates:
+    """The probabilities that a message is dropped, delayed or duplicated. Their sum is at most 1."""
 
     dropped: float = 0.0
     delayed: float = 0.0
     duplicated: float = 0.0
-    """Delivered at once, and once more later."""
-    longest_delay_s: float = 0.0
-    """Of the machine's own time.  Each delay is drawn from 0 to this, so what comes later may overtake."""
+    """A duplicated message is delivered immediately, and again after a delay."""
+    max_delay_s: float = 0.0
+    """Upper bound of the random delay, in the machine's local time. Later messages can overtake a delayed one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """What becomes of one message."""
+    """Whether a message is delivered immediately, after a delay, both or not at all."""
 
-    now: bool
-    again_after_s: float | None
+    immediate: bool
+    delay_s: float | None
 
 
-class MailboxFaults:
-    """Decides over messages one by one.  `rates` may be changed at any time: a fault begins and ends."""
+class MessageFaults:
+    """Decides at random whether each message is dropped, delayed or duplicated.
+
+    `rates` can be changed at any time to start or end a fault.
+    """
 
     def __init__(self, random: Random) -> None:
-        self.rates: MailboxRates | None = None
-        """None: all is well, nothing is drawn, and deciding is not asked for."""
+        self.rates: MessageFaultRates | None = None
+        """None if no fault is active. Then no random numbers are consumed, and callers can skip `decide`."""
         self.dropped = 0
         self.delayed = 0
         self.duplicated = 0
@@ -46,16 +49,16 @@ class MailboxFaults:
         rates = self.rates
         if rates is None:
             return Delivery(True, None)
-        fate = self._random.random()
-        if fate < rates.dropped:
+        sample = self._random.random()
+        if sample < rates.dropped:
             self.dropped += 1
             return Delivery(False, None)
-        fate -= rates.dropped
-        if fate < rates.delayed:
+        sample -= rates.dropped
+        if sample < rates.delayed:
             self.delayed += 1
-            return Delivery(False, self._random.uniform(0, rates.longest_delay_s))
-        fate -= rates.delayed
-        if fate < rates.duplicated:
+            return Delivery(False, self._random.uniform(0, rates.max_delay_s))
+        sample -= rates.delayed
+        if sample < rates.duplicated:
             self.duplicated += 1
-            return Delivery(True, self._random.uniform(0, rates.longest_delay_s))
+            return Delivery(True, self._random.uniform(0, rates.max_delay_s))
         return Delivery(True, None)

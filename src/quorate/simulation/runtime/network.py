@@ -1,9 +1,9 @@
-"""The network between simulated machines: delays, loss, cuts and resets of TCP connections.
+"""The network between simulated machines, with delays, packet loss, partitions and TCP resets.
 
-TCP is what is simulated, not packets: within a connection bytes arrive in order and once, or the connection ends.
-So a lost packet shows as the wait for its retransmission, holding up all that comes after it; a cut direction holds
-everything back until it is mended.  Loss, duplication and reordering of whole messages, which consensus must
-survive too, are made at a replica's mailbox (`quorate.simulation.invariants.observer`).
+The model is TCP, not individual packets: within a connection, bytes arrive in order and exactly once, or the connection
+ends. A lost packet therefore appears as a retransmission delay that blocks everything after it, and a cut link holds
+back all data until it is healed. Consensus must also survive the loss, duplication and reordering of whole messages.
+Those faults are injected at the receiving replica (`quorate.simulation.invariants.observer`).
 """
 
 from __future__ import annotations
@@ -20,108 +20,113 @@ if TYPE_CHECKING:
 
 Address: TypeAlias = tuple[str, int]
 
-DELAY_S = (1e-4, 1e-3)
-RETRANSMISSION_S = 0.2
-"""Linux's shortest retransmission timeout; it doubles with every further loss of the same packet."""
+DEFAULT_DELAY_S = (1e-4, 1e-3)
+RETRANSMISSION_TIMEOUT_S = 0.2
+"""Linux's minimum retransmission timeout. It doubles with each further loss of the same packet."""
 MAX_LOSSES = 6
 
 
 @dataclass(slots=True)
-class Quality:
-    """What one direction between two hosts is like, and what is wrong with it."""
+class LinkState:
+    """The latency and the active faults of a one-way link between two hosts."""
 
     cuts: int = 0
-    """Faults that hold everything back; several may overlap."""
+    """Number of active faults that block the link. Faults can overlap."""
     loss: float = 0.0
-    """Share of packets that are lost and sent again."""
+    """Probability that a packet is lost and retransmitted."""
     delay_factor: float = 1.0
-    delay_s: tuple[float, float] = DELAY_S
-    """Bounds of how long a packet takes where nothing is wrong: how far apart the two hosts are."""
+    delay_s: tuple[float, float] = DEFAULT_DELAY_S
+    """Minimum and maximum latency without faults, which models the distance between the hosts."""
 
 
 class Network:
-    """Links by direction.  Those without an entry in `qualities` are sound, and as long as `DELAY_S` says."""
+    """The simulated network: one-way links between hosts, and the servers that listen on them.
+
+    A link without an entry in `links` is healthy and has a latency of `DEFAULT_DELAY_S`.
+    """
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
         self.random = Random(f"{simulation.seed}/network")
         self.listeners: dict[Address, SimulatedServer] = {}
-        self.qualities: dict[tuple[str, str], Quality] = {}
-        self.split_share = 0.0
-        """Share of reads that find only a part of what has arrived."""
+        self.links: dict[tuple[str, str], LinkState] = {}
+        self.partial_read_rate = 0.0
+        """Probability that a read returns only part of the data that has arrived."""
         self.describe: Callable[[Address, Address, bytes], str] | None = None
-        """Says in a few words, for the trace, what bytes from one address to another mean."""
-        self.meter: Callable[[Address, Address, int], None] | None = None
-        """Told from where to where how many bytes are sent."""
+        """Returns a short trace label for the bytes sent from one address to another."""
+        self.on_send: Callable[[Address, Address, int], None] | None = None
+        """Called with the source, the destination and the number of bytes for each send."""
         self.on_listening: Callable[[Address], None] | None = None
-        """Told of each address at which connections are taken from now on."""
+        """Called when a server starts to accept connections at an address."""
         self.connections_reset = 0
-        self._ghosts: dict[str, list[SimulatedTransport]] = {}
-        """By the host that lost its power: the other ends of its connections, which do not know yet."""
+        self._half_open: dict[str, list[SimulatedTransport]] = {}
+        """For each host that lost power, the remote ends of its connections, which have not noticed yet."""
 
-    def quality(self, source: str, target: str) -> Quality:
-        """The direction's record, to be changed; made where there is none."""
-        return self.qualities.setdefault((source, target), Quality())
+    def link(self, source: str, target: str) -> LinkState:
+        """Return the mutable state of the link from `source` to `target`, creating it if necessary."""
+        return self.links.setdefault((source, target), LinkState())
 
-    # --- directions --------------------------------------------------------------------------
+    # --- links -----------------------------------------------------------------------------------------
 
     def cut(self, source: str, target: str) -> None:
-        """Hold everything from `source` to `target` until as many `mend`s as there were cuts."""
-        self.quality(source, target).cuts += 1
+        """Block all data from `source` to `target` until `heal` has been called once for each cut."""
+        self.link(source, target).cuts += 1
 
-    def mend(self, source: str, target: str) -> None:
-        quality = self.quality(source, target)
-        assert quality.cuts > 0, f"{source} to {target} is not cut"
-        quality.cuts -= 1
+    def heal(self, source: str, target: str) -> None:
+        link = self.link(source, target)
+        assert link.cuts > 0, f"the link from {source} to {target} is not cut"
+        link.cuts -= 1
         machine = self._simulation.machines.get(target)
-        if quality.cuts == 0 and machine is not None:
+        if link.cuts == 0 and machine is not None:
             for transport in list(machine.transports):
                 if transport.remote[0] == source:
                     transport.retransmit()
 
     def is_open(self, source: str, target: str) -> bool:
-        quality = self.qualities.get((source, target))
-        return quality is None or quality.cuts == 0
+        link = self.links.get((source, target))
+        return link is None or link.cuts == 0
 
-    def is_open_both_ways(self, host: str, other: str) -> bool:
-        return self.is_open(host, other) and self.is_open(other, host)
+    def is_open_both_ways(self, host: str, other_host: str) -> bool:
+        return self.is_open(host, other_host) and self.is_open(other_host, host)
 
-    def draw_delay_s(self, source: str, target: str) -> float:
-        """How long a packet takes now, retransmissions included."""
-        quality = self.qualities.get((source, target))
-        delay_s = self.random.uniform(*(DELAY_S if quality is None else quality.delay_s))
-        if quality is not None:
-            delay_s *= quality.delay_factor
-            if quality.loss:
+    def sample_delay_s(self, source: str, target: str) -> float:
+        """Return a random latency for one packet, including retransmissions."""
+        link = self.links.get((source, target))
+        delay_s = self.random.uniform(*(DEFAULT_DELAY_S if link is None else link.delay_s))
+        if link is not None:
+            delay_s *= link.delay_factor
+            if link.loss:
                 losses = 0
-                while losses < MAX_LOSSES and self.random.random() < quality.loss:
-                    delay_s += RETRANSMISSION_S * (1 << losses)
+                while losses < MAX_LOSSES and self.random.random() < link.loss:
+                    delay_s += RETRANSMISSION_TIMEOUT_S * (1 << losses)
                     losses += 1
         return delay_s
 
     # --- connections -------------------------------------------------------------------------
 
-    def reset(self, host: str, other: str) -> int:
-        """End all connections between two hosts with what is under way on them; how many there were."""
+    def reset(self, host: str, other_host: str) -> int:
+        """Reset all connections between two hosts, dropping the data in flight, and return their number."""
         machine = self._simulation.machines.get(host)
         if machine is None:
             return 0
-        ends = [transport for transport in machine.transports if transport.remote[0] == other]
-        for transport in ends:
-            transport.break_off()
-        self.connections_reset += len(ends)
-        return len(ends)
+        transports = [transport for transport in machine.transports if transport.remote[0] == other_host]
+        for transport in transports:
+            transport.reset_connection()
+        self.connections_reset += len(transports)
+        return len(transports)
 
-    def killed(self, machine: Machine, *, silent: bool) -> None:
-        """The machine is gone: its servers vanish, and the other ends of its connections see it, or not yet."""
-        self.listeners = {at: server for at, server in self.listeners.items() if server.machine is not machine}
+    def on_killed(self, machine: Machine, *, silent: bool) -> None:
+        """Remove a killed machine's servers and end its connections. If `silent`, the peers do not notice yet."""
+        self.listeners = {
+            address: server for address, server in self.listeners.items() if server.machine is not machine
+        }
         for transport in machine.transports:
             if silent:
-                self._ghosts.setdefault(machine.host, []).append(transport.peer)
+                self._half_open.setdefault(machine.host, []).append(transport.peer)
             else:
-                transport.peer.die_with(transport)
+                transport.peer.on_peer_killed(transport)
 
-    def booted(self, host: str) -> None:
-        """A host is back: it answers what is sent to it on connections of its former life with a reset."""
-        for transport in self._ghosts.pop(host, []):
+    def on_booted(self, host: str) -> None:
+        """Make a rebooted host respond with a reset to data on the connections of its previous incarnation."""
+        for transport in self._half_open.pop(host, []):
             transport.probe()

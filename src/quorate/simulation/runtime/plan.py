@@ -1,7 +1,7 @@
-"""A run of the simulator as a value: what is drawn from the seed, and what came of it.
+"""The plan that fully describes a simulator run, and the result of running it.
 
-Every fault of a run is drawn before it begins and stands in its plan.  So a failing run is made smaller by taking
-things out of the plan, and a plan that was written to a file is the whole of a reproduction.
+All faults are generated before a run starts and are listed in its plan. A failing run can therefore be shrunk by
+removing items from the plan, and a plan file is enough to reproduce it.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from types import MappingProxyType
 import msgspec
 
 from quorate.node.config.config import MAX_MEMBERS
-from quorate.node.config.protocols import check_quorums, protocols_of
+from quorate.node.config.protocols import check_quorums, parse_protocols
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.trace import Trace
 
-MOST_CLIENTS = 250
-"""Each is the last part of an address, and one number more is for whoever looks in the end."""
-MOST_OPERATIONS_PER_S = 100_000.0
-MOST_DURATION_S = 1_000_000.0
-TARGET = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
+MAX_CLIENTS = 250
+"""A client's number determines the last part of its address, and the final checks need one more address."""
+MAX_OPERATIONS_PER_S = 100_000.0
+MAX_DURATION_S = 1_000_000.0
+TARGET_PATTERN = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
 
 RENAMED_FAULTS: Mapping[str, str] = MappingProxyType(
     {
@@ -46,117 +46,122 @@ RENAMED_FAULTS: Mapping[str, str] = MappingProxyType(
 
 
 class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One fault, at one time, against one target."""
+    """One scheduled fault, with its start time, duration and target."""
 
     fault: str
-    """Name in `quorate.simulation.faults.FAULTS`."""
+    """Key in `quorate.simulation.faults.FAULTS`."""
     at_s: float
-    """True time at which it begins."""
+    """True time at which the fault starts."""
     for_s: float = msgspec.field(name="for_s")
-    """How long it lasts; 0 for what has no duration."""
+    """Duration of the fault, or 0 if it is instantaneous."""
     target: str = ""
-    """Whom it is meant for: "0" or "0,2" for nodes, "leader", "follower", "client-3", "all"; as the fault says."""
+    """Affected machines: node numbers ("0" or "0,2"), "leader", "follower", "client-3" or "all". Each fault defines
+    which targets it accepts.
+    """
     amount: float = 0.0
-    """How much of it; as the fault says."""
+    """Intensity of the fault. Each fault defines its meaning."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All that a run follows from.  Times in simulated seconds."""
+    """All inputs that determine a simulator run. Times are in simulated seconds."""
 
     seed: int
     protocol: str | None = None
-    """As in `NodeConfig`: None for the service's own."""
+    """Consensus protocol as in `NodeConfig`. None selects the service's default."""
     service: str = "zookeeper"
     nodes: int = 3
     clients: int = 10
-    """Clients at a time."""
+    """Number of concurrent clients."""
     operations_per_s: float = 100.0
-    """Of all clients together."""
+    """Combined rate of all clients."""
     duration_s: float = 60.0
-    """Of the safety phase; the healing phase follows it."""
+    """Duration of the safety phase. The healing phase follows it."""
     faults: tuple[str, ...] = ()
-    """Names of the faults that were drawn from."""
+    """Names of the faults from which `injections` was generated."""
     injections: tuple[Injection, ...] = ()
     client_numbers: tuple[int, ...] | None = None
-    """Only these clients take part; None for all."""
+    """The clients that take part, or None for all of them."""
     max_operations: int | None = None
-    """Each client stops after as many operations."""
+    """Each client stops after this many operations."""
 
 
 @dataclass(slots=True)
-class Outcome:
-    """What came of a run."""
+class RunResult:
+    """The result of a simulator run: its violation (if any), coverage counters and digest."""
 
     plan: Plan
     violation: Violation | None = None
     violated_at_s: float = 0.0
     coverage: Counter[str] = field(default_factory=Counter)
-    """What the run exercised: elections, snapshots sent, crashes, watches fired ..."""
+    """Counts of the events that the run exercised, such as elections, snapshots sent, crashes and watches fired."""
     digest: str = ""
-    """Equal for equal runs."""
+    """Hash of the run. Identical runs have the same digest."""
     simulated_s: float = 0.0
     trace: Trace | None = None
-    """Where it was asked for."""
+    """Set only if a trace was requested."""
 
 
-def problem_of(plan: Plan) -> str:
-    """The first field with which the plan cannot be run, and why; "" where it can.
+def find_plan_error(plan: Plan) -> str:
+    """Return a message that describes the first invalid field of `plan`, or "" if the plan is valid.
 
-    Of services and faults only their owners know: names, and amounts that a fault can bear, are not checked here.
+    Service names, fault names and the valid amounts for each fault are checked by the modules that define them.
     """
-    return next(_problems(plan), "")
+    return next(_plan_errors(plan), "")
 
 
-def _problems(plan: Plan) -> Iterator[str]:
+def _plan_errors(plan: Plan) -> Iterator[str]:
     try:
-        check_quorums(protocols_of(plan.protocol, (plan.service,)), plan.nodes)
+        check_quorums(parse_protocols(plan.protocol, (plan.service,)), plan.nodes)
     except ValueError as error:
         yield f"protocol: {error}"
     if not 1 <= plan.nodes <= MAX_MEMBERS:
-        yield f"nodes is {plan.nodes}; there may be 1 to {MAX_MEMBERS}"
-    if not 1 <= plan.clients <= MOST_CLIENTS:
-        yield f"clients is {plan.clients}; there may be 1 to {MOST_CLIENTS}"
-    for name, value, most in (
-        ("operations_per_s", plan.operations_per_s, MOST_OPERATIONS_PER_S),
-        ("duration_s", plan.duration_s, MOST_DURATION_S),
+        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_MEMBERS}"
+    if not 1 <= plan.clients <= MAX_CLIENTS:
+        yield f"clients is {plan.clients}; it must be from 1 to {MAX_CLIENTS}"
+    for name, value, maximum in (
+        ("operations_per_s", plan.operations_per_s, MAX_OPERATIONS_PER_S),
+        ("duration_s", plan.duration_s, MAX_DURATION_S),
     ):
-        if not 0 < value <= most:  # nor NaN
-            yield f"{name} is {value}; it must be more than 0, and at most {most:.0f}"
+        if not 0 < value <= maximum:  # This also rejects NaN.
+            yield f"{name} is {value}; it must be more than 0, and at most {maximum:.0f}"
     if plan.max_operations is not None and plan.max_operations < 1:
         yield f"max_operations is {plan.max_operations}; it must be at least 1"
     numbers = plan.client_numbers or ()
     for number in numbers:
         if not 0 <= number < plan.clients:
-            yield f"client_numbers has {number}; with {plan.clients} clients, they are from 0 to {plan.clients - 1}"
+            yield (
+                f"client_numbers contains {number}; with {plan.clients} clients, numbers must be from 0 to "
+                f"{plan.clients - 1}"
+            )
     if len(set(numbers)) < len(numbers):
-        yield "client_numbers has a client twice"
-    for place, injection in enumerate(plan.injections):
-        for problem in _problems_of_injection(injection, plan):
-            yield f"injections[{place}] ({injection.fault}): {problem}"
+        yield "client_numbers contains a duplicate"
+    for index, injection in enumerate(plan.injections):
+        for problem in _injection_errors(injection, plan):
+            yield f"injections[{index}] ({injection.fault}): {problem}"
 
 
-def _added(plan: Plan) -> int:
-    """How many members may come in addition: they have the next numbers."""
+def _added_member_count(plan: Plan) -> int:
+    """Return how many members the plan can add. They get the numbers after those of the initial nodes."""
     return sum(injection.fault == "add-member" for injection in plan.injections)
 
 
-def _problems_of_injection(injection: Injection, plan: Plan) -> Iterator[str]:
+def _injection_errors(injection: Injection, plan: Plan) -> Iterator[str]:
     for name, value in (("at_s", injection.at_s), ("for_s", injection.for_s)):
-        if not 0 <= value <= MOST_DURATION_S:  # nor NaN
-            yield f"{name} is {value}; it must be from 0 to {MOST_DURATION_S:.0f}"
+        if not 0 <= value <= MAX_DURATION_S:  # This also rejects NaN.
+            yield f"{name} is {value}; it must be from 0 to {MAX_DURATION_S:.0f}"
     if not math.isfinite(injection.amount):
-        yield f"amount is {injection.amount}"
+        yield f"amount is {injection.amount}; it must be finite"
     for part in injection.target.split(",") if injection.target else ():
-        match = TARGET.fullmatch(part)
+        match = TARGET_PATTERN.fullmatch(part)
         if match is None:
             yield (
-                f"target {injection.target!r} has {part!r}; a target is a list, with commas, of all, leader, follower, "
-                "majority, numbers of nodes, and client- with the number of a client"
+                f"target {injection.target!r} contains {part!r}; a target is a comma-separated list of all, leader, "
+                "follower, majority, node numbers and client-N"
             )
-        elif match["node"] and int(match["node"]) >= plan.nodes + _added(plan):
-            yield f"target {injection.target!r}: there is no node {part}; they are from 0 to {plan.nodes - 1}"
+        elif match["node"] and int(match["node"]) >= plan.nodes + _added_member_count(plan):
+            yield f"target {injection.target!r}: there is no node {part}; nodes are numbered from 0 to {plan.nodes - 1}"
         elif match["client"] and int(match["client"]) >= plan.clients:
-            yield f"target {injection.target!r}: there is no {part}; they are from 0 to {plan.clients - 1}"
+            yield f"target {injection.target!r}: there is no {part}; clients are numbered from 0 to {plan.clients - 1}"
 
 
 def write_plan(plan: Plan, path: Path) -> None:
@@ -164,11 +169,15 @@ def write_plan(plan: Plan, path: Path) -> None:
 
 
 def read_plan(path: Path) -> Plan:
-    """Raises OSError, ValueError where it has not the form of a plan; `problem_of` says more."""
+    """Load a plan file, and replace former fault names with the current ones.
+
+    Raises `OSError` if the file cannot be read, and `ValueError` if it is malformed. Use `find_plan_error` to validate
+    the values.
+    """
     try:
         plan = msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ValueError(f"{path} is not a plan of the simulator: {error}") from error
+        raise ValueError(f"{path} is not a valid simulator plan: {error}") from error
     return msgspec.structs.replace(
         plan,
         faults=tuple(RENAMED_FAULTS.get(name, name) for name in plan.faults),

@@ -1,15 +1,9 @@
-"""One seeded scheduler for all machines of a simulated world: the agenda, true time, and the digest of a run.
+"""The deterministic discrete-event scheduler that drives all machines of a simulation.
 
-Everything that happens is an item on one agenda, ordered by true time and, within one instant, by the order in
-which it was put there: a machine's turn, the arrival of bytes, the end of a disk operation, a fault.  Nothing is
-drawn but from generators that follow from the seed, so the same seed gives the same run, byte for byte; `digest`
-says so in a few characters.
-
-    simulation = Simulation(seed=7)
-    server = simulation.boot("10.0.0.1")
-    client = simulation.boot("10.0.1.1")
-    simulation.start(server, serve())
-    answer = simulation.run(client, ask("10.0.0.1"))
+Everything that happens is an event in one queue: an event loop iteration, the arrival of bytes, the end of a disk
+operation or a fault. Events are ordered by true time, and simultaneous events by the order in which they were
+scheduled. All randomness comes from generators that are derived from the seed, so the same seed produces the same run,
+byte for byte. `Simulation.digest` returns a short hash with which to verify this.
 """
 
 from __future__ import annotations
@@ -30,93 +24,112 @@ if TYPE_CHECKING:
     from quorate.simulation.tracing.trace import Trace
 
 T = TypeVar("T")
-DIGEST_BATCH = 1024
-"""Steps that are gathered before they go into the digest: hashing one by one costs more than the steps."""
+DIGEST_BATCH_SIZE = 1024
+"""Number of records that are hashed together. Hashing them one by one would cost more than simulating them."""
 
 
 class UnhandledError(Exception):
-    """Code on some machine raised and nobody handled it; the cause is attached."""
+    """Code on a simulated machine raised an exception that was not handled. `__cause__` is that exception."""
 
 
-class Deadlock(Exception):
-    """Somebody waits and nothing can ever happen again."""
+class DeadlockError(Exception):
+    """The caller is waiting for the simulation, but no events are left to run."""
 
 
 class Simulation:
-    """See the module's head.  `now_s` is true time in seconds from 0; each machine has its own idea of it."""
+    """A simulated world of machines and a network, driven by one event queue in virtual time.
+
+    `now_s` is the true time in seconds since the start. Each machine also has its own clocks.
+
+    Example:
+        ```python
+        simulation = Simulation(seed=7)
+        server = simulation.boot("10.0.0.1")
+        client = simulation.boot("10.0.1.1")
+        simulation.start(server, serve())
+        response = simulation.run(client, request("10.0.0.1"))
+        ```
+    """
 
     def __init__(self, seed: int | str = 0) -> None:
         self.seed = seed
         self.random = Random(f"{seed}/scheduler")
         self.now_s = 0.0
         self.trace: Trace | None = None
-        """Where set, what happens is recorded in it.  That never changes the run."""
+        """If set, events are recorded here. Tracing never changes the run."""
         self.machines: dict[str, Machine] = {}
-        """Those that run, by host."""
-        self.powered: dict[str, None] = {}
-        """Hosts that have power, whether or not anything runs on them."""
+        """Running machines by host."""
+        self.powered_hosts: dict[str, None] = {}
+        """Hosts that have power, whether or not a process runs on them."""
         self.network = Network(self)
         self.on_unhandled: Callable[[Machine, dict[str, Any]], None] | None = None
-        """Told of what nobody handled, instead of `UnhandledError` ending the run."""
-        self._agenda: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
-        self._numbers = 0
+        """If set, it is called for unhandled exceptions, and the run does not end with `UnhandledError`."""
+        self._event_queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._sequence = 0
         self._horizon_s = math.inf
-        self._entered: SimulatedLoop | None = None
-        self._graveyard: list[Machine] = []
+        self._current_loop: SimulatedLoop | None = None
+        self._dead_machines: list[Machine] = []
         self._error: Exception | None = None
         self._hash = hashlib.blake2b(digest_size=16)
-        self._steps: list[tuple[object, ...]] = []
+        self._digest_buffer: list[tuple[object, ...]] = []
 
     # --- machines ----------------------------------------------------------------------------
 
     def boot(self, host: str, name: str = "") -> Machine:
-        """Switch a machine on; one that was killed before comes back with a new loop and nothing in memory."""
-        assert host not in self.machines, f"{host} runs already"
+        """Start a machine on `host`. A host that was killed earlier gets a new loop and empty memory."""
+        assert host not in self.machines, f"{host} is already running"
         machine = Machine(self, host, name or host, SimulatedLoop)
         self.machines[host] = machine
-        self.powered[host] = None
-        self.network.booted(host)
+        self.powered_hosts[host] = None
+        self.network.on_booted(host)
         return machine
 
     def kill(self, host: str, *, power_loss: bool = False) -> None:
-        """SIGKILL to all that runs on `host`: no code of it runs again, not even a `finally`.
+        """Kill everything on `host` as SIGKILL does. None of its code runs again, not even `finally` blocks.
 
-        The other ends of its connections see a reset; after a loss of power they see nothing
-        until they send something and the host is up again.
+        Its peers see their connections reset. After a power loss, they notice nothing until they send data and the host
+        is up again.
         """
         machine = self.machines.pop(host)
         machine.alive = False
         if power_loss:
-            self.go_dark(host)
-        self.network.killed(machine, silent=power_loss)
-        # Its suspended tasks are kept until the whole world is collected, because collecting them runs `finally`.
-        self._graveyard.append(machine)
+            self.power_off(host)
+        self.network.on_killed(machine, silent=power_loss)
+        # Keep its suspended tasks alive until the whole simulation is collected, because collecting them runs their
+        # `finally` blocks.
+        self._dead_machines.append(machine)
 
-    def go_dark(self, host: str) -> None:
-        """A host without power does not even refuse a connection, as the kernel of one does whose process is gone."""
-        self.powered.pop(host, None)
+    def power_off(self, host: str) -> None:
+        """Make connection attempts to `host` time out. With power, its kernel would refuse them."""
+        self.powered_hosts.pop(host, None)
 
     # --- time --------------------------------------------------------------------------------
 
     def at(self, when_s: float, callback: Callable[..., None], *args: Any) -> None:
-        """Call `callback` at a true time.  It is no code of any machine and takes no time."""
-        self._numbers += 1
-        heapq.heappush(self._agenda, (when_s, self._numbers, callback, args))
+        """Schedule `callback` at the true time `when_s`. It runs outside of all machines and takes no time."""
+        self._sequence += 1
+        heapq.heappush(self._event_queue, (when_s, self._sequence, callback, args))
 
     def after(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
         self.at(self.now_s + delay_s, callback, *args)
 
     def step(self) -> None:
-        """Let the next thing happen.  Raises Deadlock, UnhandledError, and whatever a callback of `at` raises."""
+        """Run the next event.
+
+        Raises:
+            DeadlockError: No events are left.
+            UnhandledError: Code on a machine raised an exception that was not handled.
+            Exception: Any error that was passed to `stop` or raised by a callback of `at`.
+        """
         try:
             self._step()
         finally:
             self.leave()
 
     def _step(self) -> None:
-        if not self._agenda:
-            raise Deadlock(f"at {self.now_s:.6f} s: no machine and no message has anything left to do")
-        when_s, _, callback, args = heapq.heappop(self._agenda)
+        if not self._event_queue:
+            raise DeadlockError(f"at {self.now_s:.6f} s: no events are left to run")
+        when_s, _, callback, args = heapq.heappop(self._event_queue)
         if when_s > self.now_s:
             self.now_s = when_s
         callback(*args)
@@ -124,21 +137,21 @@ class Simulation:
             error, self._error = self._error, None
             raise error
 
-    def step_while(self, wanted: Callable[[], bool]) -> None:
-        """Make steps as long as `wanted` is true.  Raises what `step` raises."""
+    def step_while(self, condition: Callable[[], bool]) -> None:
+        """Run events while `condition` returns true. Raises the same exceptions as `step`."""
         step = self._step
         try:
-            while wanted():
+            while condition():
                 step()
         finally:
             self.leave()
 
-    def pass_until(self, when_s: float) -> None:
-        """Let everything happen that happens up to a true time."""
-        agenda, step = self._agenda, self._step
+    def run_until(self, when_s: float) -> None:
+        """Run all events up to the true time `when_s`, and advance the clock to it."""
+        event_queue, step = self._event_queue, self._step
         self._horizon_s = when_s
         try:
-            while agenda and agenda[0][0] <= when_s:
+            while event_queue and event_queue[0][0] <= when_s:
                 step()
         finally:
             self._horizon_s = math.inf
@@ -146,57 +159,63 @@ class Simulation:
         self.now_s = max(self.now_s, when_s)
 
     def enter(self, loop: SimulatedLoop) -> None:
-        """From now on asyncio takes this loop for the running one.
+        """Make `loop` asyncio's running loop.
 
-        It stays so until another takes its turn, because telling asyncio costs a system call.
+        It remains the running loop until another one is entered, because changing it costs a system call.
         """
-        if self._entered is not loop:
+        if self._current_loop is not loop:
             asyncio._set_running_loop(loop)
-            self._entered = loop
+            self._current_loop = loop
 
     def leave(self) -> None:
-        """No loop is running: the simulation stands still, or something happens outside of all machines."""
-        if self._entered is not None:
+        """Clear asyncio's running loop, because stepping has stopped or code runs outside of all machines."""
+        if self._current_loop is not None:
             asyncio._set_running_loop(None)
-            self._entered = None
+            self._current_loop = None
 
-    def turning(self) -> Machine | None:
-        """The machine whose turn it is at this moment."""
-        return self._entered.machine if self._entered is not None and self._entered.is_running() else None
+    def running_machine(self) -> Machine | None:
+        """Return the machine that is executing a loop iteration, if any."""
+        return (
+            self._current_loop.machine if self._current_loop is not None and self._current_loop.is_running() else None
+        )
 
     def is_next(self, when_s: float) -> bool:
-        """Nothing on the agenda comes before this time, and it is not beyond where the world is to stop."""
-        return when_s <= self._horizon_s and self._error is None and (not self._agenda or when_s < self._agenda[0][0])
+        """Return whether an event at `when_s` would run next, before any other event and before stepping stops."""
+        return (
+            when_s <= self._horizon_s
+            and self._error is None
+            and (not self._event_queue or when_s < self._event_queue[0][0])
+        )
 
-    def start(self, machine: Machine, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
-        """Start a task on a machine from outside of it."""
-        return machine.loop.create_task(work, name=name)
+    def start(self, machine: Machine, coroutine: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+        """Start a task on `machine` from outside of that machine."""
+        return machine.loop.create_task(coroutine, name=name)
 
-    def run(self, machine: Machine, work: Coroutine[Any, Any, T]) -> T:
-        """Let time pass until `work`, done on `machine`, is finished; its result."""
-        task = self.start(machine, work)
+    def run(self, machine: Machine, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run the simulation until `coroutine` finishes on `machine`, and return its result."""
+        task = self.start(machine, coroutine)
         self.step_while(lambda: not task.done())
         return task.result()
 
-    # --- what a run comes to -----------------------------------------------------------------
+    # --- digest and errors -----------------------------------------------------------------------------
 
-    def mix(self, *what: object) -> None:
-        """Put something that happened into the digest: numbers, bytes or text, whose repr is the same everywhere."""
-        self._steps.append(what)
-        if len(self._steps) >= DIGEST_BATCH:
-            self._settle_digest()
+    def add_to_digest(self, *values: object) -> None:
+        """Add an event to the digest. The values must be numbers, bytes or text, whose `repr` is portable."""
+        self._digest_buffer.append(values)
+        if len(self._digest_buffer) >= DIGEST_BATCH_SIZE:
+            self._flush_digest()
 
     def digest(self) -> str:
-        """Equal for equal runs."""
-        self._settle_digest()
+        """Return a hash of the run so far. Identical runs have the same digest."""
+        self._flush_digest()
         return self._hash.hexdigest()
 
-    def _settle_digest(self) -> None:
-        self._hash.update(repr(self._steps).encode())
-        self._steps.clear()
+    def _flush_digest(self) -> None:
+        self._hash.update(repr(self._digest_buffer).encode())
+        self._digest_buffer.clear()
 
-    def unhandled(self, machine: Machine, context: dict[str, Any]) -> None:
-        """A machine's loop was told of an exception that nobody handles."""
+    def report_unhandled(self, machine: Machine, context: dict[str, Any]) -> None:
+        """Report an exception that reached the default exception handler of a machine's loop."""
         if self.on_unhandled is not None:
             self.on_unhandled(machine, context)
             return
@@ -205,6 +224,6 @@ class Simulation:
         self.stop(error)
 
     def stop(self, error: Exception) -> None:
-        """Let the step that is going on be the last: whoever makes the steps gets this error, the first of all."""
+        """Stop after the current event, and raise `error` from the call that is stepping. The first error wins."""
         if self._error is None:
             self._error = error

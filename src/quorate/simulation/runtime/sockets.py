@@ -1,9 +1,9 @@
-"""Servers and transports of simulated machines: connections in memory, with delay, flow control and resets.
+"""In-memory TCP servers and transports for simulated machines, with latency, flow control and resets.
 
-A connection is two `SimulatedTransport`s.  What one end writes lies in the other's `_under_way` until it arrives,
-then in its `_received`, the kernel's buffer, until the machine's loop comes to read it: several writes may be read
-as one, and one in parts.  All that happens to a protocol runs on its machine, in the context in which its transport
-was made.
+A connection consists of two `SimulatedTransport` objects. Data that one end writes waits in the other end's
+`_in_flight` queue until it arrives, and then in `_received`, which models the kernel's buffer, until the machine's loop
+reads it. One read can return several writes, or only part of one. All protocol callbacks run on the protocol's own
+machine, in the context in which its transport was created.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 Address: TypeAlias = tuple[str, int]
 StreamProtocol: TypeAlias = Any
-"""An asyncio.Protocol or BufferedProtocol; which of the two is asked when bytes are read."""
+"""An `asyncio.Protocol` or `asyncio.BufferedProtocol`. The type is checked on each read."""
 
 SOCKET_BUFFER_BYTES = 64 << 10
-"""Unread bytes that the kernels hold; only what is beyond them counts as a transport's write buffer."""
-READ_BYTES = 256 << 10
-"""Most that one read takes, as asyncio's."""
-PROBE_S = 1.0
-"""A retransmission reaches a host that came back within this time."""
+"""Capacity of the kernel buffers. Only unread bytes beyond it count toward a transport's write buffer."""
+MAX_READ_BYTES = 256 << 10
+"""Maximum size of one read, as in asyncio."""
+MAX_PROBE_DELAY_S = 1.0
+"""A retransmission reaches a rebooted host within this time."""
 
 
 class _BoundSocket:
-    """What is asked of a listening socket: its address."""
+    """A stand-in for a listening socket that only reports its address."""
 
     def __init__(self, address: Address) -> None:
         self._address = address
@@ -43,7 +43,7 @@ class _BoundSocket:
 
 
 class SimulatedServer(asyncio.AbstractServer):
-    """A listener.  Closing it leaves its connections open, as asyncio does."""
+    """A simulated TCP listener. As in asyncio, closing it leaves its connections open."""
 
     def __init__(self, machine: Machine, address: Address, protocol_factory: Callable[[], StreamProtocol]) -> None:
         self.machine = machine
@@ -51,7 +51,7 @@ class SimulatedServer(asyncio.AbstractServer):
         self.protocol_factory = protocol_factory
         self.context = contextvars.copy_context()
         self._network = machine.simulation.network
-        self._forever: asyncio.Future[None] | None = None
+        self._serve_forever_future: asyncio.Future[None] | None = None
         self.sockets: tuple[_BoundSocket, ...] = (_BoundSocket(address),)
 
     async def start_serving(self) -> None:
@@ -62,9 +62,9 @@ class SimulatedServer(asyncio.AbstractServer):
 
     async def serve_forever(self) -> None:
         await self.start_serving()
-        self._forever = self.get_loop().create_future()
+        self._serve_forever_future = self.get_loop().create_future()
         try:
-            await self._forever
+            await self._serve_forever_future
         finally:
             self.close()
 
@@ -75,29 +75,29 @@ class SimulatedServer(asyncio.AbstractServer):
         if self.is_serving():
             del self._network.listeners[self.address]
         self.sockets = ()
-        if self._forever is not None:
-            self._forever.cancel()
+        if self._serve_forever_future is not None:
+            self._serve_forever_future.cancel()
 
     async def wait_closed(self) -> None:
-        """Returns at once; connections are not waited for (Python 3.12 does, 3.11 does not)."""
+        """Return immediately without waiting for connections, like Python 3.11 and unlike 3.12."""
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self.machine.loop
 
 
 class _Signal(enum.Enum):
-    """What travels in order with the bytes."""
+    """A TCP control signal (end of stream or reset) that is delivered in order with the data."""
 
-    END = "end of stream"
+    END_OF_STREAM = "end of stream"
     RESET = "reset"
 
 
-def _reset() -> ConnectionResetError:
+def _reset_error() -> ConnectionResetError:
     return ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
 
 
 class SimulatedTransport(asyncio.Transport):
-    """One end of a connection."""
+    """One end of a simulated TCP connection, as an asyncio transport."""
 
     peer: SimulatedTransport
 
@@ -110,24 +110,24 @@ class SimulatedTransport(asyncio.Transport):
         self._simulation = machine.simulation
         self._network = machine.simulation.network
         self._protocol: StreamProtocol = None
-        self._under_way: deque[tuple[float, bytes | _Signal, int]] = deque()
-        """(arrival, what, number of the message in the trace)"""
+        self._in_flight: deque[tuple[float, bytes | _Signal, int]] = deque()
+        """Items on their way to this end, as (arrival time, data or signal, message number in the trace)."""
         self._last_arrival_s = 0.0
-        self._arrival_due = False
+        self._arrival_scheduled = False
         self._received: deque[bytes | _Signal] = deque()
         self._unread_bytes = 0
-        """Under way or received, and not read by the protocol."""
-        self._read_due = False
+        """Bytes that are in flight or received, and that the protocol has not read yet."""
+        self._read_scheduled = False
         self._opened = False
         self._reading_paused = False
         self._writing_paused = False
         self._high_water, self._low_water = 64 << 10, 16 << 10
-        self._ended = False  # write_eof or close was called: nothing more is sent
-        self._closing = False  # nothing more is read
-        self._lost = False  # connection_lost was called or is about to be
+        self._write_closed = False  # `write_eof` or `close` was called.
+        self._closing = False  # No more data is delivered to the protocol.
+        self._lost = False  # `connection_lost` was called or scheduled.
         machine.transports[self] = None
 
-    def _on_machine(self, callback: Callable[..., object], *args: object) -> None:
+    def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
         self.machine.loop.call_soon(callback, *args, context=self._context)
 
     def open(self, protocol_factory: Callable[[], StreamProtocol]) -> None:
@@ -138,66 +138,68 @@ class SimulatedTransport(asyncio.Transport):
             self._read_soon()
 
     def open_soon(self, protocol_factory: Callable[[], StreamProtocol]) -> None:
-        """The kernel has accepted; the process hears of it in its next turn."""
-        self._on_machine(self.open, protocol_factory)
+        """Create the protocol for an accepted connection in the machine's next loop iteration."""
+        self._call_soon(self.open, protocol_factory)
 
     # --- receiving --------------------------------------------------------------------------
 
-    def _send_here(self, what: bytes | _Signal) -> None:
-        """The other end sends something: it gets here after a delay, never before what was sent earlier."""
+    def _enqueue_from_peer(self, item: bytes | _Signal) -> None:
+        """Queue an item from the peer. It arrives after a random delay, and never before earlier items."""
         peer, simulation = self.peer, self._simulation
         sent_s = peer.machine.true_s() if peer.machine.loop.is_running() else simulation.now_s
-        arrival_s = sent_s + self._network.draw_delay_s(self.remote[0], self.local[0])
+        arrival_s = sent_s + self._network.sample_delay_s(self.remote[0], self.local[0])
         self._last_arrival_s = arrival_s = max(arrival_s, self._last_arrival_s)
-        number = 0
-        if isinstance(what, bytes):
-            self._unread_bytes += len(what)
-            if self._network.meter is not None:
-                self._network.meter(self.remote, self.local, len(what))
+        message_id = 0
+        if isinstance(item, bytes):
+            self._unread_bytes += len(item)
+            if self._network.on_send is not None:
+                self._network.on_send(self.remote, self.local, len(item))
             if simulation.trace is not None:
                 describe = self._network.describe
-                text = describe(self.remote, self.local, what) if describe is not None else f"{len(what)} bytes"
-                if text:
-                    number = simulation.trace.send(peer.machine.name, sent_s, self.machine.name, text)
-        self._under_way.append((arrival_s, what, number))
-        self._expect()
+                label = describe(self.remote, self.local, item) if describe is not None else f"{len(item)} bytes"
+                if label:
+                    message_id = simulation.trace.send(peer.machine.name, sent_s, self.machine.name, label)
+        self._in_flight.append((arrival_s, item, message_id))
+        self._schedule_arrival()
 
-    def _expect(self) -> None:
-        if self._under_way and not self._arrival_due and self.machine.alive:
-            self._arrival_due = True
-            self._simulation.at(self._under_way[0][0], self._arrive)
+    def _schedule_arrival(self) -> None:
+        if self._in_flight and not self._arrival_scheduled and self.machine.alive:
+            self._arrival_scheduled = True
+            self._simulation.at(self._in_flight[0][0], self._on_arrival)
 
-    def _arrive(self) -> None:
-        self._arrival_due = False
+    def _on_arrival(self) -> None:
+        self._arrival_scheduled = False
         if not self._network.is_open(self.remote[0], self.local[0]) or not self.machine.alive:
             return
         simulation, now_s = self._simulation, self._simulation.now_s
-        while self._under_way and self._under_way[0][0] <= now_s:
-            _, what, number = self._under_way.popleft()
-            self._received.append(what)
-            if self._lost and isinstance(what, bytes):
-                self._refuse_bytes()
-            simulation.mix(now_s, self.local[1], zlib.crc32(what) if isinstance(what, bytes) else what.value)
-            if number and simulation.trace is not None:
-                simulation.trace.receive(self.machine.name, now_s, number)
-        self._expect()
+        while self._in_flight and self._in_flight[0][0] <= now_s:
+            _, item, message_id = self._in_flight.popleft()
+            self._received.append(item)
+            if self._lost and isinstance(item, bytes):
+                self._reject_data()
+            simulation.add_to_digest(now_s, self.local[1], zlib.crc32(item) if isinstance(item, bytes) else item.value)
+            if message_id and simulation.trace is not None:
+                simulation.trace.receive(self.machine.name, now_s, message_id)
+        self._schedule_arrival()
         if self._is_readable():
-            self._read_due = True
+            self._read_scheduled = True
             self.machine.loop.wake(self._read, self._context)
 
     def retransmit(self) -> None:
-        """The way here is open again: what was held back is on its way."""
+        """Reschedule the items that a cut link held back, now that the link is healed."""
         now_s = self._simulation.now_s
-        delay_s = self._network.draw_delay_s(self.remote[0], self.local[0])
-        self._under_way = deque((max(at, now_s + delay_s), what, number) for at, what, number in self._under_way)
+        delay_s = self._network.sample_delay_s(self.remote[0], self.local[0])
+        self._in_flight = deque(
+            (max(arrival_s, now_s + delay_s), item, message_id) for arrival_s, item, message_id in self._in_flight
+        )
         self._last_arrival_s = max(self._last_arrival_s, now_s + delay_s)
-        self._expect()
+        self._schedule_arrival()
 
     def _is_readable(self) -> bool:
-        """There is something to read that the protocol is not about to read anyway."""
+        """Return whether there is something to read and no read is scheduled yet."""
         return (
             bool(self._received)
-            and not self._read_due
+            and not self._read_scheduled
             and self._opened
             and not self._lost
             and (not self._reading_paused or self._closing)
@@ -205,74 +207,74 @@ class SimulatedTransport(asyncio.Transport):
 
     def _read_soon(self) -> None:
         if self._is_readable():
-            self._read_due = True
-            self._on_machine(self._read)
+            self._read_scheduled = True
+            self._call_soon(self._read)
 
     def _read(self) -> None:
-        self._read_due = False
+        self._read_scheduled = False
         if not self._received or self._lost or (self._reading_paused and not self._closing):
             return
-        what = self._received.popleft()
+        item = self._received.popleft()
         try:
-            if isinstance(what, bytes):
-                data = self._gather(what)
+            if isinstance(item, bytes):
+                data = self._coalesce(item)
                 self._read_soon()
-                self._take(data)
-            elif what is _Signal.RESET:
-                self._lose(_reset())
+                self._deliver(data)
+            elif item is _Signal.RESET:
+                self._mark_lost(_reset_error())
             elif not self._closing:
                 self._read_soon()
                 if not self._protocol.eof_received():
                     self.close()
         except Exception as error:
-            self._fail(error)
+            self._fatal_error(error)
 
-    def _fail(self, error: Exception) -> None:
-        """A protocol raised: as with asyncio's transports, that is the end of its connection."""
+    def _fatal_error(self, error: Exception) -> None:
+        """Report an exception from the protocol and close the connection, as asyncio's transports do."""
         self.machine.loop.call_exception_handler(
             {
-                "message": "Fatal error: a call of the protocol failed",
+                "message": "Fatal error: a protocol callback failed",
                 "exception": error,
                 "transport": self,
                 "protocol": self._protocol,
             }
         )
-        self._break(error)
+        self._force_close(error)
 
-    def _gather(self, data: bytes) -> bytes:
-        """All that a read finds: what lies in the kernel's buffer, now and then only a part of it."""
+    def _coalesce(self, data: bytes) -> bytes:
+        """Return the result of one read: `data` and the buffered bytes after it, or sometimes only a prefix."""
         received = self._received
         if received and isinstance(received[0], bytes):
             parts, size = [data], len(data)
-            while received and isinstance(following := received[0], bytes) and size + len(following) <= READ_BYTES:
-                parts.append(following)
-                size += len(following)
+            while received and isinstance(next_item := received[0], bytes) and size + len(next_item) <= MAX_READ_BYTES:
+                parts.append(next_item)
+                size += len(next_item)
                 received.popleft()
             data = b"".join(parts)
         network = self._network
-        if network.split_share and len(data) > 1 and network.random.random() < network.split_share:
-            cut = network.random.randrange(1, len(data))
-            received.appendleft(data[cut:])
-            data = data[:cut]
+        if network.partial_read_rate and len(data) > 1 and network.random.random() < network.partial_read_rate:
+            split_at = network.random.randrange(1, len(data))
+            received.appendleft(data[split_at:])
+            data = data[:split_at]
         self._unread_bytes -= len(data)
         return data
 
-    def _take(self, data: bytes) -> None:
+    def _deliver(self, data: bytes) -> None:
         peer = self.peer
         if peer.machine.alive and (peer._writing_paused or peer._closing):
-            peer._on_machine(peer._sent)
+            peer._call_soon(peer._on_peer_read)
         if self._closing:
-            self._refuse_bytes()
+            self._reject_data()
         elif isinstance(self._protocol, asyncio.BufferedProtocol):
-            self._fill(self._protocol, data)
+            self._deliver_buffered(self._protocol, data)
         else:
             self._protocol.data_received(data)
 
-    def _fill(self, protocol: asyncio.BufferedProtocol, data: bytes) -> None:
+    def _deliver_buffered(self, protocol: asyncio.BufferedProtocol, data: bytes) -> None:
         buffer = memoryview(protocol.get_buffer(-1))
         size = min(len(buffer), len(data))
         if size < len(data):
-            # The rest stays in the kernel: the protocol may not want to read on.
+            # Leave the rest in the kernel buffer, because the protocol may pause reading.
             self._received.appendleft(data[size:])
             self._unread_bytes += len(data) - size
             self._read_soon()
@@ -292,19 +294,19 @@ class SimulatedTransport(asyncio.Transport):
     # --- sending ----------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self._ended and not self._closing:
+        if self._write_closed and not self._closing:
             raise RuntimeError("Cannot call write() after write_eof()")
-        if not data or self._ended or not self.machine.alive:
+        if not data or self._write_closed or not self.machine.alive:
             return
         peer = self.peer
         if self._received and self._received[-1] is _Signal.RESET:
-            # It has arrived, and was not read: writing tells of it too.
-            self._on_machine(self._lose, _reset())
+            # A reset has arrived but has not been read yet. A write also reports it.
+            self._call_soon(self._mark_lost, _reset_error())
             return
         if peer._lost and peer.machine.alive:
             self._reset_later()
             return
-        peer._send_here(bytes(data))
+        peer._enqueue_from_peer(bytes(data))
         if not peer.machine.alive:
             self.probe()
         if not self._writing_paused and self.get_write_buffer_size() > self._high_water:
@@ -314,15 +316,15 @@ class SimulatedTransport(asyncio.Transport):
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
         self.write(b"".join(list_of_data))
 
-    def _sent(self) -> None:
-        """The other end has taken some bytes."""
+    def _on_peer_read(self) -> None:
+        """Resume writing or finish closing, now that the peer has read some data."""
         if self._lost:
             return
         if self._writing_paused and self.get_write_buffer_size() <= self._low_water:
             self._writing_paused = False
             self._protocol.resume_writing()
         if self._closing and not self.get_write_buffer_size():
-            self._let_go()
+            self._finish_close()
 
     def get_write_buffer_size(self) -> int:
         return max(0, self.peer._unread_bytes - SOCKET_BUFFER_BYTES)
@@ -341,87 +343,87 @@ class SimulatedTransport(asyncio.Transport):
         return True
 
     def write_eof(self) -> None:
-        if not self._ended and self.machine.alive:
-            self._ended = True
-            self.peer._send_here(_Signal.END)
+        if not self._write_closed and self.machine.alive:
+            self._write_closed = True
+            self.peer._enqueue_from_peer(_Signal.END_OF_STREAM)
 
-    # --- ending -----------------------------------------------------------------------------
+    # --- closing --------------------------------------------------------------------------------------
 
     def is_closing(self) -> bool:
         return self._closing
 
     def close(self) -> None:
-        """What was written is still sent."""
+        """Close the connection. Data that was already written is still sent."""
         if self._closing or not self.machine.alive:
             return
         self.write_eof()
         self._closing = True
         self._read_soon()
         if not self.get_write_buffer_size():
-            self._let_go()
+            self._finish_close()
 
-    def _let_go(self) -> None:
-        """All that was written is on its way.  Where bytes were not read, the kernel sends a reset behind it."""
-        if any(isinstance(what, bytes) for what in self._received):
-            self._refuse_bytes()
-        self._lose(None)
+    def _finish_close(self) -> None:
+        """Finish closing once the write buffer is empty. If received data is unread, the kernel also sends a reset."""
+        if any(isinstance(item, bytes) for item in self._received):
+            self._reject_data()
+        self._mark_lost(None)
 
-    def _refuse_bytes(self) -> None:
+    def _reject_data(self) -> None:
         if not self.peer._lost:
-            self.peer._send_here(_Signal.RESET)
+            self.peer._enqueue_from_peer(_Signal.RESET)
 
     def abort(self) -> None:
-        """What has not arrived is lost, and the other end sees a reset."""
-        self._break(None)
+        """Reset the connection, and drop the written data that has not arrived yet."""
+        self._force_close(None)
 
-    def _break(self, error: Exception | None) -> None:
+    def _force_close(self, error: Exception | None) -> None:
         if self._lost or not self.machine.alive:
             return
-        self.peer._forget_under_way()
-        self.peer._send_here(_Signal.RESET)
-        self._lose(error)
+        self.peer._drop_in_flight()
+        self.peer._enqueue_from_peer(_Signal.RESET)
+        self._mark_lost(error)
 
-    def break_off(self) -> None:
-        """The connection breaks on its way: both ends see a reset, what was under way is lost."""
+    def reset_connection(self) -> None:
+        """Simulate a reset by the network: both ends see a reset, and the data in flight is lost."""
         for end in (self, self.peer):
-            end._forget_under_way()
-            end._send_here(_Signal.RESET)
+            end._drop_in_flight()
+            end._enqueue_from_peer(_Signal.RESET)
 
-    def die_with(self, dead: SimulatedTransport) -> None:
-        """The process at the other end was killed: what its kernel held is still delivered, then a reset."""
-        while self._unread_bytes > SOCKET_BUFFER_BYTES and self._under_way:
-            _, what, _ = self._under_way.pop()
-            if isinstance(what, bytes):
-                self._unread_bytes -= len(what)
-        self._send_here(_Signal.RESET)
+    def on_peer_killed(self, dead: SimulatedTransport) -> None:
+        """Handle the death of the peer process: deliver the data in its kernel's buffer, and then a reset."""
+        while self._unread_bytes > SOCKET_BUFFER_BYTES and self._in_flight:
+            _, item, _ = self._in_flight.pop()
+            if isinstance(item, bytes):
+                self._unread_bytes -= len(item)
+        self._enqueue_from_peer(_Signal.RESET)
 
     def probe(self) -> None:
-        """The other end's host has lost its power since.  If it is up again, something sent to it brings a reset."""
+        """Retransmit to a peer that lost power. If its host is up again, unread data causes a reset."""
         if self.peer._unread_bytes and self.remote[0] in self._simulation.machines:
-            self._simulation.after(self._network.random.uniform(0, PROBE_S), self._answer_probe)
+            self._simulation.after(self._network.random.uniform(0, MAX_PROBE_DELAY_S), self._on_probe_reply)
 
-    def _answer_probe(self) -> None:
+    def _on_probe_reply(self) -> None:
         if self.machine.alive and not self._lost:
-            self._send_here(_Signal.RESET)
+            self._enqueue_from_peer(_Signal.RESET)
 
     def _reset_later(self) -> None:
-        """The other end is closed: a reset comes back."""
-        # Not in order with its bytes: a reader that is paused does not see it, one that writes learns of it.
+        """Schedule the reset that is caused by writing to a closed peer."""
+        # This reset bypasses the receive queue, so that a writer sees it even while reading is paused.
         if self._network.is_open_both_ways(self.local[0], self.remote[0]):
-            delay_s = self._network.draw_delay_s(self.remote[0], self.local[0])
-            self.machine.loop.call_later(delay_s, self._lose, _reset(), context=self._context)
+            delay_s = self._network.sample_delay_s(self.remote[0], self.local[0])
+            self.machine.loop.call_later(delay_s, self._mark_lost, _reset_error(), context=self._context)
 
-    def _forget_under_way(self) -> None:
-        self._unread_bytes -= sum(len(what) for _, what, _ in self._under_way if isinstance(what, bytes))
-        self._under_way.clear()
+    def _drop_in_flight(self) -> None:
+        self._unread_bytes -= sum(len(item) for _, item, _ in self._in_flight if isinstance(item, bytes))
+        self._in_flight.clear()
 
-    def _lose(self, error: Exception | None) -> None:
+    def _mark_lost(self, error: Exception | None) -> None:
         if self._lost:
             return
-        self._lost = self._closing = self._ended = True
+        self._lost = self._closing = self._write_closed = True
         self.machine.transports.pop(self)
         if self._opened:
-            self._on_machine(self._protocol.connection_lost, error)
+            self._call_soon(self._protocol.connection_lost, error)
 
     def set_protocol(self, protocol: StreamProtocol) -> None:
         self._protocol = protocol

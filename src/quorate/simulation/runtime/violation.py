@@ -1,4 +1,4 @@
-"""What every check of a simulation raises or reports."""
+"""The exception that all of the simulator's checks raise or report."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import traceback
 
 
 class Violation(Exception):
-    """A promise was broken.  `check` is a short stable name, such as "election safety"; `text` says what was seen.
+    """A guarantee of the system was violated during a simulated run.
 
-    `place` is where it showed, as places are called in traces; empty where it showed nowhere in particular.
-    `at_s` is when, in true time, where that was long before it was found out.
+    Attributes:
+        check: Short, stable name of the check, such as "election safety".
+        text: Description of what was observed.
+        place: Name of the machine where it was observed, as used in traces. Empty if there is no specific machine.
+        at_s: True time of the violation, if it occurred long before it was detected.
     """
 
     def __init__(self, check: str, text: str, place: str = "", at_s: float | None = None) -> None:
@@ -31,6 +34,6 @@ class Violation(Exception):
         return f"{self.text}\n{''.join(traceback.format_exception(self.__cause__))}"
 
 
-def tell(error: BaseException) -> str:
-    """An error of the user's code: what it is in the first line, then where it comes from."""
+def format_error(error: BaseException) -> str:
+    """Format an exception from user code as a one-line summary followed by its traceback."""
     return f"{type(error).__name__}: {error}\n{''.join(traceback.format_exception(error))}"

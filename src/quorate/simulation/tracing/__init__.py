@@ -1,1 +1,4 @@
-"""Traces of simulated runs, and space-time diagrams."""
+"""Records the events of a simulated run, and renders them as space-time diagrams.
+
+Read `trace.py` first. `diagram.py` computes the layout, which `diagram_text.py` and `diagram_html.py` render.
+"""

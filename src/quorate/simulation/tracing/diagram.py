@@ -1,7 +1,7 @@
-"""What a space-time diagram shows, before it is drawn as text or as a page.
+"""Computes the layout of a space-time diagram, independent of the output format.
 
-One column per place, one row per event in the order of recording.  Rows are ranks, not times:
-a run is bursts with long gaps between them, and on a true scale the bursts could not be read.
+There is one column per place (a node or client), and one row per event in recording order. Rows are not to scale,
+because a run consists of bursts with long gaps between them, and the bursts would be unreadable.
 """
 
 from __future__ import annotations
@@ -11,48 +11,52 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from quorate.simulation.tracing.trace import FAULTS, TraceEvent
+from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 
 
 @dataclass(frozen=True, slots=True)
 class Arrow:
-    """One way of a message: to one receipt, or to none."""
+    """The path of a message in a diagram, from its sender to one delivery or to none."""
 
     message: int
     source: str
-    """The sender's place; "" where it is not known (a late copy in a bounded trace)."""
+    """The sender's place, or "" if it is unknown (a late duplicate in a bounded trace)."""
     target: str
     sent_row: int | None
-    """None: sent before the window."""
+    """None if the message was sent before the first row."""
     arrival_row: int | None
-    """None: never received."""
+    """None if the message was never received."""
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
+    """The rows, columns, message arrows and downtimes of a space-time diagram."""
+
     events: tuple[TraceEvent, ...]
-    """One per row."""
+    """One event per row."""
     places: tuple[str, ...]
-    """The columns: the places of the events, without `faults`."""
+    """One place per column, excluding the `faults` pseudo-place."""
     arrows: tuple[Arrow, ...]
-    """In the order of their last rows."""
-    gaps: tuple[tuple[str, int, int], ...]
-    """(place, first, last): the place is down between these rows.  -1 and len(events) are beyond the edges."""
+    """Sorted by their last row."""
+    downtimes: tuple[tuple[str, int, int], ...]
+    """Tuples (place, first, last) for a place that is down between two rows. -1 and `len(events)` lie outside the
+    diagram.
+    """
 
     def is_down(self, place: str, row: int) -> bool:
-        return any(place == other and first < row < last for other, first, last in self.gaps)
+        return any(place == down_place and first < row < last for down_place, first, last in self.downtimes)
 
 
 def lay_out(events: Iterable[TraceEvent]) -> Layout:
     rows = tuple(sorted(events, key=lambda event: event.number))
-    places = sorted({event.place for event in rows} - {FAULTS}, key=_column_key)
-    return Layout(rows, tuple(places), tuple(_arrows(rows)), tuple(_gaps(rows, places)))
+    places = sorted({event.place for event in rows} - {FAULTS_PLACE}, key=_column_key)
+    return Layout(rows, tuple(places), tuple(_arrows(rows)), tuple(_downtimes(rows, places)))
 
 
 def _column_key(place: str) -> tuple[int, str, int, str]:
-    """Nodes, then clients, then the rest; numbers by value."""
+    """Sort nodes first, then clients, then other places, each in numeric order."""
     match = re.fullmatch(r"(.*?)([0-9]{0,9})", place, re.DOTALL)
-    assert match is not None, "both parts may be empty"
+    assert match is not None, "the pattern matches every string"
     name, digits = match.groups()
     rank = next((rank for rank, prefix in enumerate(("node-", "client-")) if name == prefix), 2)
     return rank, name, int(digits or 0), place
@@ -60,7 +64,7 @@ def _column_key(place: str) -> tuple[int, str, int, str]:
 
 def _arrows(rows: Sequence[TraceEvent]) -> list[Arrow]:
     sent_rows = {event.message: row for row, event in enumerate(rows) if event.kind == "send"}
-    arrived = {event.message for event in rows if event.kind == "receive"}
+    received = {event.message for event in rows if event.kind == "receive"}
     arrows = []
     for row, event in enumerate(rows):
         if event.message is None:
@@ -69,30 +73,32 @@ def _arrows(rows: Sequence[TraceEvent]) -> list[Arrow]:
             sent_row = sent_rows.get(event.message)
             source = event.peer if sent_row is None else rows[sent_row].place
             arrows.append(Arrow(event.message, source, event.place, sent_row, row))
-        elif event.message not in arrived:
+        elif event.message not in received:
             arrows.append(Arrow(event.message, event.place, event.peer, row, None))
     return arrows
 
 
-def _gaps(rows: Sequence[TraceEvent], places: Iterable[str]) -> list[tuple[str, int, int]]:
-    """A place is down from a crash to its next start; one whose first event is a start was down before it."""
-    gaps = []
+def _downtimes(rows: Sequence[TraceEvent], places: Iterable[str]) -> list[tuple[str, int, int]]:
+    """Return the rows between each crash and the next start. A place whose first event is a start was down before
+    it.
+    """
+    downtimes = []
     for place in places:
-        own = [(row, event.kind) for row, event in enumerate(rows) if event.place == place]
-        down_from = -1 if own[0][1] == "start" else None
-        for row, kind in own:
+        place_events = [(row, event.kind) for row, event in enumerate(rows) if event.place == place]
+        down_from = -1 if place_events[0][1] == "start" else None
+        for row, kind in place_events:
             if kind == "crash" and down_from is None:
                 down_from = row
             elif kind == "start" and down_from is not None:
-                gaps.append((place, down_from, row))
+                downtimes.append((place, down_from, row))
                 down_from = None
         if down_from is not None:
-            gaps.append((place, down_from, len(rows)))
-    return gaps
+            downtimes.append((place, down_from, len(rows)))
+    return downtimes
 
 
 def describe(event: TraceEvent, is_received: bool = True) -> str:
-    """An event in one line, for the reader of a diagram."""
+    """Return a one-line description of an event for a diagram."""
     text = f": {event.text}" if event.text else ""
     if event.kind == "send":
         return f"#{event.message} to {event.peer}{'' if is_received else ', never received'}{text}"
@@ -104,14 +110,14 @@ def describe(event: TraceEvent, is_received: bool = True) -> str:
 
 
 def violation_line(text: str) -> str:
-    """The text of a violation may have several lines, of which the first alone says little."""
+    """Join the lines of a violation's text, because the first line alone says little."""
     return "VIOLATION" + (f": {' '.join(text.splitlines())}" if text else "")
 
 
 def printable(text: str) -> str:
-    """The text without line breaks, control characters and anything else that would act instead of being seen.
+    """Escape line breaks, control characters and other unprintable characters.
 
-    These show as escapes: texts hold what clients and peers sent.
+    Trace texts can contain arbitrary data from clients and peers.
     """
     return "".join(
         character if character.isprintable() else character.encode("unicode_escape").decode("ascii")
@@ -119,19 +125,19 @@ def printable(text: str) -> str:
     )
 
 
-def cells(text: str) -> int:
-    """How many columns of a terminal the text takes."""
+def display_width(text: str) -> int:
+    """Return the number of terminal columns that `text` occupies."""
     return sum(2 if unicodedata.east_asian_width(character) in "WF" else 1 for character in text)
 
 
-def cut(text: str, room: int, ellipsis: str = "…") -> str:
-    """The text in at most `room` cells, with an ellipsis where it had to be cut."""
-    if cells(text) <= room:
+def truncate(text: str, max_width: int, ellipsis: str = "…") -> str:
+    """Shorten `text` to at most `max_width` columns, ending with `ellipsis` if it was too long."""
+    if display_width(text) <= max_width:
         return text
-    kept, used = [], len(ellipsis)
+    prefix, width = [], len(ellipsis)
     for character in text:
-        used += cells(character)
-        if used > room:
+        width += display_width(character)
+        if width > max_width:
             break
-        kept.append(character)
-    return "".join(kept) + ellipsis[: max(room, 0)]
+        prefix.append(character)
+    return "".join(prefix) + ellipsis[: max(max_width, 0)]

@@ -1,7 +1,7 @@
-"""What bytes on the simulated network mean, in a few words, for traces and diagrams.
+"""Decodes traffic on the simulated network into short labels for traces and diagrams.
 
-Only where a run is recorded.  Bytes that make no sense, or that are the middle of something larger, are told by
-their number: a label explains a run and decides nothing.
+Labels are computed only if a run is traced, and never affect it. Data that cannot be decoded, or that starts in the
+middle of a frame, is labeled with its length.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from quorate.wire.zookeeper.protocol import NOTIFICATION_XID, PING_XID, REPLY_HE
 
 Address: TypeAlias = tuple[str, int]
 _LENGTH = Struct(">I")
-_HTTP2_FRAMES = MappingProxyType(
+_HTTP2_FRAME_NAMES = MappingProxyType(
     {
         frames.DATA: "DATA",
         frames.HEADERS: "HEADERS",
@@ -39,11 +39,11 @@ _HTTP2_FRAMES = MappingProxyType(
         frames.WINDOW_UPDATE: "WINDOW_UPDATE",
     }
 )
-_OPS = MappingProxyType({int(op): op.name.lower().replace("_", " ") for op in Op})
+_OP_NAMES = MappingProxyType({int(op): op.name.lower().replace("_", " ") for op in Op})
 
 
-class Labels:
-    """Describes what goes over the ports of a cluster: `network.describe`."""
+class TrafficLabeler:
+    """Labels the traffic on a cluster's peer and client ports. It is installed as `Network.describe`."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Labels:
         self._peer_port = peer_port
         self._client_port = client_port
         self._describe_client = describe_client
-        """(bytes, whether they come from the client) to text."""
+        """Returns a label, given the data and whether the client sent it."""
 
     def __call__(self, source: Address, target: Address, data: bytes) -> str:
         if self._peer_port in (source[1], target[1]):
@@ -65,9 +65,9 @@ class Labels:
         return f"{len(data)} bytes"
 
     def _peer_labels(self, data: bytes) -> Iterator[str]:
-        for body in _frames(data):
+        for body in _split_frames(data):
             if not body:
-                yield "heartbeat of the link"
+                yield "heartbeat (connection)"
                 continue
             try:
                 yield from (message_label(message) for _, message in self._decode(body))
@@ -75,7 +75,7 @@ class Labels:
                 yield _tagged_label(body)
 
 
-def _frames(data: bytes) -> Iterator[bytes]:
+def _split_frames(data: bytes) -> Iterator[bytes]:
     start = 0
     while start + HEADER_BYTES <= len(data):
         (length,) = _LENGTH.unpack_from(data, start)
@@ -84,7 +84,7 @@ def _frames(data: bytes) -> Iterator[bytes]:
 
 
 def _tagged_label(body: bytes) -> str:
-    """Handshakes and snapshot transfers are maps with a tag."""
+    """Label a handshake or snapshot transfer message, which is a map with a "type" tag."""
     try:
         value = msgspec.msgpack.decode(body)
     except msgspec.MsgspecError:
@@ -93,9 +93,9 @@ def _tagged_label(body: bytes) -> str:
 
 
 def describe_zookeeper(data: bytes, from_client: bool) -> str:
-    """Requests by their operation and path, replies by zxid and error."""
+    """Label ZooKeeper requests with their operation and path, and replies with their zxid and error."""
     labels = []
-    for body in _frames(data):
+    for body in _split_frames(data):
         if len(body) < REQUEST_HEADER.size:
             labels.append(f"{len(body)} bytes")
         elif from_client:
@@ -111,7 +111,7 @@ def _request_label(body: bytes) -> str:
         return "ping"
     if xid == 0:
         return "connect"
-    text = _OPS.get(op, f"operation {op}")
+    text = _OP_NAMES.get(op, f"operation {op}")
     start = REQUEST_HEADER.size
     if len(body) >= start + _LENGTH.size:
         (length,) = _LENGTH.unpack_from(body, start)
@@ -126,7 +126,7 @@ def _reply_label(body: bytes) -> str:
         return f"{len(body)} bytes"
     xid, zxid, error = REPLY_HEADER.unpack_from(body)
     if xid == PING_XID:
-        return "ping answered"
+        return "ping reply"
     if xid == NOTIFICATION_XID:
         return "watch event"
     if xid == 0:
@@ -135,22 +135,25 @@ def _reply_label(body: bytes) -> str:
 
 
 def describe_http2(data: bytes) -> str:
-    """Frames by kind and stream; DATA by its length.  Headers are compressed with what went before them."""
+    """Label HTTP/2 frames with their type and stream, and DATA frames also with their length.
+
+    Headers are not decoded, because their compression depends on earlier frames.
+    """
     data = data.removeprefix(frames.PREFACE)
     labels = []
     start = 0
-    while start + frames.HEAD_BYTES <= len(data):
-        length_and_kind, _, stream_id = frames.HEAD.unpack_from(data, start)
+    while start + frames.FRAME_HEADER_BYTES <= len(data):
+        length_and_kind, _, stream_id = frames.FRAME_HEADER.unpack_from(data, start)
         length, kind = length_and_kind >> 8, length_and_kind & 0xFF
-        name = _HTTP2_FRAMES.get(kind, f"frame {kind}")
+        name = _HTTP2_FRAME_NAMES.get(kind, f"frame {kind}")
         stream = f" #{stream_id}" if stream_id else ""
         labels.append(f"{name}{stream} {length} bytes" if kind == frames.DATA else f"{name}{stream}")
-        start += frames.HEAD_BYTES + length
+        start += frames.FRAME_HEADER_BYTES + length
     return ", ".join(labels) or f"{len(data)} bytes"
 
 
 def message_label(message: Message) -> str:
-    """A message between nodes."""
+    """Return the label for a message between nodes."""
     match message:
         case raft.RaftMessage():
             return _raft_label(message)
@@ -164,21 +167,21 @@ def message_label(message: Message) -> str:
             return type(message).__name__
 
 
-def generation_label(protocol_name: str, generation: int) -> str:
-    """A generation under the protocol's own name; of a void entry, which has none, "void"."""
+def term_label(protocol_name: str, term: int) -> str:
+    """Format a term with the protocol's own word for it. A void Paxos entry has no ballot, and is labeled "void"."""
     match protocol_name.partition(":")[0]:
         case "raft":
-            return f"term {generation}"
+            return f"term {term}"
         case "zab":
-            return f"epoch {generation}"
+            return f"epoch {term}"
         case "paxos":
-            return f"ballot {_ballot(generation)}" if generation else "void"
+            return f"ballot {_format_ballot(term)}" if term else "void"
         case _:
-            return f"generation {generation}"
+            return f"term {term}"
 
 
-def _positions(entries: Sequence[Entry]) -> str:
-    first, last = entries[0].position, entries[-1].position
+def _index_range(entries: Sequence[Entry]) -> str:
+    first, last = entries[0].index, entries[-1].index
     return f"{first}" if first == last else f"{first}..{last}"
 
 
@@ -188,26 +191,26 @@ def _positions(entries: Sequence[Entry]) -> str:
 def _raft_label(message: raft.RaftMessage) -> str:
     term = f"term {message.term}"
     match message:
-        case raft.Append(entries=()):
+        case raft.AppendEntries(entries=()):
             return f"heartbeat {term} round {message.round}"
-        case raft.Append():
-            return f"Append {_positions(message.entries)} {term} commit {message.commit_position}"
-        case raft.Appended():
-            return f"Appended {message.match_position} {term}"
-        case raft.AppendRejected():
-            return f"AppendRejected {message.rejected_position} {term}"
+        case raft.AppendEntries():
+            return f"Append {_index_range(message.entries)} {term} commit {message.commit_index}"
+        case raft.AppendEntriesResponse():
+            return f"Appended {message.match_index} {term}"
+        case raft.AppendEntriesRejection():
+            return f"AppendRejected {message.rejected_index} {term}"
         case raft.Commit():
-            return f"Commit {message.commit_position} {term}"
+            return f"Commit {message.commit_index} {term}"
         case raft.RequestVote():
             kind = "RequestPreVote" if message.pre_vote else "RequestVote"
-            return f"{kind} {term} last {message.last_position}/{message.last_term}"
-        case raft.Vote():
+            return f"{kind} {term} last {message.last_index}/{message.last_term}"
+        case raft.RequestVoteResponse():
             kind = "PreVote" if message.pre_vote else "Vote"
             return f"{kind} {'yes' if message.granted else 'no'} {term}"
-        case raft.BarrierRequest():
-            return f"BarrierRequest {message.barrier_id}"
-        case raft.BarrierAnswer():
-            return f"BarrierAnswer {message.barrier_id} position {message.position}"
+        case raft.ReadIndexRequest():
+            return f"ReadIndexRequest {message.read_id}"
+        case raft.ReadIndexResponse():
+            return f"ReadIndexResponse {message.read_id} index {message.index}"
         case _:
             return type(message).__name__
 
@@ -215,38 +218,38 @@ def _raft_label(message: raft.RaftMessage) -> str:
 # --- Multi-Paxos ---------------------------------------------------------------------------------
 
 
-def _ballot(ballot: int) -> str:
-    """As round.node."""
+def _format_ballot(ballot: int) -> str:
+    """Format a ballot as round.node."""
     return f"{round_of(ballot)}.{owner_of(ballot)}"
 
 
 def _paxos_label(message: paxos.PaxosMessage) -> str:
-    ballot = f"ballot {_ballot(message.ballot)}"
+    ballot = f"ballot {_format_ballot(message.ballot)}"
     match message:
         case paxos.PreVote():
             return f"PreVote {ballot}"
-        case paxos.PreVoted():
+        case paxos.PreVoteResponse():
             return f"PreVoted {'yes' if message.granted else 'no'} {ballot}"
         case paxos.Prepare():
-            return f"Prepare {ballot} from {message.first_position}"
+            return f"Prepare {ballot} from {message.first_index}"
         case paxos.Promise():
-            return f"Promise {ballot}, {len(message.accepted)} accepted, chosen {message.commit_position}"
+            return f"Promise {ballot}, {len(message.accepted)} accepted, chosen {message.commit_index}"
         case paxos.Rejected():
-            return f"Rejected {_ballot(message.rejected_ballot)}, promised {_ballot(message.ballot)}"
+            return f"Rejected {_format_ballot(message.rejected_ballot)}, promised {_format_ballot(message.ballot)}"
         case paxos.Accept(entries=()):
             return f"heartbeat {ballot} round {message.round}"
         case paxos.Accept():
-            return f"Accept {_positions(message.entries)} {ballot} chosen {message.commit_position}"
+            return f"Accept {_index_range(message.entries)} {ballot} chosen {message.commit_index}"
         case paxos.Accepted():
-            return f"Accepted {message.first_position}..{message.last_position} {ballot}"
+            return f"Accepted {message.first_index}..{message.last_index} {ballot}"
         case paxos.Missing():
-            return f"Missing {message.first_position} {ballot}"
+            return f"Missing {message.first_index} {ballot}"
         case paxos.Chosen():
-            return f"Chosen {message.commit_position} {ballot}"
-        case paxos.BarrierRequest():
-            return f"BarrierRequest {message.barrier_id}"
-        case paxos.BarrierAnswer():
-            return f"BarrierAnswer {message.barrier_id} position {message.position}"
+            return f"Chosen {message.commit_index} {ballot}"
+        case paxos.ReadIndexRequest():
+            return f"ReadIndexRequest {message.read_id}"
+        case paxos.ReadIndexResponse():
+            return f"ReadIndexResponse {message.read_id} index {message.index}"
         case _:
             return f"{type(message).__name__} {ballot}"
 
@@ -255,49 +258,49 @@ def _paxos_label(message: paxos.PaxosMessage) -> str:
 
 
 def _zab_label(message: zab.ZabMessage) -> str:
-    """In capitals: the paper's words, and ZooKeeper's."""
+    """Label a ZAB message. Uppercase names are those of the ZAB paper and of ZooKeeper."""
     epoch = f"epoch {message.epoch}"
     match message:
         case zab.Notification():
             vote = message.vote
-            state = "" if message.looking else ", follows it"
-            return f"vote for {vote.node} at {vote.current_epoch}, {vote.generation}/{vote.position}{state}"
+            state = "" if message.looking else ", following"
+            return f"vote for {vote.node} at {vote.current_epoch}, {vote.term}/{vote.index}{state}"
         case zab.FollowerInfo():
             return f"CEPOCH {message.epoch}"
         case zab.NewEpoch():
             return f"NEWEPOCH {message.epoch}{' established' if message.established else ''}"
         case zab.AckEpoch():
-            return f"ACK-E {message.epoch} with {message.current_epoch}, {message.generation}/{message.position}"
+            return f"ACK-E {message.epoch} with {message.current_epoch}, {message.term}/{message.index}"
         case zab.AckLeader():
-            return f"ACK-LD {message.position} {epoch}"
+            return f"ACK-LD {message.index} {epoch}"
         case zab.Ack():
-            return f"ACK {message.position} {epoch}"
+            return f"ACK {message.index} {epoch}"
         case zab.Commit():
-            return f"COMMIT {message.commit_position} {epoch}"
+            return f"COMMIT {message.commit_index} {epoch}"
         case zab.UpToDate():
-            return f"UPTODATE {message.commit_position} {epoch}"
+            return f"UPTODATE {message.commit_index} {epoch}"
         case zab.OutOfSync():
-            return f"OutOfSync {message.rejected_position} {epoch}, back to {message.hint_position}"
-        case zab.BarrierRequest():
-            return f"BarrierRequest {message.barrier_id}"
-        case zab.BarrierAnswer():
-            return f"BarrierAnswer {message.barrier_id} position {message.position}"
-        case zab.FromLeader():
+            return f"OutOfSync {message.rejected_index} {epoch}, back to {message.hint_index}"
+        case zab.ReadIndexRequest():
+            return f"ReadIndexRequest {message.read_id}"
+        case zab.ReadIndexResponse():
+            return f"ReadIndexResponse {message.read_id} index {message.index}"
+        case zab.LeaderMessage():
             return _zab_stream_label(message, epoch)
         case _:
             return f"{type(message).__name__} {epoch}"
 
 
-def _zab_stream_label(message: zab.FromLeader, epoch: str) -> str:
+def _zab_stream_label(message: zab.LeaderMessage, epoch: str) -> str:
     match message:
         case zab.Truncate():
-            return f"TRUNC behind {message.previous_generation}/{message.previous_position} {epoch}"
+            return f"TRUNC after {message.previous_term}/{message.previous_index} {epoch}"
         case zab.Diff():
-            return f"DIFF {_positions(message.entries)} {epoch}"
+            return f"DIFF {_index_range(message.entries)} {epoch}"
         case zab.NewLeader():
-            return f"NEWLEADER {_positions(message.entries)} {epoch}"
+            return f"NEWLEADER {_index_range(message.entries)} {epoch}"
         case zab.Propose():
-            return f"PROPOSE {_positions(message.entries)} {epoch} commit {message.commit_position}"
+            return f"PROPOSE {_index_range(message.entries)} {epoch} commit {message.commit_index}"
         case zab.Ping():
             return f"ping {epoch} round {message.round}"
         case _:

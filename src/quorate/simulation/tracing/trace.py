@@ -1,24 +1,21 @@
-"""The trace of a run: what happened where, in the order of the simulation, with logical clocks on every event.
+"""The trace of a run: every event in simulation order, stamped with Lamport and vector clocks.
 
-Places are the machines ("node-0", "client-3") and "faults"; each is one process in the sense of
-`quorate.textbook.logical_clocks`.  A place keeps its clocks over a crash and a restart: what it does afterwards
-rests on what its disk kept.  A message arrives at a place when its bytes do, which may be shortly
-before the process reads them; so the clocks may see an influence a moment too early, and never too
-late.
+Each event occurs at a "place", which is a machine ("node-0", "client-3") or "faults". A place is a process in the sense
+of `quorate.textbook.logical_clocks`. It keeps its clocks across a crash and a restart, because its later behavior
+depends on what its disk retained. A message is received when its bytes arrive, which can be shortly before the process
+reads them. The clocks may therefore show an influence slightly too early, but never too late.
 
-Events are numbered from 1 in the order of recording.  That order never contradicts happens-before.
-It may contradict `time_s` by the length of one turn of a loop, because a machine that is busy for a
-while is recorded at once.
+Events are numbered from 1 in recording order, which never contradicts happens-before. It can contradict `time_s` by up
+to one event loop iteration, because all events of an iteration are recorded together.
 
-A trace as a file is JSON lines, one event per line, all nine members present:
+A trace file is in JSON Lines format. Each line (wrapped here) is one event with all nine fields:
 
     {"number":7,"time_s":0.25,"place":"node-1","kind":"receive","text":"vote, term 2",
      "lamport":5,"vector":{"node-0":4,"node-1":2},"message":3,"peer":"node-0"}
 
-(without the line break).  `time_s` is simulated time in seconds from the start of the run, `vector`
-the vector clock (places with 0 are left out), `message` the number that a sending and its receipts
-share, or null, `peer` the other end of that message, or "".  Numbers of events are consecutive; a
-file may begin with any, because a trace may have been bounded.
+`time_s` is the simulated time in seconds since the start of the run. `vector` is the vector clock, without zero
+entries. `message` is the number that a send shares with its receives, or null. `peer` is the other end of that message,
+or "". Event numbers are consecutive, but a file can start at any number because the trace may have been bounded.
 """
 
 from __future__ import annotations
@@ -30,78 +27,80 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.textbook.logical_clocks import LamportClock, LamportStamp, Order, VectorClock
+from quorate.textbook.logical_clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
 
-FAULTS: Final = "faults"
-"""The place at which injected faults are noted."""
+FAULTS_PLACE: Final = "faults"
+"""The pseudo-place at which injected faults are recorded."""
 
-LANDMARKS: Final = frozenset({"fault", "crash", "start", "role", "violation"})
-"""Kinds of events that explain a run also where they are no cause of what is asked about."""
+LANDMARK_KINDS: Final = frozenset({"fault", "crash", "start", "role", "violation"})
+"""Kinds of events that help to explain a run even if they are outside the causal past of the event of interest."""
 
 NOISE: Final = ("heartbeat", "ping")
-"""First words of what is left out of a window."""
+"""Label prefixes of the messages that `relevant` omits."""
 
 
 class TraceError(ValueError):
-    """A file is no trace; the text names the line and says what is wrong with it."""
+    """A trace file is invalid. The message gives the line number and the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class TraceEvent:
-    """One event of a run."""
+    """One event of a simulated run, with its time, place and logical clocks."""
 
     number: int
     time_s: float
     """Simulated true time, in seconds from the start of the run."""
     place: str
     kind: str
-    """send, receive, note, fault, crash, start, role, commit, sync, invoke, return or violation."""
+    """One of send, receive, note, fault, crash, start, role, commit, sync, invoke, return or violation."""
     text: str
     lamport: int
     vector: VectorClock
     message: int | None = None
-    """The number that a sending and its receipts share."""
+    """The message number that a send shares with its receives."""
     peer: str = ""
     """The other end of the message."""
 
 
 @dataclass(slots=True)
 class _Clocks:
-    """A place's clocks, as of its last event."""
+    """The logical clocks of one place after its latest event."""
 
     lamport: LamportClock
     vector: VectorClock = field(default_factory=VectorClock)
 
 
 class Trace:
-    """Records a run, and answers what happened before, after and concurrently with an event.
+    """Records the events of a run, and supports happens-before queries on them.
 
-    With `keep`, only the last so many events are kept.  Clocks and answers stay exact: they are
-    stamped when an event is recorded.  Beyond those events memory then grows only by the messages
-    that never arrive, whose stamps wait for them.
+    If `keep` is set, only that many recent events are kept. Clocks and query results remain exact, because each event
+    is stamped when it is recorded. Beyond those events, memory grows only with messages that never arrive, whose send
+    events are retained.
     """
 
     def __init__(self, keep: int | None = None) -> None:
-        assert keep is None or keep > 0, f"a trace that keeps {keep} events"
+        assert keep is None or keep > 0, f"keep must be positive, got {keep}"
         self._events: deque[TraceEvent] = deque(maxlen=keep)
         self._clocks: dict[str, _Clocks] = {}
         self._last_number = 0
         self._last_message = 0
         self._sent: dict[int, TraceEvent] = {}
-        """By message: the sending, until it is no longer kept and has arrived.  It may arrive twice."""
+        """Send events by message number. One is kept until it has arrived and left `_events`, since it may arrive
+        twice.
+        """
         self._arrived: set[int] = set()
-        """The messages of `_sent` that have arrived at least once.  Never iterated."""
+        """The messages in `_sent` that have arrived at least once. This set is never iterated."""
 
     # --- recording ---------------------------------------------------------------------------
 
     def note(self, place: str, time_s: float, kind: str, text: str) -> TraceEvent:
-        """Record an event that is no message's."""
-        assert kind not in ("send", "receive"), f"{kind} is recorded by the method of that name"
+        """Record an event that is neither a send nor a receive."""
+        assert kind not in ("send", "receive"), f"use the {kind} method to record a {kind} event"
         return self._record(place, time_s, kind, text)
 
     def send(self, place: str, time_s: float, to: str, text: str) -> int:
-        """Record the sending of a message; its number, from 1, is to be given to `receive`."""
-        assert FAULTS not in (place, to), "faults neither send nor receive"
+        """Record a send, and return the message number (starting at 1) to pass to `receive`."""
+        assert FAULTS_PLACE not in (place, to), "the faults place cannot send or receive messages"
         self._last_message += 1
         self._record(place, time_s, "send", text, self._last_message, to)
         return self._last_message
@@ -111,9 +110,9 @@ class Trace:
         assert 0 < number <= self._last_message, f"message {number} was never sent"
         sent = self._sent.get(number)
         if sent is None:
-            # A copy, long after the first.  The place's clocks passed the sender's stamp when the
-            # first one came, so they miss nothing.
-            self._record(place, time_s, "receive", "once more", number)
+            # This is a duplicate that arrives long after the original. The place's clocks already merged the sender's
+            # stamp when the original arrived.
+            self._record(place, time_s, "receive", "duplicate", number)
             return
         clocks = self._clocks_of(place)
         clocks.lamport.receive(LamportStamp(sent.lamport, sent.place))
@@ -125,7 +124,7 @@ class Trace:
                 clocks.vector.increment(place), number, sent.place,
             )
         )  # fmt: skip
-        self._forget(sent)
+        self._evict_send(sent)
 
     def _record(
         self, place: str, time_s: float, kind: str, text: str, message: int | None = None, peer: str = ""
@@ -151,55 +150,57 @@ class Trace:
         if event.kind == "send" and event.message is not None:
             self._sent[event.message] = event
         if oldest is not None and oldest.kind == "send":
-            self._forget(oldest)
+            self._evict_send(oldest)
 
-    def _forget(self, sent: TraceEvent) -> None:
-        """Let go of a message that has arrived and whose sending is no longer kept."""
+    def _evict_send(self, sent: TraceEvent) -> None:
+        """Discard a send event if its message has arrived and the event has left `_events`."""
         if sent.message in self._arrived and sent.number < self._events[0].number:
             self._arrived.discard(sent.message)
             del self._sent[sent.message]
 
-    # --- asking ------------------------------------------------------------------------------
+    # --- queries ---------------------------------------------------------------------------------------
 
     @property
     def events(self) -> list[TraceEvent]:
-        """The events that are kept, in the order of recording; a new list each time."""
+        """A new list of the retained events, in recording order."""
         return list(self._events)
 
     def event(self, number: int) -> TraceEvent:
-        """Raises KeyError where there is no such event, or it is no longer kept."""
+        """Return the event with this number. Raises `KeyError` if it does not exist or is no longer retained."""
         first = self._last_number - len(self._events) + 1
         if not first <= number <= self._last_number:
             raise KeyError(f"there is no event {number}: the trace holds {first} to {self._last_number}")
         return self._events[number - first]
 
-    def order(self, first: TraceEvent, second: TraceEvent) -> Order:
-        """BEFORE where the first event happened before the second: a chain of messages leads from it."""
+    def order(self, first: TraceEvent, second: TraceEvent) -> CausalOrder:
+        """Compare two events causally. The result is `CausalOrder.BEFORE` if `first` happened before `second`."""
         return first.vector.compare(second.vector)
 
     def before(self, event: TraceEvent, last: int | None = None) -> list[TraceEvent]:
-        """The causal past: all events that may have influenced this one, or only the `last` so many of them."""
-        past = self._that_are(Order.BEFORE, event)
+        """Return the events that may have influenced `event` (its causal past), or only the `last` most recent ones."""
+        past = self._events_with_order(CausalOrder.BEFORE, event)
         return past if last is None else past[max(0, len(past) - last) :]
 
     def after(self, event: TraceEvent) -> list[TraceEvent]:
-        """All events that this one may have influenced."""
-        return self._that_are(Order.AFTER, event)
+        """Return the events that `event` may have influenced."""
+        return self._events_with_order(CausalOrder.AFTER, event)
 
     def concurrent(self, event: TraceEvent) -> list[TraceEvent]:
-        """All events that neither influenced this one nor were influenced by it."""
-        return self._that_are(Order.CONCURRENT, event)
+        """Return the events that neither influenced `event` nor were influenced by it."""
+        return self._events_with_order(CausalOrder.CONCURRENT, event)
 
-    def _that_are(self, order: Order, event: TraceEvent) -> list[TraceEvent]:
+    def _events_with_order(self, order: CausalOrder, event: TraceEvent) -> list[TraceEvent]:
         return [other for other in self._events if self.order(other, event) is order]
 
     # --- files -------------------------------------------------------------------------------
 
     def lines(self) -> Iterator[bytes]:
-        """The kept events as JSON lines (see the head of this module), each with its line feed."""
+        """Yield the retained events as newline-terminated JSON lines, in the format that the module docstring
+        describes.
+        """
         encode = msgspec.json.Encoder().encode
         for event in self._events:
-            line = _Line(
+            line = _TraceLine(
                 event.number, event.time_s, event.place, event.kind, event.text, event.lamport,
                 event.vector.counts(), event.message, event.peer,
             )  # fmt: skip
@@ -207,8 +208,8 @@ class Trace:
 
     @classmethod
     def read(cls, lines: Iterable[bytes]) -> Trace:
-        """The trace that such lines show; an open binary file is an iterable of lines.  Raises TraceError."""
-        trace, decoder = cls(), msgspec.json.Decoder(_Line)
+        """Parse a trace from JSON lines, such as an open binary file. Raises `TraceError` if it is invalid."""
+        trace, decoder = cls(), msgspec.json.Decoder(_TraceLine)
         for number, text in enumerate(lines, 1):
             try:
                 trace._restore(decoder.decode(text))
@@ -216,8 +217,8 @@ class Trace:
                 raise TraceError(f"line {number}: {error}") from error
         return trace
 
-    def _restore(self, line: _Line) -> None:
-        """Append an event that was recorded before.  Raises ValueError where its numbers or clocks cannot be right."""
+    def _restore(self, line: _TraceLine) -> None:
+        """Append an event from a file. Raises `ValueError` if its numbers or clocks are inconsistent."""
         event = TraceEvent(
             line.number, line.time_s, line.place, line.kind, line.text, line.lamport,
             VectorClock(line.vector), line.message, line.peer,
@@ -225,22 +226,22 @@ class Trace:
         if self._events and event.number != self._last_number + 1:
             raise ValueError(f"event {event.number} follows event {self._last_number}")
         if (event.kind in ("send", "receive")) != (event.message is not None):
-            raise ValueError(f'kind "{event.kind}" and message {event.message} do not go together')
-        if event.message is not None and FAULTS in (event.place, event.peer):
-            raise ValueError(f"{FAULTS} neither send nor receive")
+            raise ValueError(f'kind "{event.kind}" is inconsistent with message {event.message}')
+        if event.message is not None and FAULTS_PLACE in (event.place, event.peer):
+            raise ValueError(f"the place {FAULTS_PLACE} cannot send or receive messages")
         self._check_clocks(event)
         self._last_message = max(self._last_message, event.message or 0)
         self._append(event)
 
     def _check_clocks(self, event: TraceEvent) -> None:
-        known = self._clocks.get(event.place)
-        if known is not None:
-            if event.vector[event.place] != known.vector[event.place] + 1 or not known.vector <= event.vector:
-                raise ValueError(f"vector [{event.vector}] cannot follow [{known.vector}] at {event.place}")
-            if event.lamport <= known.lamport.time:
-                raise ValueError(f"lamport {event.lamport} cannot follow {known.lamport.time} at {event.place}")
+        previous = self._clocks.get(event.place)
+        if previous is not None:
+            if event.vector[event.place] != previous.vector[event.place] + 1 or not previous.vector <= event.vector:
+                raise ValueError(f"vector [{event.vector}] cannot follow [{previous.vector}] at {event.place}")
+            if event.lamport <= previous.lamport.time:
+                raise ValueError(f"lamport {event.lamport} cannot follow {previous.lamport.time} at {event.place}")
         if event.vector[event.place] < 1:
-            raise ValueError(f"vector [{event.vector}] does not count the event itself, at {event.place}")
+            raise ValueError(f"vector [{event.vector}] does not include the event itself at {event.place}")
         if event.message is None:
             return
         sent = self._sent.get(event.message)
@@ -251,14 +252,14 @@ class Trace:
             and sent is not None
             and not (sent.vector <= event.vector and sent.lamport < event.lamport)
         ):
-            raise ValueError(f"the clocks do not count the sending of message {event.message}")
+            raise ValueError(f"the clocks do not include the send of message {event.message}")
 
 
 _Positive: TypeAlias = Annotated[int, msgspec.Meta(ge=1)]
 
 
-class _Line(msgspec.Struct, forbid_unknown_fields=True):
-    """One line of a file."""
+class _TraceLine(msgspec.Struct, forbid_unknown_fields=True):
+    """The JSON schema of one event in a trace file."""
 
     number: _Positive
     time_s: float
@@ -272,66 +273,69 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def is_noise(event: TraceEvent) -> bool:
-    """Whether the event is a heartbeat or the like, or a frame of nothing but such: parts are joined by ", "."""
+    """Return whether the event is a heartbeat or ping, or a frame whose comma-separated parts all are."""
     return event.text != "" and all(part.startswith(NOISE) for part in event.text.lower().split(", "))
 
 
-def repetitions(events: Iterable[TraceEvent]) -> set[int]:
-    """Messages whose neighbours on the same way, before and after, say exactly the same.
+def repeated_messages(events: Iterable[TraceEvent]) -> set[int]:
+    """Return the numbers of messages whose label equals that of the previous and next message on the same link.
 
-    Such are the answers to heartbeats.  The first and the last of a series are no repetitions.
+    Responses to heartbeats are an example. The first and last message of a series are not included.
     """
-    ways: dict[tuple[str, str], list[TraceEvent]] = {}
+    sends_by_link: dict[tuple[str, str], list[TraceEvent]] = {}
     for event in events:
         if event.kind == "send":
-            ways.setdefault((event.place, event.peer), []).append(event)
+            sends_by_link.setdefault((event.place, event.peer), []).append(event)
     return {
         middle.message
-        for way in ways.values()
-        for first, middle, last in zip(way, way[1:], way[2:], strict=False)
+        for sends in sends_by_link.values()
+        for first, middle, last in zip(sends, sends[1:], sends[2:], strict=False)
         if middle.message is not None and first.text == middle.text == last.text
     }
 
 
 def relevant(trace: Trace, around: TraceEvent, limit: int) -> list[TraceEvent]:
-    """At most `limit` events that explain `around`, in the order of recording, `around` among them.
+    """Return at most `limit` events that explain `around`, including `around` itself, in recording order.
 
-    First the last events of its causal past, each sending together with its receipts, so that
-    a message without a receipt in the window had none in the run.  Up to a quarter of the window
-    is for landmarks of the same stretch that are concurrent with it: faults, crashes, starts,
-    changes of role.  Noise and repetitions are left out, `around` never.
+    The most recent events of its causal past are selected first. Each send is selected together with its receives, so a
+    message that has no receive in the result had none in the run. Up to a quarter of the limit is reserved for
+    concurrent landmarks of the same period: faults, crashes, starts and role changes. Noise and repeated messages are
+    omitted, except for `around`.
 
-    An event without a past of its own, such as the verdict of a check that runs at the end or
-    one that was noted among the faults, stands for its moment: the window is then the last
-    events recorded before it.
+    Some events have no causal past, such as the result of a final check or an event at the faults place. For those, the
+    most recent events that were recorded before them are used instead.
     """
-    assert limit > 0, f"a window of {limit} events"
+    assert limit > 0, f"limit must be positive, got {limit}"
     events = [event for event in trace.events if not is_noise(event)]
-    past = [event for event in events if trace.order(event, around) is Order.BEFORE]
-    if not past or around.place == FAULTS:
+    past = [event for event in events if trace.order(event, around) is CausalOrder.BEFORE]
+    if not past or around.place == FAULTS_PLACE:
         past = [event for event in events if event.number < around.number]
-    repeated = repetitions(past) - {around.message}
+    repeated = repeated_messages(past) - {around.message}
     past = [event for event in past if event.message not in repeated]
     receipts: dict[int, list[TraceEvent]] = {}
     for event in events:
         if event.kind == "receive" and event.message is not None:
             receipts.setdefault(event.message, []).append(event)
-    chosen = {around.number: around}
+    selected = {around.number: around}
 
-    def fill(room: int) -> None:
+    def fill(budget: int) -> None:
         for event in reversed([*past, around]):
-            of_message = receipts.get(event.message or 0, []) if event.kind == "send" else []
-            fresh = {one.number: one for one in [event, *of_message] if one.number not in chosen}
-            if len(chosen) + len(fresh) > room:
+            event_receipts = receipts.get(event.message or 0, []) if event.kind == "send" else []
+            additions = {
+                candidate.number: candidate
+                for candidate in [event, *event_receipts]
+                if candidate.number not in selected
+            }
+            if len(selected) + len(additions) > budget:
                 return
-            chosen.update(fresh)
+            selected.update(additions)
 
     fill(limit - limit // 4)
-    first = min(chosen)
+    first = min(selected)
     for event in reversed(events):
-        if first < event.number < around.number and event.kind in LANDMARKS:
-            if len(chosen) >= limit:
+        if first < event.number < around.number and event.kind in LANDMARK_KINDS:
+            if len(selected) >= limit:
                 break
-            chosen.setdefault(event.number, event)
-    fill(limit)  # where there are few landmarks, more of the past
-    return [chosen[number] for number in sorted(chosen)]
+            selected.setdefault(event.number, event)
+    fill(limit)  # If there were few landmarks, add more of the causal past.
+    return [selected[number] for number in sorted(selected)]

@@ -1,4 +1,8 @@
-"""Simulate code of your own: a replicated state machine, or clients.  See docs/simulation_own.md."""
+"""Public API for testing your own state machine or client code in the deterministic simulator.
+
+Start with `Simulate` in the `runner` module, which pytest provides as the `simulate` fixture. See
+docs/simulation_own.md for a guide.
+"""
 
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.simulation.harness.framed_client import StateMachineClient

@@ -1,7 +1,7 @@
-"""The door of a user's state machine: every command goes through the log, and its answer comes from there.
+"""The frontend that serves a user's state machine in the simulator, sending every command through the log.
 
-Commands of one connection are submitted in the order in which they came.  One of which the outcome is unknown may
-still take effect later, behind commands that were sent after it.
+The commands of one connection are submitted in the order in which they arrive. A command whose outcome is unknown may
+still take effect later, after commands that were sent after it.
 """
 
 from __future__ import annotations
@@ -13,42 +13,45 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.services.api import DoorConfig, Group, Refused
-from quorate.simulation.harness.framed_wire import REQUEST_HEAD, BadFrame, Frames, Status, encode_reply
+from quorate.services.api import FrontendConfig, Group, RejectReason
+from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, Status, encode_reply
 
 LOG: Final = logging.getLogger("quorate.statemachine")
 
-LEAVING_S: Final = 1.0
-"""A client that does not read its last replies is cut off after this, when the node stops."""
+SHUTDOWN_GRACE_S: Final = 1.0
+"""On shutdown, a client has this long to read its last replies before its connection is aborted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A command that went to the group: the waiter that comes back with its result."""
+    """The waiter of a submitted command, which identifies the connection and request that its result belongs to."""
 
     connection: Connection
     request_id: int
 
 
-class StateMachineDoor:
-    """`quorate.services.api.Door`.  Commands and replies of one turn of the loop leave at its end."""
+class StateMachineFrontend:
+    """A `Frontend` that submits clients' byte commands to the group and replies with their results.
 
-    def __init__(self, group: Group, config: DoorConfig) -> None:
+    Commands and replies are batched, and flushed once per event loop iteration.
+    """
+
+    def __init__(self, group: Group, config: FrontendConfig) -> None:
         self.group = group
         self.config = config
-        self.congested = False
-        """The group asked doors to stop reading."""
+        self.is_overloaded = False
+        """Whether the group is applying backpressure, during which no connection is read."""
         self._connections: dict[Connection, None] = {}
         self._commands: list[bytes] = []
         self._waiters: list[Request] = []
-        """One for each of `_commands`."""
+        """The waiter of each command in `_commands`."""
         self._to_flush: dict[Connection, None] = {}
-        self._turn_is_due = False
-        self._requests = 0
+        self._is_flush_scheduled = False
+        self._request_count = 0
         self._server: asyncio.Server | None = None
-        self._all_gone: asyncio.Future[None] | None = None
+        self._all_closed: asyncio.Future[None] | None = None
 
-    # --- the node's side -----------------------------------------------------------------------
+    # --- called by the node ------------------------------------------------------------------------------
 
     async def start(self) -> None:
         self._server = await asyncio.get_running_loop().create_server(
@@ -60,210 +63,224 @@ class StateMachineDoor:
         await self._server.start_serving()
 
     async def stop(self) -> None:
-        """By now the group has answered, refused or lost every command."""
+        """Close the listener and all connections. The group has already reported an outcome for every command."""
         if self._server is not None:
             self._server.close()
         for connection in list(self._connections):
             connection.close()
         if self._connections:
             loop = asyncio.get_running_loop()
-            self._all_gone = loop.create_future()
-            cut_off = loop.call_later(LEAVING_S, self._cut_off)
-            await self._all_gone
-            cut_off.cancel()
+            self._all_closed = loop.create_future()
+            abort_timer = loop.call_later(SHUTDOWN_GRACE_S, self._abort_connections)
+            await self._all_closed
+            abort_timer.cancel()
 
-    def _cut_off(self) -> None:
+    def _abort_connections(self) -> None:
         for connection in list(self._connections):
             connection.transport.abort()
 
-    def applied(self, results: Sequence[bytes], waiters: Sequence[Request] | None) -> None:
+    def on_applied(self, results: Sequence[bytes], waiters: Sequence[Request] | None) -> None:
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
-                waiter.connection.answer(waiter.request_id, Status.DONE, result)
+                waiter.connection.reply(waiter.request_id, Status.DONE, result)
 
-    def refused(self, waiters: Sequence[Request], why: Refused) -> None:
+    def on_rejected(self, waiters: Sequence[Request], reason: RejectReason) -> None:
         for waiter in waiters:
-            waiter.connection.answer(waiter.request_id, Status.REFUSED, why.value.encode())
+            waiter.connection.reply(waiter.request_id, Status.REFUSED, reason.value.encode())
 
-    def lost(self, waiters: Sequence[Request]) -> None:
+    def on_outcome_unknown(self, waiters: Sequence[Request]) -> None:
         for waiter in waiters:
-            waiter.connection.answer(waiter.request_id, Status.UNKNOWN, b"")
+            waiter.connection.reply(waiter.request_id, Status.UNKNOWN, b"")
 
-    def restored(self) -> None:
-        """Nothing here is derived from the state."""
+    def on_restored(self) -> None:
+        """Do nothing: this frontend caches nothing from the state."""
 
-    def relieved(self) -> None:
-        self.congested = False
+    def on_drain(self) -> None:
+        self.is_overloaded = False
         for connection in list(self._connections):
-            connection.go_on()
+            connection.process_input()
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        """Nothing here is the leader's alone."""
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        """Do nothing: this frontend behaves the same on leaders and followers."""
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        raise ValueError("a state machine's door sends no notes")
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        raise ValueError("unexpected peer message: the state machine frontend does not send any")
 
     def tick(self, now_ms: int) -> None:
-        """Nothing here depends on time."""
+        """Do nothing: this frontend has no timers."""
 
-    def summary(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         outstanding = sum(connection.in_flight for connection in self._connections)
-        return {"connections": len(self._connections), "requests": self._requests, "in_flight": outstanding}
+        return {"connections": len(self._connections), "requests": self._request_count, "in_flight": outstanding}
 
-    def showcase(self) -> None:
-        """Nobody sees its data."""
+    def data_browser(self) -> None:
+        """Return None: this service has no data browser."""
 
-    # --- the connections' side -----------------------------------------------------------------
+    # --- called by connections ---------------------------------------------------------------------------
 
     def connection_made(self, connection: Connection) -> None:
         self._connections[connection] = None
         if len(self._connections) > self.config.max_connections:
-            connection.fail(f"is one more than the {self.config.max_connections} that are allowed")
+            connection.abort(f"exceeded the limit of {self.config.max_connections} connections")
 
     def connection_lost(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
-        if self._all_gone is not None and not self._connections and not self._all_gone.done():
-            self._all_gone.set_result(None)
+        if self._all_closed is not None and not self._connections and not self._all_closed.done():
+            self._all_closed.set_result(None)
 
-    def take(self, command: bytes, request: Request) -> None:
-        self._requests += 1
+    def enqueue(self, command: bytes, request: Request) -> None:
+        self._request_count += 1
         self._commands.append(command)
         self._waiters.append(request)
-        self._schedule_turn()
+        self._schedule_flush()
 
     def flush_soon(self, connection: Connection) -> None:
         self._to_flush[connection] = None
-        self._schedule_turn()
+        self._schedule_flush()
 
-    def _schedule_turn(self) -> None:
-        if not self._turn_is_due:
-            self._turn_is_due = True
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _schedule_flush(self) -> None:
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._flush)
 
-    def _turn(self) -> None:
-        self._turn_is_due = False
+    def _flush(self) -> None:
+        self._is_flush_scheduled = False
         if self._commands:
             commands, self._commands = self._commands, []
             waiters, self._waiters = self._waiters, []
             self.group.submit(commands, waiters)
-            if self.group.congested():
-                self.congested = True
+            if self.group.is_overloaded():
+                self.is_overloaded = True
                 for connection in self._connections:
-                    connection.adjust_reading()
+                    connection.update_reading()
         to_flush, self._to_flush = self._to_flush, {}
         for connection in to_flush:
             connection.flush()
 
 
 class Connection(asyncio.Protocol):
-    """One client.  It is read from only while its next command may be taken."""
+    """One client connection, which decodes commands, writes replies, and stops reading under backpressure."""
 
-    __slots__ = ("_frames", "_out", "_reading", "_unread", "_unread_bytes", "door", "in_flight", "is_open", "transport")
+    __slots__ = (
+        "_buffered_bytes_at_pause",
+        "_frames",
+        "_is_reading",
+        "_is_writing_paused",
+        "_pending_replies",
+        "frontend",
+        "in_flight",
+        "is_open",
+        "transport",
+    )
 
     transport: asyncio.Transport
 
-    def __init__(self, door: StateMachineDoor) -> None:
-        self.door = door
+    def __init__(self, frontend: StateMachineFrontend) -> None:
+        self.frontend = frontend
         self.in_flight = 0
-        """Commands that were taken and not answered."""
+        """The number of commands that were accepted and have no reply yet."""
         self.is_open = True
-        self._frames = Frames(REQUEST_HEAD, door.config.max_frame_bytes)
-        self._out: list[bytes] = []
-        self._reading = True
-        self._unread = False
-        """The client does not read its replies."""
-        self._unread_bytes = 0
-        """What was unsent when that began; a single reply may be larger than any limit."""
+        self._frames = FrameDecoder(REQUEST_HEADER, frontend.config.max_request_bytes)
+        self._pending_replies: list[bytes] = []
+        self._is_reading = True
+        self._is_writing_paused = False
+        """Whether the write buffer is full because the client is not reading its replies."""
+        self._buffered_bytes_at_pause = 0
+        """The write buffer's size when writing paused. Only later growth is limited, since a single reply can be of any
+        size.
+        """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.door.connection_made(self)
+        self.frontend.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_open = False
-        self._out.clear()
-        self.door.connection_lost(self)
+        self._pending_replies.clear()
+        self.frontend.connection_lost(self)
 
     def pause_writing(self) -> None:
-        self._unread = True
-        self._unread_bytes = self.transport.get_write_buffer_size()
-        self.adjust_reading()
+        self._is_writing_paused = True
+        self._buffered_bytes_at_pause = self.transport.get_write_buffer_size()
+        self.update_reading()
 
     def resume_writing(self) -> None:
-        self._unread = False
-        self.go_on()
+        self._is_writing_paused = False
+        self.process_input()
 
     def data_received(self, data: bytes) -> None:
         self._frames.feed(data)
-        self.go_on()
+        self.process_input()
 
     # --- commands ------------------------------------------------------------------------------
 
-    def go_on(self) -> None:
-        """Take what may be taken of what has come in."""
+    def process_input(self) -> None:
+        """Enqueue as many of the received commands as the limits allow."""
         try:
-            while self._may_take() and (body := self._frames.take()) is not None:
-                (request_id,) = REQUEST_HEAD.unpack_from(body)
+            while self._can_accept_command() and (body := self._frames.next_frame()) is not None:
+                (request_id,) = REQUEST_HEADER.unpack_from(body)
                 self.in_flight += 1
-                self.door.take(body[REQUEST_HEAD.size :], Request(self, request_id))
-        except BadFrame as error:
-            self.fail(f"sent {error}")
-        self.adjust_reading()
+                self.frontend.enqueue(body[REQUEST_HEADER.size :], Request(self, request_id))
+        except FrameError as error:
+            self.abort(f"sent {error}")
+        self.update_reading()
 
-    def _may_take(self) -> bool:
+    def _can_accept_command(self) -> bool:
         return (
             self.is_open
-            and not self.door.congested
-            and not self._unread
-            and self.in_flight < self.door.config.max_requests_in_flight
+            and not self.frontend.is_overloaded
+            and not self._is_writing_paused
+            and self.in_flight < self.frontend.config.max_requests_in_flight
         )
 
-    def adjust_reading(self) -> None:
-        want = self._may_take()
-        if want is not self._reading and self.is_open:
-            self._reading = want
-            if want:
+    def update_reading(self) -> None:
+        should_read = self._can_accept_command()
+        if should_read is not self._is_reading and self.is_open:
+            self._is_reading = should_read
+            if should_read:
                 self.transport.resume_reading()
             else:
                 self.transport.pause_reading()
 
     # --- replies -------------------------------------------------------------------------------
 
-    def answer(self, request_id: int, status: Status, result: bytes) -> None:
+    def reply(self, request_id: int, status: Status, result: bytes) -> None:
         self.in_flight -= 1
         if self.is_open:
-            self._out.append(encode_reply(request_id, status, result))
-            self.door.flush_soon(self)
+            self._pending_replies.append(encode_reply(request_id, status, result))
+            self.frontend.flush_soon(self)
 
     def flush(self) -> None:
-        """Write all replies in one go, and take what had to wait for them."""
+        """Write all pending replies at once, then process the commands that were waiting for them."""
         if not self.is_open:
             return
         self._write()
-        more_bytes = self.transport.get_write_buffer_size() - self._unread_bytes
-        if self._unread and more_bytes > self.door.config.max_unread_bytes:
-            self.fail(f"does not read its replies: {more_bytes} bytes more since it stopped")
+        growth_bytes = self.transport.get_write_buffer_size() - self._buffered_bytes_at_pause
+        if self._is_writing_paused and growth_bytes > self.frontend.config.max_output_buffer_bytes:
+            self.abort(f"is not reading its replies ({growth_bytes} more bytes were buffered since it stopped)")
         else:
-            self.go_on()
+            self.process_input()
 
     def _write(self) -> None:
-        if self._out:
-            data = b"".join(self._out)
-            self._out.clear()
+        if self._pending_replies:
+            data = b"".join(self._pending_replies)
+            self._pending_replies.clear()
             self.transport.write(data)
 
-    # --- leaving -------------------------------------------------------------------------------
+    # --- closing -----------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close once the replies made so far are written."""
+        """Close the connection after the pending replies have been written."""
         if self.is_open:
             self._write()
             self.is_open = False
             self.transport.close()
 
-    def fail(self, what: str) -> None:
-        """The client did what it must not: close at once."""
+    def abort(self, reason: str) -> None:
+        """Close the connection immediately because the client broke the protocol or exceeded a limit."""
         if self.is_open:
-            LOG.warning("closing %s: it %s", self.transport.get_extra_info("peername"), what)
+            LOG.warning(
+                "closing the connection from %s: the client %s", self.transport.get_extra_info("peername"), reason
+            )
             self.is_open = False
             self.transport.abort()

@@ -1,6 +1,7 @@
-"""Classes as `quorate.AsyncReplicated` takes them, in the simulator: as state machines of bytes, and their clients.
+"""Runs a `StateMachine` subclass in the simulator, by adapting it to bytes and providing a typed client.
 
-Reads go through the log here, as commands do: what the simulator judges is the class.
+These are the classes that `quorate.AsyncReplicated` replicates. In the simulator, queries go through the log just as
+commands do, because the subject of the test is the user's class.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, T
 import msgspec
 
 from quorate.errors import CommandError, InvalidCommand, StateMachineFailed
-from quorate.serialization.codec import Row
-from quorate.serialization.schema import hints_of
+from quorate.serialization.codec import ArgumentsCodec
+from quorate.serialization.schema import resolve_hints
 from quorate.simulation.harness.framed_client import StateMachineClient
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
 from quorate.statemachine.base import StateMachine, is_command
 from quorate.statemachine.commands import CommandCodec
-from quorate.statemachine.store import Definition, Failed
+from quorate.statemachine.store import CommandFailure, MachineDefinition
 
 if TYPE_CHECKING:
     from quorate.simulation.harness.scenario import ClientWorld
@@ -27,81 +28,91 @@ M = TypeVar("M", bound=StateMachine)
 R = TypeVar("R")
 P = ParamSpec("P")
 
-READ: Final = b"?"
-"""Begins a read; no command begins with it."""
+QUERY_PREFIX: Final = b"?"
+"""Marks a request as a query. No encoded command starts with this byte."""
 
 
-ROW_OF_ONE: Final = msgspec.msgpack.encode([None])[:1]
-"""Begins a row with one value."""
+SINGLE_ITEM_ARRAY_HEADER: Final = msgspec.msgpack.encode([None])[:1]
+"""The MessagePack header of an array with one item."""
 
 
-class _Answer(msgspec.Struct, frozen=True, array_like=True):
-    """A result on its way to the client."""
+class _Response(msgspec.Struct, frozen=True, array_like=True):
+    """The wire format of a command's result or error."""
 
     result: msgspec.Raw
-    """Of an error, its arguments."""
+    """The encoded return value or, for an error, its arguments."""
     error: str = ""
-    """Module and name of a CommandError's class."""
+    """The module and qualified name of the `CommandError` subclass, or "" on success."""
     attributes: dict[str, Any] = {}
-    """Of an error."""
+    """The error's instance attributes."""
 
 
-def of_bytes(factory: Callable[[], ByteStateMachine | StateMachine]) -> Callable[[], ByteStateMachine]:
-    """What makes state machines of bytes, whichever kind `factory` makes."""
+def as_byte_factory(factory: Callable[[], ByteStateMachine | StateMachine]) -> Callable[[], ByteStateMachine]:
+    """Return a factory of byte state machines, wrapping `factory` in an adapter if it creates a `StateMachine`."""
     if not isinstance(factory(), StateMachine):
         return factory  # type: ignore[return-value]
-    definition = Definition[Any](factory)
-    return lambda: _OfBytes(definition)
+    definition = MachineDefinition[Any](factory)
+    return lambda: _ByteAdapter(definition)
 
 
-class _Results:
-    """What methods return, as bytes and back: by their annotations, where these are such as a state has."""
+class _ResultCodec:
+    """Encodes and decodes methods' return values, using their annotations if supported and plain MessagePack
+    otherwise.
+    """
 
     def __init__(self) -> None:
-        self._codecs: dict[str, Row | None] = {}
+        self._codecs: dict[str, ArgumentsCodec | None] = {}
 
     def encode(self, method: Callable[..., Any], result: Any) -> bytes:
-        """Raises TypeError for what has no plain form, and Unfit."""
+        """Encode a return value. Raise an error if it is not serializable or does not match the method's annotation."""
         codec = self._codec(method)
         return msgspec.msgpack.encode(result) if codec is None else codec.encode([result])[1:]
 
     def decode(self, method: Callable[..., Any], data: msgspec.Raw) -> Any:
         codec = self._codec(method)
-        return msgspec.msgpack.decode(data) if codec is None else codec.decode(ROW_OF_ONE + bytes(data))[0]
+        return (
+            msgspec.msgpack.decode(data) if codec is None else codec.decode(SINGLE_ITEM_ARRAY_HEADER + bytes(data))[0]
+        )
 
-    def _codec(self, method: Callable[..., Any]) -> Row | None:
+    def _codec(self, method: Callable[..., Any]) -> ArgumentsCodec | None:
         name = method.__name__
         if name not in self._codecs:
-            hint = hints_of(method, name).get("return", Any)
+            hint = resolve_hints(method, name).get("return", Any)
             try:
-                self._codecs[name] = Row({"result": hint}, name)
+                self._codecs[name] = ArgumentsCodec({"result": hint}, name)
             except TypeError:
                 self._codecs[name] = None
         return self._codecs[name]
 
 
-class _OfBytes:
-    """A `ByteStateMachine` over an instance of a user's class."""
+class _ByteAdapter:
+    """Adapts an instance of a user's `StateMachine` subclass to the `ByteStateMachine` interface."""
 
-    def __init__(self, definition: Definition[Any]) -> None:
+    def __init__(self, definition: MachineDefinition[Any]) -> None:
         self._definition = definition
-        self._machine = definition.create()
-        self._results = _Results()
+        self._machine = definition.factory()
+        self._result_codec = _ResultCodec()
 
     def apply(self, command: bytes, time_ms: int) -> bytes:
-        """Raises StateMachineFailed, and TypeError or Unfit for a result that is not as annotated."""
-        data = command.removeprefix(READ)
+        """Run a command or query and return the encoded response.
+
+        Raise `StateMachineFailed` if a command fails unexpectedly, or an encoding error if the result does not match
+        its annotation.
+        """
+        data = command.removeprefix(QUERY_PREFIX)
         name, _ = msgspec.msgpack.decode(data, type=tuple[str, msgspec.Raw])
-        if command.startswith(READ):
-            machine = self._definition.machine
-            result = CommandCodec(machine, {name: getattr(machine, name)}).decode(data).run(self._machine)
+        if command.startswith(QUERY_PREFIX):
+            machine_type = self._definition.machine_type
+            result = CommandCodec(machine_type, {name: getattr(machine_type, name)}).decode(data).run(self._machine)
         else:
             result = self._definition.run(self._machine, command, time_ms)
-        if isinstance(result, Failed):
-            error, kind = result.error, type(result.error)
+        if isinstance(result, CommandFailure):
+            error, error_type = result.error, type(result.error)
             attributes = [vars(error)] if vars(error) else []
-            return msgspec.msgpack.encode((error.args, f"{kind.__module__}.{kind.__qualname__}", *attributes))
-        encoded = self._results.encode(getattr(self._definition.machine, name), result)
+            return msgspec.msgpack.encode(
+                (error.args, f"{error_type.__module__}.{error_type.__qualname__}", *attributes)
+            )
+        encoded = self._result_codec.encode(getattr(self._definition.machine_type, name), result)
         return msgspec.msgpack.encode((msgspec.Raw(encoded), ""))
 
     def snapshot(self) -> bytes:
@@ -114,60 +125,107 @@ class _OfBytes:
 
 
 class CommandClient(Generic[M]):
-    """A client of a simulated cluster that replicates a class, with the methods of `quorate.AsyncReplicated`.
+    """A client for a `StateMachine` in a simulated cluster, with `submit` and `query` as in `quorate.AsyncReplicated`.
 
-    `factory` is what `simulate` was given as its `state_machine`.  Nothing is ever sent twice.
+    It never retries a request.
+
+    Args:
+        factory: The same value that was passed to `simulate` as `state_machine`.
+        world: The `ClientWorld` that the simulator passed to your client function.
+
+    Example:
+        ```python
+        async def client(world: ClientWorld) -> None:
+            async with CommandClient(Counter, world) as counter:
+                with contextlib.suppress(Refused, OutcomeUnknown):
+                    await counter.submit(Counter.add, 1)
+        ```
     """
 
     def __init__(self, factory: Callable[[], M], world: ClientWorld) -> None:
-        self._definition = Definition(factory)
+        self._definition = MachineDefinition(factory)
         self._client = StateMachineClient(world.servers, world.random)
-        self._results = _Results()
+        self._result_codec = _ResultCodec()
 
     async def submit(self, command: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """What the command came to; its type is that of the method's annotation.
+        """Submit a command and wait for its result.
 
-        Raises the CommandError that it raised, Refused, OutcomeUnknown and InvalidCommand.
+        Args:
+            command: A command method of the state machine class, such as `Counter.add`.
+            *args: Positional arguments for the command.
+            **kwargs: Keyword arguments for the command.
+
+        Returns:
+            The command's return value, decoded according to the method's return annotation.
+
+        Raises:
+            CommandError: The command raised this error.
+            Refused: The command was not applied and will not be.
+            OutcomeUnknown: The command may have been applied, or may still be applied later.
+            InvalidCommand: `command` is not a command of the class, or the arguments do not match its parameters.
         """
-        return self._read(command, await self._client.call(self._definition.commands.encode(command, args, kwargs)))
+        return self._decode_response(
+            command, await self._client.call(self._definition.command_codec.encode(command, args, kwargs))
+        )
 
     async def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """What a method that only reads says; its parameters need types, as those of a command.  Raises as `submit`."""
-        if is_command(function):
-            raise InvalidCommand(f"{function.__qualname__} is a command: submit it")
-        codec = CommandCodec(self._definition.machine, {function.__name__: function})
-        return self._read(function, await self._client.call(READ + codec.encode(function, args, kwargs)))
+        """Call a read-only method through the log and wait for its result.
 
-    def _read(self, method: Callable[..., R], data: bytes) -> R:
-        answer = msgspec.msgpack.decode(data, type=_Answer)
-        if answer.error:
-            arguments: list[Any] = msgspec.msgpack.decode(answer.result)
-            kind = _error_class(answer.error)
-            # Its __init__ may take others than the error has in the end.
-            error = kind.__new__(kind, *arguments)
-            vars(error).update(answer.attributes)
+        Args:
+            function: A read-only method of the state machine class. Its parameters need type annotations, like those of
+                a command.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+
+        Raises:
+            Refused: The query was not executed.
+            OutcomeUnknown: No result was received.
+            InvalidCommand: `function` is a command, or the arguments do not match its parameters.
+        """
+        if is_command(function):
+            raise InvalidCommand(f"{function.__qualname__} is a command: use submit() instead of query()")
+        codec = CommandCodec(self._definition.machine_type, {function.__name__: function})
+        return self._decode_response(
+            function, await self._client.call(QUERY_PREFIX + codec.encode(function, args, kwargs))
+        )
+
+    def _decode_response(self, method: Callable[..., R], data: bytes) -> R:
+        response = msgspec.msgpack.decode(data, type=_Response)
+        if response.error:
+            arguments: list[Any] = msgspec.msgpack.decode(response.result)
+            error_type = _error_class(response.error)
+            # Bypass `__init__`, whose parameters may differ from the error's `args`.
+            error = error_type.__new__(error_type, *arguments)
+            vars(error).update(response.attributes)
             raise error
-        result: R = self._results.decode(method, answer.result)
+        result: R = self._result_codec.decode(method, response.result)
         return result
 
     async def __aenter__(self) -> CommandClient[M]:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, exc_traceback: TracebackType | None
     ) -> None:
         self._client.close()
 
 
 def _error_class(name: str) -> type[CommandError]:
-    found = [kind for kind in _kinds(CommandError) if f"{kind.__module__}.{kind.__qualname__}" == name]
-    if not found:
-        raise StateMachineFailed(f"{name} is no CommandError of this process")
-    # Where its module was loaded again, the newest one.
-    return found[-1]
+    matches = [
+        error_type
+        for error_type in _class_and_subclasses(CommandError)
+        if f"{error_type.__module__}.{error_type.__qualname__}" == name
+    ]
+    if not matches:
+        raise StateMachineFailed(f"{name} is not a known subclass of CommandError in this process")
+    # If the module was reloaded, use the newest class.
+    return matches[-1]
 
 
-def _kinds(kind: type[CommandError]) -> Iterator[type[CommandError]]:
-    yield kind
-    for derived in kind.__subclasses__():
-        yield from _kinds(derived)
+def _class_and_subclasses(error_type: type[CommandError]) -> Iterator[type[CommandError]]:
+    yield error_type
+    for subclass in error_type.__subclasses__():
+        yield from _class_and_subclasses(subclass)

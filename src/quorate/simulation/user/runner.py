@@ -1,6 +1,7 @@
-"""Seeds of a user's scenario, one after the other in this process, and what is told of the first that fails.
+"""Runs a user's scenario with a series of seeds, and fails the test with a report on the first violation.
 
-Not in other processes, as `quorate simulate` does it: what a test is made of need be importable nowhere else.
+Unlike `quorate simulate`, it runs the seeds one by one in the current process, so the test's functions and classes do
+not have to be importable by worker processes.
 """
 
 from __future__ import annotations
@@ -14,34 +15,49 @@ from typing import Final, NoReturn
 
 from quorate.checking.models import MODELS, Model
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.harness.api import WatchedService
+from quorate.simulation.harness.api import ObservedService
 from quorate.simulation.harness.scenario import Check, Client, Scenario, ScenarioUnderTest
 from quorate.simulation.runner import report
-from quorate.simulation.runner.campaign import Runner, Summary, summarize
-from quorate.simulation.runner.run import Options, draw_plan, run
-from quorate.simulation.runner.shrink import Progress, shrink_on
-from quorate.simulation.runtime.plan import Outcome, Plan, problem_of
+from quorate.simulation.runner.campaign import Runner, Summary, run_and_summarize
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.simulation.runner.shrink import ShrinkProgress, shrink_with
+from quorate.simulation.runtime.plan import Plan, RunResult, find_plan_error
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
 from quorate.simulation.user.statemachine import StateMachineUnderTest
 from quorate.simulation.workloads.registry import SERVICES
 from quorate.statemachine.base import StateMachine
 
-SERVED: Final = ("zookeeper", "etcd")
+SUPPORTED_SERVICES: Final = ("zookeeper", "etcd")
 DIAGRAM_WIDTH: Final = 120
-SHOWN_INJECTIONS: Final = 30
-SHOWN_TEXT: Final = 6_000
-"""Letters of what a check has to say; a traceback of deep recursion has no end."""
+MAX_SHOWN_INJECTIONS: Final = 30
+MAX_MESSAGE_CHARS: Final = 6_000
+"""The longest violation message that is shown in full. The traceback of a deep recursion can be far longer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Simulate:
-    """The fixture `simulate` of pytest_plugin.py: runs a scenario, and fails the test with all that explains it."""
+    """The `simulate` pytest fixture, which runs your clients against a simulated cluster under random faults.
+
+    If a check is violated, the fixture shrinks the run and fails the test with the violation, a sequence diagram and a
+    command that reproduces it. The pytest plugin creates the instance.
+
+    Example:
+        ```python
+        async def client(world: ClientWorld) -> None:
+            async with CommandClient(Counter, world) as counter:
+                with contextlib.suppress(Refused, OutcomeUnknown):
+                    await counter.submit(Counter.add, 1)
+
+        def test_counter(simulate: Simulate) -> None:
+            simulate(client, state_machine=Counter, seeds=10)
+        ```
+    """
 
     fail: Callable[[str], NoReturn]
     repeat: Callable[[int], str]
-    """Seed to the command that runs it again."""
+    """Returns the shell command that reruns the test with the given seed."""
     seeds: Sequence[int] | None = None
-    """From the command line: instead of the test's own."""
+    """Seeds given on the command line, which override those of the test."""
     ascii_only: bool = False
 
     def __call__(
@@ -61,49 +77,67 @@ class Simulate:
         protocol: str = "raft",
         shrink_tries: int = 25,
     ) -> Counter[str]:
-        """Run the seeds; what all runs together exercised.  The first violation fails the test.
+        """Run the scenario once for each seed. The first violation fails the test.
 
-        `client` runs once for each of `clients`, on a machine of its own, while faults come and go for `duration_s`
-        simulated seconds; `finish` once at the very end.  `state_machine` makes what they talk to; without it that is
-        Quorate's `service`, "zookeeper" or "etcd".  `model` ("register", "kv", "queue", "lock", or one of your own) and
-        `check` judge what they recorded.  `seeds` are so many from 0, or these.  `faults` are "all", "none", or names.
+        Args:
+            client: An async function that each client runs on its own simulated machine while faults are injected.
+            finish: An async function that runs once at the very end of each run.
+            state_machine: Creates the state machine that the cluster replicates. If it is None, the cluster runs
+                `service`.
+            service: The built-in service to run, "zookeeper" or "etcd".
+            model: The model against which the clients' recorded history is checked: "register", "kv", "queue", "lock",
+                or your own `Model`.
+            check: Your own check of the recorded history.
+            seeds: The number of seeds to run, starting at 0, or the seeds themselves.
+            nodes: The number of nodes in the cluster.
+            clients: The number of concurrent clients.
+            duration_s: Simulated seconds during which faults are injected.
+            faults: "all", "none", or fault names as a sequence or a comma-separated string.
+            protocol: The consensus protocol, such as "raft", "paxos" or "zab".
+            shrink_tries: The maximum number of extra runs used to shrink a failure.
 
-        Raises ValueError for a service, a model or a fault that does not exist, for numbers that make no run, and
-        where there is no seed at all; RuntimeError where an event loop is running.
+        Returns:
+            The coverage counters, summed over all runs.
+
+        Raises:
+            ValueError: The service, model or a fault is unknown, a number is out of range, or there are no seeds.
+            RuntimeError: An event loop is already running in this thread.
         """
         if asyncio._get_running_loop() is not None:
-            raise RuntimeError("simulate has event loops of its own: call it from a test that is not asynchronous")
-        scenario = Scenario(client, finish, _model(model), check)
-        served = _served(service, state_machine)
-        options = Options(
+            raise RuntimeError("simulate runs its own event loops: call it from a synchronous test")
+        scenario = Scenario(client, finish, _resolve_model(model), check)
+        service_factory = _make_service_factory(service, state_machine)
+        options = PlanOptions(
             protocol=protocol,
-            service=served().name,
+            service=service_factory().name,
             nodes=nodes,
             clients=clients,
             duration_s=duration_s,
-            faults=_faults(faults),
+            faults=_resolve_faults(faults),
         )
-        if problem := _problem_of(options):
+        if problem := _find_options_error(options):
             raise ValueError(problem)
         coverage = Counter[str]()
-        runner = runner_of(scenario, served)
+        runner = make_runner(scenario, service_factory)
         runs = 0
         for seed in self.seeds if self.seeds is not None else range(seeds) if isinstance(seeds, int) else seeds:
             runs += 1
-            summary = summarize(runner, draw_plan(seed, options, service=ScenarioUnderTest(scenario, served())))
+            summary = run_and_summarize(
+                runner, generate_plan(seed, options, service=ScenarioUnderTest(scenario, service_factory()))
+            )
             if summary.check:
-                self.fail(explain(summary, runner, self.repeat(seed), shrink_tries, ascii_only=self.ascii_only))
+                self.fail(explain_failure(summary, runner, self.repeat(seed), shrink_tries, ascii_only=self.ascii_only))
             coverage.update(summary.coverage)
         if not runs:
-            # A test of nothing must not pass.
-            given = seeds if self.seeds is None else "none, on the command line"
-            raise ValueError(f"seeds: {given}; give how many there are, at least 1, or a list of them")
+            # A test that ran nothing must not pass.
+            requested = seeds if self.seeds is None else "none given on the command line"
+            raise ValueError(f"no seeds to run ({requested}): pass a count of at least 1 or a non-empty list of seeds")
         return coverage
 
 
-def _problem_of(options: Options) -> str:
-    """Why there can be no run with them; "" where there can."""
-    return problem_of(
+def _find_options_error(options: PlanOptions) -> str:
+    """Return the reason why the options are invalid, or "" if they are valid."""
+    return find_plan_error(
         Plan(
             seed=0,
             protocol=options.protocol,
@@ -114,25 +148,25 @@ def _problem_of(options: Options) -> str:
     )
 
 
-def _served(
+def _make_service_factory(
     service: str, state_machine: Callable[[], ByteStateMachine | StateMachine] | None
-) -> Callable[[], WatchedService]:
-    """Makes what the clients of one run talk to."""
+) -> Callable[[], ObservedService]:
+    """Return a function that creates the service under test for one run."""
     if state_machine is not None:
         return lambda: StateMachineUnderTest(state_machine)
-    if service not in SERVED:
-        raise ValueError(f"service {service!r}: expected {' or '.join(SERVED)}")
+    if service not in SUPPORTED_SERVICES:
+        raise ValueError(f"service {service!r}: expected {' or '.join(SUPPORTED_SERVICES)}")
     return lambda: SERVICES[service]
 
 
-def runner_of(scenario: Scenario, served: Callable[[], WatchedService]) -> Runner:
-    def run_scenario(plan: Plan, *, record: bool = False) -> Outcome:
-        return run(plan, record=record, service=ScenarioUnderTest(scenario, served()))
+def make_runner(scenario: Scenario, service_factory: Callable[[], ObservedService]) -> Runner:
+    def run_scenario(plan: Plan, *, record: bool = False) -> RunResult:
+        return run(plan, record=record, service=ScenarioUnderTest(scenario, service_factory()))
 
     return run_scenario
 
 
-def _model(model: str | Model | None) -> Model | None:
+def _resolve_model(model: str | Model | None) -> Model | None:
     if isinstance(model, str):
         if model not in MODELS:
             raise ValueError(f"model {model!r}: expected one of {', '.join(MODELS)}, or a Model")
@@ -140,7 +174,7 @@ def _model(model: str | Model | None) -> Model | None:
     return model
 
 
-def _faults(faults: str | Sequence[str]) -> tuple[str, ...]:
+def _resolve_faults(faults: str | Sequence[str]) -> tuple[str, ...]:
     if faults == "all":
         return tuple(FAULTS)
     if faults == "none":
@@ -152,57 +186,61 @@ def _faults(faults: str | Sequence[str]) -> tuple[str, ...]:
     return names
 
 
-# --- a failure -------------------------------------------------------------------------------
+# --- failure reports -----------------------------------------------------------------------------------
 
 
-class _InThisProcess:
-    """`quorate.simulation.runner.shrink.Tries`: one run after the other, here."""
+class _InProcessExecutor:
+    """A `PlanExecutor` that runs shrink candidates one at a time in the current process."""
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
-        self._ended: list[tuple[int, Plan, Summary]] = []
+        self._finished: list[tuple[int, Plan, Summary]] = []
 
     @property
     def idle(self) -> Sequence[int]:
-        return () if self._ended else (0,)
+        return () if self._finished else (0,)
 
-    def begin(self, worker: int, task: Plan, limit_s: float) -> None:
-        self._ended.append((worker, task, summarize(self._runner, task)))
+    def submit(self, worker: int, task: Plan, limit_s: float) -> None:
+        self._finished.append((worker, task, run_and_summarize(self._runner, task)))
 
     def wait(self, timeout_s: float) -> Sequence[tuple[int, Plan, Summary]]:
-        ended, self._ended = self._ended, []
-        return ended
+        finished, self._finished = self._finished, []
+        return finished
 
 
-def explain(failed: Summary, runner: Runner, repeat: str, shrink_tries: int, *, ascii_only: bool) -> str:
-    """All that there is to say of a failed run: its violation, a smaller run with the same, and its last events."""
-    progress = Progress(failed, shrink_tries)
-    shrink_on(_InThisProcess(runner), progress)
+def explain_failure(
+    failed: Summary, runner: Runner, reproduce_command: str, shrink_tries: int, *, ascii_only: bool
+) -> str:
+    """Shrink a failed run and return a report with the violation, the shrunk plan and a diagram of its last events."""
+    progress = ShrinkProgress(failed, shrink_tries)
+    shrink_with(_InProcessExecutor(runner), progress)
     smallest = progress.smallest
-    recorded = report.record(runner, report.Recording(smallest.plan, repeat, DIAGRAM_WIDTH, ascii_only=ascii_only))
-    parts = [report.render_violation(_cut(failed), repeat)]
+    recorded = report.record_run(
+        runner, report.RecordingOptions(smallest.plan, reproduce_command, DIAGRAM_WIDTH, ascii_only=ascii_only)
+    )
+    parts = [report.render_violation(_truncate_message(failed), reproduce_command)]
     if smallest.plan != failed.plan:
         parts.append(_render_shrunk(failed, smallest, progress.tries))
-    if _identity(recorded.summary) != _identity(smallest):
+    if _fingerprint(recorded.summary) != _fingerprint(smallest):
         parts.append(
-            "WARNING: the same run came out differently when it was repeated. Some code has randomness of its own:\n"
-            "`random`, `time`, `uuid`, `id`, or the order of a set (compare with PYTHONHASHSEED=0)."
+            "WARNING: repeating the run gave a different result, so some code is not deterministic. Look for uses "
+            "of\n`random`, `time`, `uuid`, `id`, or the iteration order of a set (try again with PYTHONHASHSEED=0)."
         )
     if recorded.diagram:
         parts.append(f"The last relevant events of the smallest run:\n\n{recorded.diagram}")
     return "\n\n".join(parts)
 
 
-def _identity(summary: Summary) -> tuple[str, str]:
-    """Equal for equal runs.  The address in the repr of an object is no difference."""
+def _fingerprint(summary: Summary) -> tuple[str, str]:
+    """Return a value that is equal for identical runs, ignoring memory addresses in the violation message."""
     return summary.digest, re.sub(r"0x[0-9a-f]+", "", summary.text)
 
 
-def _cut(failed: Summary) -> Summary:
-    """With a text of bounded length."""
-    if len(failed.text) <= SHOWN_TEXT:
+def _truncate_message(failed: Summary) -> Summary:
+    """Return the summary with the middle of its message removed if the message is too long."""
+    if len(failed.text) <= MAX_MESSAGE_CHARS:
         return failed
-    half = SHOWN_TEXT // 2
+    half = MAX_MESSAGE_CHARS // 2
     return Summary(
         failed.plan,
         failed.check,
@@ -214,13 +252,16 @@ def _cut(failed: Summary) -> Summary:
 def _render_shrunk(failed: Summary, smallest: Summary, tries: int) -> str:
     plan = smallest.plan
     lines = [
-        f"Shrunk by {tries} runs:",
+        f"Shrunk in {tries} runs:",
         f"  from     {report.describe_size(failed.plan)}",
         f"  to       {report.describe_size(plan)}",
-        *(f"             {report.describe_injection(injection)}" for injection in plan.injections[:SHOWN_INJECTIONS]),
+        *(
+            f"             {report.describe_injection(injection)}"
+            for injection in plan.injections[:MAX_SHOWN_INJECTIONS]
+        ),
     ]
-    if len(plan.injections) > SHOWN_INJECTIONS:
-        lines.append(f"             and {len(plan.injections) - SHOWN_INJECTIONS} more")
+    if len(plan.injections) > MAX_SHOWN_INJECTIONS:
+        lines.append(f"             and {len(plan.injections) - MAX_SHOWN_INJECTIONS} more")
     if smallest.text != failed.text:
-        lines.append(report.render_seen(smallest.text))
+        lines.append(report.render_shrunk_message(smallest.text))
     return "\n".join(lines)

@@ -1,15 +1,15 @@
-"""A user's state machine as a service of Quorate, watched on every replica.
+"""Runs a user's state machine as a simulated service, and checks that all replicas behave identically.
 
-What is checked beside what the clients see:
+Two checks are made in addition to those on the clients' histories:
 
-    state machine agreement   the same command gives the same result on every replica, and so does a replica that was
-                              restarted; equal numbers of commands lead to equal snapshots; and a state machine that
-                              was restored is what it was, from which the snapshot was made
-    state machine failed      it raised
+- "state machine agreement": A command gives the same result on every replica, also after a restart. Replicas that have
+  applied the same number of commands have equal snapshots. A restored state machine produces the snapshot that it was
+  restored from.
+- "state machine failed": The state machine raised an exception or returned something other than bytes.
 
-Restarts and lagging nodes restore a snapshot only a few times in a run.  So every replica also does so by itself, each
-at other commands than the others: from then on another instance serves, which was restored from the snapshot of the
-one before.  What a snapshot forgets, or a restored instance keeps of its former state, shows soon.
+Restarts and lagging nodes cause only a few restores per run. Each replica therefore also takes a snapshot periodically,
+restores it into a second instance and continues with that instance. Different replicas do this at different commands.
+This quickly exposes state that `snapshot` omits or that `restore` fails to reset.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from struct import Struct
 from typing import Final, NoReturn
 
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime.format_version import FIRST
-from quorate.services.api import Service, StoreLoader
+from quorate.runtime.format_version import UNVERSIONED
+from quorate.services.api import Service, SnapshotLoader
 from quorate.simulation.harness.framed_wire import describe
-from quorate.simulation.invariants.state_hash import StoreAgreement
-from quorate.simulation.runtime.violation import Violation, tell
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.runtime.violation import Violation, format_error
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
-from quorate.simulation.user.frontend import StateMachineDoor
-from quorate.simulation.user.replicated import of_bytes
+from quorate.simulation.user.frontend import StateMachineFrontend
+from quorate.simulation.user.replicated import as_byte_factory
 from quorate.statemachine.base import StateMachine
 
-SLICE_BYTES: Final = 1 << 16
-HEAD: Final = Struct(">QQ")
-"""Of a snapshot: commands applied, bytes of the state machine's own."""
-RENEW_COMMANDS: Final = 60
-"""After so many commands a replica goes on with another instance."""
-SHOWN_BYTES: Final = 200
-"""Of anything in the text of a violation."""
+CHUNK_BYTES: Final = 1 << 16
+SNAPSHOT_HEADER: Final = Struct(">QQ")
+"""The header of a snapshot: the number of applied commands and the size of the state machine's data in bytes."""
+SWAP_INTERVAL_COMMANDS: Final = 60
+"""The number of commands after which a replica switches to its other instance, restored from a snapshot."""
+MAX_SHOWN_BYTES: Final = 200
+"""The number of bytes of a command, result or snapshot that a violation message shows."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Applied:
-    """A command as the first replica applied it."""
+class _AppliedCommand:
+    """A command with its timestamp and the result that it gave on one node."""
 
     node: NodeId
     command: bytes
@@ -50,73 +50,82 @@ class _Applied:
 
 
 @dataclass(slots=True)
-class Replicas:
-    """What the replicas of one run have come to: each must come to what the first one did."""
+class ReplicaComparator:
+    """Compares each replica's results and snapshots with those of the first replica to reach the same command."""
 
-    agreement: StoreAgreement
-    _applied: dict[int, _Applied] = field(default_factory=dict)
-    """By the number of the command."""
+    state_checker: StateHashChecker
+    _applied: dict[int, _AppliedCommand] = field(default_factory=dict)
+    """The first application of each command, by sequence number."""
     _states: dict[int, tuple[NodeId, bytes]] = field(default_factory=dict)
-    """By the number of commands applied."""
+    """The first (node, snapshot) seen for each number of applied commands."""
 
-    def applied(self, number: int, own: _Applied) -> None:
-        first = self._applied.setdefault(number, own)
-        if (first.command, first.time_ms) != (own.command, own.time_ms):
-            self._disagree(f"command {number} is {first} and {own}")
-        elif first.result != own.result:
-            self._disagree(
-                f"command {number}, {_show(own.command)} at {own.time_ms} ms, gives {_show(first.result)} on node "
-                f"{first.node} and {_show(own.result)} on node {own.node}"
+    def check_command(self, applied_count: int, applied: _AppliedCommand) -> None:
+        first = self._applied.setdefault(applied_count, applied)
+        if (first.command, first.time_ms) != (applied.command, applied.time_ms):
+            self._report_divergence(f"command {applied_count} differs between replicas: {first} versus {applied}")
+        elif first.result != applied.result:
+            self._report_divergence(
+                f"command {applied_count}, {_format_bytes(applied.command)} at {applied.time_ms} ms, returned "
+                f"{_format_bytes(first.result)} on node {first.node} but {_format_bytes(applied.result)} on node "
+                f"{applied.node}"
             )
 
-    def is_at(self, node: NodeId, number: int, state: bytes) -> None:
-        first, known = self._states.setdefault(number, (node, state))
-        if known != state:
-            self._disagree(
-                f"after {number} commands the snapshot of node {first} is {_show(known, state)} and that of node "
-                f"{node} is {_show(state, known)}"
+    def check_snapshot(self, node: NodeId, applied_count: int, state: bytes) -> None:
+        first_node, expected = self._states.setdefault(applied_count, (node, state))
+        if expected != state:
+            self._report_divergence(
+                f"after {applied_count} commands, the snapshot of node {first_node} is "
+                f"{_format_bytes(expected, state)} but the snapshot of node {node} is "
+                f"{_format_bytes(state, expected)}"
             )
 
-    def restored_otherwise(self, node: NodeId, number: int, state: bytes, restored: bytes) -> None:
-        self._disagree(
-            f"after {number} commands node {node} was restored from the snapshot {_show(state, restored)}, and its own "
-            f"snapshot is then {_show(restored, state)}"
+    def report_restore_mismatch(self, node: NodeId, applied_count: int, state: bytes, restored: bytes) -> None:
+        self._report_divergence(
+            f"after {applied_count} commands, node {node} was restored from the snapshot "
+            f"{_format_bytes(state, restored)} but then produced the snapshot {_format_bytes(restored, state)}"
         )
 
-    def _disagree(self, text: str) -> None:
-        self.agreement.violated("state machine agreement", text)
+    def _report_divergence(self, text: str) -> None:
+        self.state_checker.report_violation("state machine agreement", text)
 
-    def failed(self, node: NodeId, what: str, error: Exception) -> NoReturn:
-        """The first such report counts; what is raised ends the node, or a look from outside of any."""
-        violation = Violation("state machine failed", f"node {node}, {what}: {tell(error)}")
-        self.agreement.violated(violation.check, violation.text)
+    def report_exception(self, node: NodeId, operation: str, error: Exception) -> NoReturn:
+        """Report an exception from the state machine and raise a `Violation`, which stops the node or the final check.
+
+        Only the first reported violation of a run counts.
+        """
+        violation = Violation("state machine failed", f"node {node}, {operation}: {format_error(error)}")
+        self.state_checker.report_violation(violation.check, violation.text)
         raise violation from error
 
 
-def _show(data: bytes, other: bytes = b"") -> str:
-    """Bytes, or the part of them where they begin to differ from others."""
-    if len(data) <= SHOWN_BYTES:
+def _format_bytes(data: bytes, other: bytes = b"") -> str:
+    """Return the repr of `data`. Long data is cut to the region where it first differs from `other`."""
+    if len(data) <= MAX_SHOWN_BYTES:
         return repr(data)
-    same = next((at for at, (one, two) in enumerate(zip(data, other, strict=False)) if one != two), 0)
-    begin = max(0, min(same - SHOWN_BYTES // 2, len(data) - SHOWN_BYTES))
-    return f"{data[begin : begin + SHOWN_BYTES]!r} (from byte {begin} of {len(data)})"
+    first_difference = next(
+        (offset for offset, (byte, other_byte) in enumerate(zip(data, other, strict=False)) if byte != other_byte), 0
+    )
+    begin = max(0, min(first_difference - MAX_SHOWN_BYTES // 2, len(data) - MAX_SHOWN_BYTES))
+    return f"{data[begin : begin + MAX_SHOWN_BYTES]!r} (from byte {begin} of {len(data)})"
 
 
 class StateMachineStore:
-    """`quorate.services.api.Store` over a state machine, which tells what it came to."""
+    """A `Store` that wraps a user's state machine and reports every result and snapshot for comparison."""
 
     format: Final = 1
 
-    def __init__(self, create: Callable[[], ByteStateMachine], node: NodeId, replicas: Replicas) -> None:
-        self.common_format = FIRST
-        self.number = 0
-        """Commands applied."""
+    def __init__(self, create: Callable[[], ByteStateMachine], node: NodeId, comparator: ReplicaComparator) -> None:
+        self.cluster_format = UNVERSIONED
+        self.applied_count = 0
+        """The number of commands applied so far."""
         self._machine = create()
-        self._other = create()
-        """The next to serve: new, or as it was when it last did."""
+        self._standby = create()
+        """The instance that takes over at the next swap. It is either new or still holds its state from its last
+        use.
+        """
         self._node = node
-        self._replicas = replicas
-        self._renewed_at = 17 * node % RENEW_COMMANDS
+        self._comparator = comparator
+        self._swap_offset = 17 * node % SWAP_INTERVAL_COMMANDS
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[bytes]:
         results = []
@@ -124,136 +133,139 @@ class StateMachineStore:
             try:
                 result = self._machine.apply(command, time_ms)
             except Exception as error:
-                self._replicas.failed(self._node, f"apply({_show(command)}, {time_ms})", error)
+                self._comparator.report_exception(self._node, f"apply({_format_bytes(command)}, {time_ms})", error)
             if not isinstance(result, bytes):
-                error = TypeError(f"the result is no bytes: {result!r}")
-                self._replicas.failed(self._node, f"apply({_show(command)}, {time_ms})", error)
-            self.number += 1
-            self._replicas.applied(self.number, _Applied(self._node, command, time_ms, result))
+                error = TypeError(f"the result must be bytes, got {result!r}")
+                self._comparator.report_exception(self._node, f"apply({_format_bytes(command)}, {time_ms})", error)
+            self.applied_count += 1
+            self._comparator.check_command(self.applied_count, _AppliedCommand(self._node, command, time_ms, result))
             results.append(result)
-            if self.number % RENEW_COMMANDS == self._renewed_at:
-                self._renew()
+            if self.applied_count % SWAP_INTERVAL_COMMANDS == self._swap_offset:
+                self._swap_instances()
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Do nothing: only the state machine under test can interpret its commands."""
 
-    def _renew(self) -> None:
-        state = self._state()
-        self._machine, self._other = self._other, self._machine
+    def _swap_instances(self) -> None:
+        """Restore the standby instance from a snapshot of the active one, and make it the active instance."""
+        state = self._take_snapshot()
+        self._machine, self._standby = self._standby, self._machine
         self._restore(state)
-        restored = self._state()
+        restored = self._take_snapshot()
         if restored != state:
-            self._replicas.restored_otherwise(self._node, self.number, state, restored)
+            self._comparator.report_restore_mismatch(self._node, self.applied_count, state, restored)
 
-    def look(self) -> bytes:
-        """Show the whole state; its snapshot."""
-        state = self._state()
-        self._replicas.is_at(self._node, self.number, state)
+    def check_state(self) -> bytes:
+        """Take a snapshot, compare it with those of the other replicas, and return it."""
+        state = self._take_snapshot()
+        self._comparator.check_snapshot(self._node, self.applied_count, state)
         return state
 
-    def snapshot(self) -> Slices:
-        """The state machine makes its bytes in one go, so they are exact whatever is applied afterwards."""
-        state = self.look()
-        return Slices(HEAD.pack(self.number, len(state)) + state)
+    def snapshot(self) -> BufferedSnapshotChunks:
+        """Return the snapshot as chunks. It is serialized in a single call, so later commands cannot affect it."""
+        state = self.check_state()
+        return BufferedSnapshotChunks(SNAPSHOT_HEADER.pack(self.applied_count, len(state)) + state)
 
-    def restore(self) -> StoreLoader:
+    def restore(self) -> SnapshotLoader:
         return _Loader(self)
 
-    def install(self, number: int, state: bytes) -> None:
-        """Become what the snapshot says."""
+    def install(self, applied_count: int, state: bytes) -> None:
+        """Restore the state from a snapshot, and check that the restored state produces the same snapshot."""
         self._restore(state)
-        self.number = number
-        restored = self.look()
+        self.applied_count = applied_count
+        restored = self.check_state()
         if restored != state:
-            self._replicas.restored_otherwise(self._node, number, state, restored)
+            self._comparator.report_restore_mismatch(self._node, applied_count, state, restored)
 
-    def _state(self) -> bytes:
+    def _take_snapshot(self) -> bytes:
         try:
             state = self._machine.snapshot()
         except Exception as error:
-            self._replicas.failed(self._node, "snapshot()", error)
+            self._comparator.report_exception(self._node, "snapshot()", error)
         if not isinstance(state, bytes):
-            self._replicas.failed(self._node, "snapshot()", TypeError(f"the result is no bytes: {state!r}"))
+            self._comparator.report_exception(
+                self._node, "snapshot()", TypeError(f"the result must be bytes, got {state!r}")
+            )
         return state
 
     def _restore(self, state: bytes) -> None:
         try:
             self._machine.restore(state)
         except Exception as error:
-            self._replicas.failed(self._node, f"restore({_show(state)})", error)
+            self._comparator.report_exception(self._node, f"restore({_format_bytes(state)})", error)
 
-    def parts(self) -> Iterator[bytes]:
-        """None: the run compares all replicas itself, after every command."""
+    def checksum_parts(self) -> Iterator[bytes]:
+        """Return no parts, because the simulator already compares the replicas after every command."""
         return iter(())
 
     def checksum(self, part: bytes) -> int:
-        raise AssertionError("there are no parts")
+        raise AssertionError("this store has no checksum parts")
 
-    def summary(self) -> dict[str, int]:
-        return {"commands": self.number}
+    def stats(self) -> dict[str, int]:
+        return {"commands": self.applied_count}
 
 
-class Slices:
-    """`quorate.services.api.SnapshotSlices` of bytes that are there already."""
+class BufferedSnapshotChunks:
+    """A `SnapshotChunks` implementation that splits an in-memory snapshot into fixed-size chunks."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
 
     def __iter__(self) -> Iterator[bytes]:
-        for begin in range(0, len(self._data), SLICE_BYTES):
-            yield self._data[begin : begin + SLICE_BYTES]
+        for begin in range(0, len(self._data), CHUNK_BYTES):
+            yield self._data[begin : begin + CHUNK_BYTES]
 
     def close(self) -> None:
         self._data = b""
 
 
 class _Loader:
-    """`quorate.services.api.StoreLoader`."""
+    """A `SnapshotLoader` that buffers the chunks of a snapshot and then installs it in the store."""
 
     def __init__(self, store: StateMachineStore) -> None:
         self._store = store
         self._data = bytearray()
 
-    def feed(self, slice_: bytes) -> None:
-        self._data += slice_
+    def feed(self, chunk: bytes) -> None:
+        self._data += chunk
 
     def finish(self) -> None:
-        if len(self._data) < HEAD.size:
-            raise ValueError(f"a snapshot of {len(self._data)} bytes: expected at least {HEAD.size}")
-        number, size = HEAD.unpack_from(self._data)
-        state = bytes(self._data[HEAD.size :])
+        if len(self._data) < SNAPSHOT_HEADER.size:
+            raise ValueError(f"the snapshot has {len(self._data)} bytes, expected at least {SNAPSHOT_HEADER.size}")
+        applied_count, size = SNAPSHOT_HEADER.unpack_from(self._data)
+        state = bytes(self._data[SNAPSHOT_HEADER.size :])
         if len(state) != size:
-            raise ValueError(f"a snapshot with {len(state)} bytes of state: expected {size}")
-        self._store.install(number, state)
+            raise ValueError(f"the snapshot has {len(state)} bytes of state, expected {size}")
+        self._store.install(applied_count, state)
 
 
 class StateMachineUnderTest:
-    """`quorate.simulation.harness.api.WatchedService`; one of these belongs to one run."""
+    """The `ObservedService` that runs a user's state machine in the simulator. Each instance serves one run."""
 
     def __init__(self, create: Callable[[], ByteStateMachine | StateMachine]) -> None:
         self.name = "statemachine"
-        self._create = of_bytes(create)
-        self._replicas: Replicas | None = None
+        self._create = as_byte_factory(create)
+        self._comparator: ReplicaComparator | None = None
 
-    def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
-        replicas = self._replicas
-        if replicas is None:
-            replicas = self._replicas = Replicas(agreement)
-        assert replicas.agreement is agreement, "this belongs to another run"
+    def service(self, node: NodeId, checker: StateHashChecker) -> Service:
+        comparator = self._comparator
+        if comparator is None:
+            comparator = self._comparator = ReplicaComparator(checker)
+        assert comparator.state_checker is checker, "this instance was already used for another run"
         return Service(
             self.name,
-            lambda: StateMachineStore(self._create, node, replicas),
-            lambda store, group, config: StateMachineDoor(group, config),
+            lambda: StateMachineStore(self._create, node, comparator),
+            lambda store, group, config: StateMachineFrontend(group, config),
         )
 
-    def look(self, store: object) -> None:
+    def check_state(self, store: object) -> None:
         assert isinstance(store, StateMachineStore)
-        store.look()
+        store.check_state()
 
-    def position(self, store: object) -> int:
+    def state_version(self, store: object) -> int:
         assert isinstance(store, StateMachineStore)
-        return store.number
+        return store.applied_count
 
     def describe(self, data: bytes, from_client: bool) -> str:
         return describe(data, from_client)

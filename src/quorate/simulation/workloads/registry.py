@@ -1,4 +1,4 @@
-"""The services that the simulator knows, each with clients that use it."""
+"""Registry of the services that the simulator can test, each paired with its client workload."""
 
 from __future__ import annotations
 
@@ -8,42 +8,44 @@ from types import MappingProxyType
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import Service
 from quorate.simulation.harness.api import CampaignService, Workload
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.tracing.labels import describe_http2, describe_zookeeper
 from quorate.simulation.workloads.etcd.observed_store import ObservedStore as ObservedEtcdStore
-from quorate.simulation.workloads.etcd.observed_store import observed_etcd
+from quorate.simulation.workloads.etcd.observed_store import make_observed_etcd
 from quorate.simulation.workloads.etcd.workload import SimulatedEtcdWorkload
 from quorate.simulation.workloads.objects.workload import ObjectsUnderTest
 from quorate.simulation.workloads.recipes.workload import RecipesUnderTest
-from quorate.simulation.workloads.zookeeper.observed_store import ObservedStore, observed_zookeeper
+from quorate.simulation.workloads.zookeeper.observed_store import ObservedStore, make_observed_zookeeper
 from quorate.simulation.workloads.zookeeper.workload import SimulatedZooKeeperWorkload
 
 
 class ZooKeeperUnderTest:
-    """The ZooKeeper door and store, used by our own asyncio client."""
+    """Connects the ZooKeeper frontend and store to the simulator, with a workload that uses Quorate's asyncio
+    client.
+    """
 
     name = "zookeeper"
-    clients_return = False
-    clients_hurry = True
+    clients_can_restart = False
+    supports_write_burst = True
     required_coverage: tuple[str, ...] = (
         *("sessions opened", "sessions expired", "sessions moved", "sessions left", "watches fired"),
         *("locks acquired", "fenced uses refused", "ephemerals vanished", "containers vanished"),
         *("ephemeral paths used again", "unknown outcomes", "many znodes at once", "many ephemerals at once"),
     )
 
-    def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
-        return observed_zookeeper(agreement, node)
+    def service(self, node: NodeId, checker: StateHashChecker) -> Service:
+        return make_observed_zookeeper(checker, node)
 
     def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload:
         return SimulatedZooKeeperWorkload(simulation, servers, plan)
 
-    def look(self, store: object) -> None:
+    def check_state(self, store: object) -> None:
         assert isinstance(store, ObservedStore)
-        store.look()
+        store.check_state()
 
-    def position(self, store: object) -> int:
+    def state_version(self, store: object) -> int:
         assert isinstance(store, ObservedStore)
         return store.zxid
 
@@ -52,11 +54,11 @@ class ZooKeeperUnderTest:
 
 
 class EtcdUnderTest:
-    """The etcd door and store, used by our own asyncio client."""
+    """Connects the etcd frontend and store to the simulator, with a workload that uses Quorate's asyncio client."""
 
     name = "etcd"
-    clients_return = False
-    clients_hurry = True
+    clients_can_restart = False
+    supports_write_burst = True
     required_coverage: tuple[str, ...] = (
         *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),
         *("Range refused: COMPACTED", "Range refused: FUTURE_REVISION", "Put refused: KEY_NOT_FOUND"),
@@ -69,19 +71,19 @@ class EtcdUnderTest:
         *("many keys at once", "locks by the server", "snapshots read", "hashes compared"),
     )
 
-    def service(self, node: NodeId, agreement: StoreAgreement) -> Service:
-        return observed_etcd(agreement, node)
+    def service(self, node: NodeId, checker: StateHashChecker) -> Service:
+        return make_observed_etcd(checker, node)
 
     def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload:
         return SimulatedEtcdWorkload(simulation, servers, plan)
 
-    def look(self, store: object) -> None:
+    def check_state(self, store: object) -> None:
         assert isinstance(store, ObservedEtcdStore)
-        store.look()
+        store.check_state()
 
-    def position(self, store: object) -> int:
+    def state_version(self, store: object) -> int:
         assert isinstance(store, ObservedEtcdStore)
-        return store.commands
+        return store.applied_count
 
     def describe(self, data: bytes, from_client: bool) -> str:
         return describe_http2(data)

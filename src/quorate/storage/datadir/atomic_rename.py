@@ -1,10 +1,11 @@
-"""Several renames as one: a data folder's state is put away, or replaced, wholly or not at all.
+"""Renames a set of files as one crash-safe operation, in order to archive or replace a data directory's state.
 
-No order of single renames is safe.  While a log is moved file by file, what is left after a
-crash can look like a shorter but sound log, and a power loss keeps any subset of renames
-that were not synced.  So what is to be done is first written to `unfinished.json`, durably:
-from then on the folder is nobody's (`Identity.load` refuses it) until `carry_out`, called
-again after any crash, has done all of it and removed that file.
+No order of individual renames is safe. If the WAL is moved file by file, the segments that remain after a crash can
+look like a shorter but valid WAL, and a power loss may preserve any subset of the renames that were not synced.
+
+The whole plan is therefore first written durably to `unfinished.json`. While that file exists, `Identity.load` rejects
+the directory. `execute_plan` performs the renames and then removes the file. It is idempotent, and is called again
+after a crash.
 """
 
 from __future__ import annotations
@@ -20,138 +21,161 @@ from google_crc32c import value
 from quorate.runtime import format_version
 from quorate.storage.disk.api import Disk, File
 
-UNFINISHED: Final = "unfinished.json"
-REASON_NAME: Final = "WHY.txt"
+PLAN_FILE_NAME: Final = "unfinished.json"
+REASON_FILE_NAME: Final = "WHY.txt"
 
 
-class DamagedMoves(Exception):
-    """`unfinished.json` cannot be read back as it was written."""
+class CorruptRenamePlanError(Exception):
+    """The rename plan in `unfinished.json` is malformed or fails its checksum."""
 
 
-class Purpose(StrEnum):
-    SET_ASIDE = "set-aside"
-    START_OVER = "start-over"
+class RenamePurpose(StrEnum):
+    """Identifies the operation that a rename plan belongs to: a quarantine or a rebuild."""
+
+    QUARANTINE = "set-aside"
+    REBUILD = "start-over"
 
 
-class Moves(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Paths are relative to the data folder.  Each pair is (source, target), both of them files."""
+class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The file renames that must take effect together, as saved in `unfinished.json`.
 
-    purpose: Purpose
-    folder: str = msgspec.field(name="folder")
-    """Where the old files go, with the reason in WHY.txt."""
-    why: str = msgspec.field(name="why")
-    away: tuple[tuple[str, str], ...] = msgspec.field(name="away")
-    into: tuple[tuple[str, str], ...] = msgspec.field(default=(), name="into")
-    """New files for the places of the old ones: moved only once the names of `away` are durable."""
+    Each pair is the (source, target) path of a file, relative to the data directory.
+    """
+
+    purpose: RenamePurpose
+    archive_dir: str = msgspec.field(name="folder")
+    """The directory that receives the old files, and a `REASON.txt` that contains the reason."""
+    reason: str = msgspec.field(name="why")
+    to_archive: tuple[tuple[str, str], ...] = msgspec.field(name="away")
+    to_install: tuple[tuple[str, str], ...] = msgspec.field(default=(), name="into")
+    """The new files that replace the old ones. They are moved only after the renames in `to_archive` are durable."""
 
 
-def unfinished_moves(disk: Disk) -> Moves | None:
-    """What a crash interrupted.  Raises DamagedMoves, UnknownFormat, OSError."""
-    if not disk.exists(UNFINISHED):
+def load_plan(disk: Disk) -> RenamePlan | None:
+    """Return the saved plan that has not been completed, or `None` if there is none.
+
+    Raises `CorruptRenamePlanError`, `UnknownFormatError` or `OSError`.
+    """
+    if not disk.exists(PLAN_FILE_NAME):
         return None
     try:
-        content = checked(disk.read(UNFINISHED), "moves")
+        content = verify_checksum(disk.read(PLAN_FILE_NAME), "moves")
     except ValueError as error:
-        raise DamagedMoves(f"{UNFINISHED} is damaged: {error}") from error
+        raise CorruptRenamePlanError(f"{PLAN_FILE_NAME} is corrupt: {error}") from error
     try:
-        return msgspec.json.decode(content, type=Moves)
+        return msgspec.json.decode(content, type=RenamePlan)
     except msgspec.DecodeError as error:
-        raise format_version.undecodable(UNFINISHED, error) from error
+        raise format_version.undecodable_error(PLAN_FILE_NAME, error) from error
 
 
-def begin(disk: Disk, moves: Moves) -> None:
-    """Write down what is to be done: once this returns it will be.  Raises OSError: nothing has changed then."""
-    replace_file(disk, UNFINISHED, with_checksum(moves, "moves"))
+def save_plan(disk: Disk, plan: RenamePlan) -> None:
+    """Save the plan durably. This is the commit point: once it returns, the renames will eventually happen.
+
+    No file has been moved if it raises `OSError`.
+    """
+    replace_file(disk, PLAN_FILE_NAME, encode_with_checksum(plan, "moves"))
 
 
-def carry_out(disk: Disk, moves: Moves) -> None:
-    """Do what `begin` wrote down, or the rest of it.  Raises OSError: call it again then."""
-    # A process that was killed may have given the file its name without syncing that.
-    disk.sync_folder("")
-    _move_all(disk, moves.away)
-    if moves.into:
-        # From now on a file in an old place is a new one: a second start must not put it away.
-        begin(disk, msgspec.structs.replace(moves, away=()))
-        _move_all(disk, moves.into)
-    disk.make_folder(moves.folder)
-    replace_file(disk, f"{moves.folder}/{REASON_NAME}", moves.why.rstrip().encode() + b"\n")
-    disk.remove(UNFINISHED)
-    disk.sync_folder("")
+def execute_plan(disk: Disk, plan: RenamePlan) -> None:
+    """Perform the remaining renames of a saved plan, then delete the plan. After an `OSError`, call it again to
+    retry.
+    """
+    # A process that was killed may have renamed the plan file into place without syncing the directory.
+    disk.sync_directory("")
+    _rename_all(disk, plan.to_archive)
+    if plan.to_install:
+        # From now on, a file at an old path is a new file. A retry after a crash must not archive it.
+        save_plan(disk, msgspec.structs.replace(plan, to_archive=()))
+        _rename_all(disk, plan.to_install)
+    disk.make_directory(plan.archive_dir)
+    replace_file(disk, f"{plan.archive_dir}/{REASON_FILE_NAME}", plan.reason.rstrip().encode() + b"\n")
+    disk.remove(PLAN_FILE_NAME)
+    disk.sync_directory("")
 
 
-def with_checksum(content: msgspec.Struct, name: str) -> bytes:
-    """A small file of JSON for people to read."""
+def encode_with_checksum(content: msgspec.Struct, key: str) -> bytes:
+    """Encode `content` as a human-readable JSON document that holds it under `key`, next to its CRC-32C."""
     encoded = msgspec.json.encode(content)
-    return msgspec.json.format(msgspec.json.encode({"crc32c": value(encoded), name: msgspec.Raw(encoded)})) + b"\n"
+    return msgspec.json.format(msgspec.json.encode({"crc32c": value(encoded), key: msgspec.Raw(encoded)})) + b"\n"
 
 
-def checked(data: bytes, name: str) -> bytes:
-    """The content of such a file, whatever fields it has: so another format is told from damage.  Raises ValueError."""
+def verify_checksum(data: bytes, key: str) -> bytes:
+    """Verify a document from `encode_with_checksum`, and return the JSON under `key`.
+
+    The content's fields are not interpreted, so the caller can distinguish an unknown format from corruption.
+
+    Raises:
+        ValueError: The document is malformed or the checksum does not match.
+    """
     try:
-        file = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
-        # White space is not part of the content.
-        content = msgspec.json.encode(msgspec.json.decode(file[name]))
-        stated = msgspec.json.decode(file["crc32c"], type=int)
+        document = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+        # Re-encode the content, because the checksum does not cover whitespace.
+        content = msgspec.json.encode(msgspec.json.decode(document[key]))
+        stored_crc = msgspec.json.decode(document["crc32c"], type=int)
     except (msgspec.DecodeError, UnicodeDecodeError, KeyError) as error:
         raise ValueError(str(error)) from error
-    if value(content) != stated:
-        raise ValueError("its checksum is wrong (was it edited?)")
+    if value(content) != stored_crc:
+        raise ValueError("checksum mismatch (was the file edited?)")
     return content
 
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
-    """Write a small file that is afterwards, whatever happens, either the old one or the new one.  Raises OSError."""
-    partial = f"{path}.partial"
-    with _written(disk, partial, data) as file:
+    """Replace a small file atomically and durably: a crash leaves the old or the new content. Raises `OSError`."""
+    partial_path = f"{path}.partial"
+    with _overwrite(disk, partial_path, data) as file:
         file.sync()
-    disk.rename(partial, path)
-    disk.sync_folder(_folder_of(path))
+    disk.rename(partial_path, path)
+    disk.sync_directory(_parent_dir(path))
 
 
-async def write_partial_aside(disk: Disk, path: str, data: bytes) -> str:
-    """Do the first half of `replace_file` without blocking the event loop. Returns the path to rename to `path`."""
-    # Not the temporary file of `replace_file`, which may run during the sync and fail after truncating it.
-    partial = f"{path}.background.partial"
-    with _written(disk, partial, data) as file:
-        await file.sync_aside()
-    return partial
+async def write_partial_async(disk: Disk, path: str, data: bytes) -> str:
+    """Write and sync a temporary file without blocking the event loop, and return its path.
+
+    This is the first half of `replace_file`. The caller renames the file to `path`.
+    """
+    # Use a different temporary file than `replace_file`, which may run during the sync and fail after truncating it.
+    partial_path = f"{path}.background.partial"
+    with _overwrite(disk, partial_path, data) as file:
+        await file.sync_async()
+    return partial_path
 
 
 @contextmanager
-def _written(disk: Disk, path: str, data: bytes) -> Iterator[File]:
+def _overwrite(disk: Disk, path: str, data: bytes) -> Iterator[File]:
     with closing(disk.open(path, create=True)) as file:
         file.truncate(0)
         file.write_at(0, data)
         yield file
 
 
-def settle_names(disk: Disk, folders: tuple[str, ...]) -> None:
-    """Let no removal or rename of an earlier process be undone by a power loss later on.  Raises OSError."""
-    for folder in folders:
-        if disk.exists(folder):
-            disk.sync_folder(folder)
+def sync_directories(disk: Disk, directories: tuple[str, ...]) -> None:
+    """Sync the directories that exist, so that a power loss cannot undo an earlier process's removals or renames."""
+    for directory in directories:
+        if disk.exists(directory):
+            disk.sync_directory(directory)
 
 
-def next_folder(disk: Disk, kind: str) -> str:
-    """`kind-N` with the lowest N that is above all those used."""
-    numbers = [name.removeprefix(f"{kind}-") for name in disk.list("") if name.startswith(f"{kind}-")]
-    return f"{kind}-{1 + max((int(number) for number in numbers if number.isdecimal()), default=0)}"
+def next_archive_dir(disk: Disk, prefix: str) -> str:
+    """Return the name `prefix-N`, where N is one more than the highest number in use."""
+    suffixes = [name.removeprefix(f"{prefix}-") for name in disk.list("") if name.startswith(f"{prefix}-")]
+    return f"{prefix}-{1 + max((int(number) for number in suffixes if number.isdecimal()), default=0)}"
 
 
-def _move_all(disk: Disk, pairs: tuple[tuple[str, str], ...]) -> None:
-    sources = dict.fromkeys(_folder_of(source) for source, _ in pairs)
-    targets = dict.fromkeys(_folder_of(target) for _, target in pairs)
-    for folder in targets:
-        if folder:
-            disk.make_folder(folder)
+def _rename_all(disk: Disk, pairs: tuple[tuple[str, str], ...]) -> None:
+    """Rename each source that still exists to its target, and make the renames durable."""
+    source_dirs = dict.fromkeys(_parent_dir(source) for source, _ in pairs)
+    target_dirs = dict.fromkeys(_parent_dir(target) for _, target in pairs)
+    for directory in target_dirs:
+        if directory:
+            disk.make_directory(directory)
     for source, target in pairs:
         if disk.exists(source):
             disk.rename(source, target)
-    # A file must have its new name durably before it loses the old one.
-    for folder in (*targets, *(folder for folder in sources if folder not in targets)):
-        if disk.exists(folder):
-            disk.sync_folder(folder)
+    # Sync the target directories first: a file's new name must be durable before the loss of its old name is.
+    for directory in (*target_dirs, *(directory for directory in source_dirs if directory not in target_dirs)):
+        if disk.exists(directory):
+            disk.sync_directory(directory)
 
 
-def _folder_of(path: str) -> str:
+def _parent_dir(path: str) -> str:
     return path.rpartition("/")[0]

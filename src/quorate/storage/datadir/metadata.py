@@ -1,16 +1,16 @@
-"""Whose data folder this is, and what it remembers of the cluster that it belongs to.
+"""Manages `identity.json`, which records the node and the cluster that a data directory belongs to.
 
-A member is bound to its data folder by an *incarnation*, a random number drawn when the
-folder was first used.  A node that comes back under its old id with an empty folder has
-another incarnation: it has forgotten what it voted, and its vote must not count.
+A member is bound to its data directory by an *incarnation*, a random number generated when the directory is first used.
+A node that returns under its old ID with an empty directory has a different incarnation. It has lost the record of its
+votes, so its vote must not count.
 
-A folder is bound to a cluster by the *cluster id*.  First members compute it from the
-incarnations of all of them, once they have met; later ones are told.  docs/membership.md
-has the whole story.
+A directory is bound to a cluster by the *cluster ID*. The founding members compute it from all of their incarnations
+once they have discovered each other. Members that join later receive it from an existing member. docs/membership.md has
+the details.
 
-The file's format is that of the whole folder (`quorate.runtime.format_version`).  It is read before anything
-else, and written before anything of a newer format: so a release that does not know the
-format refuses the folder and changes nothing.
+The file's format version applies to the whole directory (see `quorate.runtime.format_version`). It is read before any
+other data, and is updated before any data in a newer format is written. A release that does not support the format
+therefore rejects the directory without changing anything.
 """
 
 from __future__ import annotations
@@ -26,126 +26,146 @@ import msgspec
 from quorate.consensus.api.replica import NodeId
 from quorate.runtime import format_version
 from quorate.storage.datadir.atomic_rename import (
-    UNFINISHED,
-    DamagedMoves,
-    Purpose,
-    checked,
+    PLAN_FILE_NAME,
+    CorruptRenamePlanError,
+    RenamePurpose,
+    encode_with_checksum,
+    load_plan,
     replace_file,
-    unfinished_moves,
-    with_checksum,
-    write_partial_aside,
+    verify_checksum,
+    write_partial_async,
 )
 from quorate.storage.disk.api import Disk
 
-FILE_NAME: Final = "identity.json"
+IDENTITY_FILE_NAME: Final = "identity.json"
 FORMAT_WITHOUT_PROTOCOL: Final = 2
-"""Of a time when there was one protocol only."""
-FIRST_PROTOCOL: Final = "raft"
-"""That one."""
-_HEX_128: Final = re.compile(r"[0-9a-f]{32}")
+"""The format from before the `protocol` field, when only one consensus protocol existed."""
+LEGACY_PROTOCOL: Final = "raft"
+"""The protocol that is assumed when the identity file does not name one."""
+_HEX_128_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
 
 
 def is_incarnation(text: str) -> bool:
-    return _HEX_128.fullmatch(text) is not None
+    return _HEX_128_PATTERN.fullmatch(text) is not None
 
 
 def is_cluster_id(text: str) -> bool:
-    return _HEX_128.fullmatch(text) is not None
+    return _HEX_128_PATTERN.fullmatch(text) is not None
 
 
-def cluster_id_of(cluster: str, formation: Mapping[NodeId, str]) -> str:
-    """The id of the cluster of this name that these first members, node to incarnation, form: 32 hex digits."""
-    return sha256(msgspec.json.encode((cluster, sorted(formation.items())))).hexdigest()[:32]
+def compute_cluster_id(cluster: str, founders: Mapping[NodeId, str]) -> str:
+    """Derive a cluster ID of 32 hexadecimal digits from the cluster's name and its founders' incarnations."""
+    return sha256(msgspec.json.encode((cluster, sorted(founders.items())))).hexdigest()[:32]
 
 
-class DamagedIdentity(Exception):
-    """The identity file cannot be read back as it was written, or the folder was being set aside as damaged."""
+class CorruptIdentityError(Exception):
+    """The identity file is corrupt, or the data directory has a pending quarantine."""
 
 
-class IdentityMismatch(Exception):
-    """The data folder belongs to another node or cluster."""
+class IdentityMismatchError(Exception):
+    """The data directory belongs to a different node or cluster."""
 
 
-class UnfinishedRecovery(IdentityMismatch):
-    """A recovery was interrupted: the folder is neither the old cluster's any more nor the new one's yet."""
+class UnfinishedRecoveryError(IdentityMismatchError):
+    """A recovery was interrupted, so the data directory belongs to neither the old cluster nor the new one."""
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, archive_dir: str) -> None:
         super().__init__(
-            "a recovery of this data folder was interrupted: run the same `quorate recover` or "
-            f"`quorate snapshot restore` again, which finishes it (what was there before is in {folder}/)"
+            "a recovery of this data directory was interrupted: run the same `quorate recover` or `quorate snapshot "
+            f"restore` again to finish it (the previous data is in {archive_dir}/)"
         )
 
 
-def check_finished(disk: Disk) -> None:
-    """Raises UnfinishedRecovery or DamagedIdentity where a crash interrupted a move of the folder's state."""
+def check_no_pending_renames(disk: Disk) -> None:
+    """Check that the data directory has no unfinished rename plan.
+
+    Raises:
+        UnfinishedRecoveryError: A rebuild was interrupted.
+        CorruptIdentityError: A quarantine is pending, or the plan is corrupt.
+    """
     try:
-        moves = unfinished_moves(disk)
-    except DamagedMoves as error:
-        raise DamagedIdentity(str(error)) from error
-    if moves is not None:
-        if moves.purpose is Purpose.START_OVER:
-            raise UnfinishedRecovery(moves.folder)
-        raise DamagedIdentity(f"{UNFINISHED}: the data was being moved to {moves.folder}/: {moves.why}")
+        plan = load_plan(disk)
+    except CorruptRenamePlanError as error:
+        raise CorruptIdentityError(str(error)) from error
+    if plan is not None:
+        if plan.purpose is RenamePurpose.REBUILD:
+            raise UnfinishedRecoveryError(plan.archive_dir)
+        raise CorruptIdentityError(f"{PLAN_FILE_NAME}: the data was being moved to {plan.archive_dir}/: {plan.reason}")
 
 
-class _Content(msgspec.Struct, frozen=True):
+class _IdentityRecord(msgspec.Struct, frozen=True):
+    """The fields stored in the identity file. `Identity` documents their meaning."""
+
     format: int
     cluster: str
     cluster_id: str
     node: int
     incarnation: str
-    formation: dict[int, str] = msgspec.field(default_factory=dict, name="formation")
-    met: dict[int, str] = msgspec.field(default_factory=dict, name="met")
+    founders: dict[int, str] = msgspec.field(default_factory=dict, name="formation")
+    discovered_founders: dict[int, str] = msgspec.field(default_factory=dict, name="met")
     addresses: dict[int, str] = {}
     voters: list[int] = []
     recovered_from: str = ""
-    protocol: str = FIRST_PROTOCOL
+    protocol: str = LEGACY_PROTOCOL
 
 
-class _Version(msgspec.Struct, frozen=True):
+class _FormatHeader(msgspec.Struct, frozen=True):
+    """Decodes only the format version of the identity file, so that it can be checked before the other fields."""
+
     format: int
 
 
 class Identity:
-    """The identity file of a data folder, kept up to date on disk.
+    """The persistent identity of a data directory: its node, incarnation, cluster and last known members.
 
-    Every method that changes it returns once the change is durable, and raises OSError
-    where it cannot be made: nothing has changed then.
+    Every method that changes the identity returns only when the change is durable. If the file cannot be written, the
+    method raises `OSError` and the identity is unchanged.
     """
 
-    def __init__(self, disk: Disk, content: _Content) -> None:
-        """Use `Identity.open`, `load` or `create`."""
+    def __init__(self, disk: Disk, record: _IdentityRecord) -> None:
+        """Wrap a decoded record. Use `Identity.open`, `load` or `create` instead of calling this directly."""
         self._disk = disk
-        self._content = content
-        self._saving_aside = asyncio.Lock()
-        """Background writes share one temporary file."""
+        self._record = record
+        self._async_save_lock = asyncio.Lock()
+        """Serializes background writes, because they share one temporary file."""
 
     @classmethod
     def open(cls, disk: Disk, cluster: str, node: NodeId, new_incarnation: str, protocol: str) -> Self:
-        """The folder's identity, created where the folder has none yet.
+        """Load the identity of a data directory, or create one if it has none.
 
-        `new_incarnation` is 128 random bits as 32 hexadecimal digits, used for a new
-        folder only.  `protocol` is remembered while the folder belongs to no cluster; after
-        that it stays.  Raises IdentityMismatch, UnknownFormat, DamagedIdentity, OSError.
+        Args:
+            disk: The data directory.
+            cluster: The expected cluster name.
+            node: The expected node ID.
+            new_incarnation: 128 random bits as 32 hexadecimal digits. Used only if the identity is created.
+            protocol: The configured protocol. It replaces the stored one until the directory belongs to a cluster, and
+                is ignored afterwards.
+
+        Raises `IdentityMismatchError`, or any error of `load`.
         """
         identity = cls.load(disk)
         if identity is None:
             return cls.create(disk, cluster, node, new_incarnation, protocol)
-        identity.check(cluster, node)
+        identity.check_owner(cluster, node)
         if not identity.cluster_id:
-            identity._change(msgspec.structs.replace(identity._content, protocol=protocol))
+            identity._update(msgspec.structs.replace(identity._record, protocol=protocol))
         return identity
 
     @classmethod
     def load(cls, disk: Disk) -> Self | None:
-        """None where the folder has no identity yet: the first question to ask of a data folder.
+        """Load the identity, or return `None` if there is none. Call this before reading anything else in the
+        directory.
 
-        Raises UnfinishedRecovery, UnknownFormat, DamagedIdentity (set the folder aside then), OSError.
+        Raises:
+            UnfinishedRecoveryError: A rebuild was interrupted.
+            UnknownFormatError: This release does not support the directory's format.
+            CorruptIdentityError: The caller should quarantine the directory.
+            OSError: The file could not be read.
         """
-        check_finished(disk)
-        if not disk.exists(FILE_NAME):
+        check_no_pending_renames(disk)
+        if not disk.exists(IDENTITY_FILE_NAME):
             return None
-        return cls(disk, _decode(disk.read(FILE_NAME)))
+        return cls(disk, _decode(disk.read(IDENTITY_FILE_NAME)))
 
     @classmethod
     def create(
@@ -157,205 +177,217 @@ class Identity:
         protocol: str,
         *,
         cluster_id: str = "",
-        formation: Mapping[NodeId, str] | None = None,
+        founders: Mapping[NodeId, str] | None = None,
         recovered_from: str = "",
         format: int = format_version.OLDEST,
-        path: str = FILE_NAME,
+        path: str = IDENTITY_FILE_NAME,
     ) -> Self:
-        """Give the folder an identity, durably.  Raises OSError.
+        """Write a new identity file durably. Raises `OSError`.
 
-        Another `path` than the default is for a file that is to be moved into its place.
+        Pass a different `path` to stage a file that will be moved into place later.
         """
         if not is_incarnation(incarnation):
-            raise ValueError(f"an incarnation is 32 hexadecimal digits, not {incarnation!r}")
+            raise ValueError(f"an incarnation must be 32 hexadecimal digits, not {incarnation!r}")
         for text in (cluster_id, recovered_from):
             if text:
                 _check_cluster_id(text)
-        content = _Content(
+        record = _IdentityRecord(
             format,
             cluster,
             cluster_id,
             node,
             incarnation,
-            formation=_in_order(formation or {}),
+            founders=_sorted_by_node(founders or {}),
             recovered_from=recovered_from,
             protocol=protocol,
         )
-        _save(disk, content, path)
-        return cls(disk, content)
+        _save(disk, record, path)
+        return cls(disk, record)
 
-    def check(self, cluster: str, node: NodeId) -> None:
-        """Whether the folder is that of this node.  Raises IdentityMismatch."""
-        content = self._content
-        if content.cluster != cluster:
-            raise IdentityMismatch(f"the data folder belongs to cluster {content.cluster!r}, not {cluster!r}")
-        if content.node != node:
-            raise IdentityMismatch(f"the data folder belongs to node {content.node}, not node {node}")
+    def check_owner(self, cluster: str, node: NodeId) -> None:
+        """Raise `IdentityMismatchError` unless the directory belongs to the given cluster and node."""
+        record = self._record
+        if record.cluster != cluster:
+            raise IdentityMismatchError(f"the data directory belongs to cluster {record.cluster!r}, not {cluster!r}")
+        if record.node != node:
+            raise IdentityMismatchError(f"the data directory belongs to node {record.node}, not node {node}")
 
     @property
     def cluster(self) -> str:
-        """Its name."""
-        return self._content.cluster
+        """The name of the cluster."""
+        return self._record.cluster
 
     @property
     def cluster_id(self) -> str:
-        """Empty until the node is a member."""
-        return self._content.cluster_id
+        """The ID of the cluster, or an empty string until the node becomes a member."""
+        return self._record.cluster_id
 
     @property
     def node(self) -> NodeId:
-        return self._content.node
+        return self._record.node
 
     @property
     def incarnation(self) -> str:
-        return self._content.incarnation
+        return self._record.incarnation
 
     @property
-    def formation(self) -> Mapping[NodeId, str]:
-        """All first members with their incarnations; empty unless this node was one of them."""
-        return self._content.formation
+    def founders(self) -> Mapping[NodeId, str]:
+        """The incarnations of all founding members. Empty unless this node was one of them."""
+        return self._record.founders
 
     @property
-    def met(self) -> Mapping[NodeId, str]:
-        """While the cluster forms: the first members met so far, with their incarnations."""
-        return self._content.met
+    def discovered_founders(self) -> Mapping[NodeId, str]:
+        """The incarnations of the founding members discovered so far. Used only during bootstrap."""
+        return self._record.discovered_founders
 
     @property
     def addresses(self) -> Mapping[NodeId, str]:
-        """Where the members' peer listeners were last, "host:port": a hint for the next start."""
-        return self._content.addresses
+        """The last known peer address ("host:port") of each member, as a hint for the next startup."""
+        return self._record.addresses
 
     @property
     def protocol(self) -> str:
-        """Which one each group runs on (`node.protocols.protocol_text`); for good once the node is a member."""
-        return self._content.protocol
+        """The consensus protocol of each group, as formatted by `format_protocols`. Fixed once the node is a member."""
+        return self._record.protocol
 
     @property
     def recovered_from(self) -> str:
-        """The id of the cluster out of which `quorate recover` made this one; empty where it did not."""
-        return self._content.recovered_from
+        """The ID of the cluster from which `quorate recover` created this one, or an empty string."""
+        return self._record.recovered_from
 
     @property
     def format(self) -> int:
-        """Of what this node writes.  It never goes back."""
-        return self._content.format
+        """The format version that this node writes. It never decreases."""
+        return self._record.format
 
-    def raise_format(self, new: int) -> None:
-        """From now on the folder may hold what a release that does not know this format would misread."""
-        self._change(_with_format(self._content, new))
+    def upgrade_format(self, new_format: int) -> None:
+        """Raise the directory's format to at least `new_format`. Call this before writing any data in that format."""
+        self._update(_with_format(self._record, new_format))
 
-    async def raise_format_aside(self, new: int) -> None:
-        """Like `raise_format`, but wait for the disk without blocking the event loop. Raises OSError."""
-        await self._change_aside(lambda: _with_format(self._content, new))
+    async def upgrade_format_async(self, new_format: int) -> None:
+        """Like `upgrade_format`, but wait for the disk without blocking the event loop. Raises `OSError`."""
+        await self._update_async(lambda: _with_format(self._record, new_format))
 
-    def meet(self, peer: NodeId, incarnation: str) -> None:
-        """Remember a first member, instead of what was known of it."""
-        assert not self.cluster_id, "who is a member has no others to meet"
-        self._change(self._replaced(met={**self._content.met, peer: incarnation}))
+    def record_founder(self, peer: NodeId, incarnation: str) -> None:
+        """Record the incarnation of a discovered founding member, replacing any earlier one."""
+        assert not self.cluster_id, "founders cannot be recorded after the node has become a member"
+        self._update(self._copy_with(discovered_founders={**self._record.discovered_founders, peer: incarnation}))
 
-    def form(self, cluster_id: str, formation: Mapping[NodeId, str], format: int = format_version.OLDEST) -> None:
-        """Record that all founding members have met, and the format in which their cluster starts."""
-        assert self.cluster_id in ("", cluster_id), "a folder belongs to one cluster for ever"
+    def record_bootstrap(
+        self, cluster_id: str, founders: Mapping[NodeId, str], format: int = format_version.OLDEST
+    ) -> None:
+        """Record that all founding members have discovered each other, and the format in which their cluster starts."""
+        assert self.cluster_id in ("", cluster_id), "the cluster id of a data directory must never change"
         _check_cluster_id(cluster_id)
-        self._change(_with_format(self._replaced(cluster_id=cluster_id, formation=formation, met={}), format))
+        self._update(
+            _with_format(self._copy_with(cluster_id=cluster_id, founders=founders, discovered_founders={}), format)
+        )
 
-    def join(self, cluster_id: str, format: int = format_version.OLDEST) -> None:
+    def record_join(self, cluster_id: str, format: int = format_version.OLDEST) -> None:
         """Record that a member has admitted this node, and the format that its cluster uses."""
-        assert self.cluster_id in ("", cluster_id), "a folder belongs to one cluster for ever"
+        assert self.cluster_id in ("", cluster_id), "the cluster id of a data directory must never change"
         _check_cluster_id(cluster_id)
-        self._change(_with_format(self._replaced(cluster_id=cluster_id, met={}), format))
+        self._update(_with_format(self._copy_with(cluster_id=cluster_id, discovered_founders={}), format))
 
     @property
     def voters(self) -> Sequence[NodeId]:
-        """Which of the members voted last, as far as this node knew."""
-        return self._content.voters
+        """The last known voting members."""
+        return self._record.voters
 
-    def remember_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> None:
-        """These are all the members' addresses now, and those that vote."""
-        self._change(self._with_members(addresses, voters))
+    def save_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> None:
+        """Replace the stored member addresses and voters."""
+        self._update(self._with_members(addresses, voters))
 
-    async def remember_members_aside(self, addresses: Mapping[NodeId, str], voters: Sequence[NodeId]) -> None:
-        """Like `remember_members`, but wait for the disk without blocking the event loop.
+    async def save_members_async(self, addresses: Mapping[NodeId, str], voters: Sequence[NodeId]) -> None:
+        """Like `save_members`, but wait for the disk without blocking the event loop.
 
-        Other methods may change the file meanwhile.
+        Other methods may change the file in the meantime.
 
         Raises:
             OSError: The file could not be written.
         """
-        await self._change_aside(lambda: self._with_members(addresses, voters))
+        await self._update_async(lambda: self._with_members(addresses, voters))
 
-    async def _change_aside(self, changed: Callable[[], _Content]) -> None:
-        async with self._saving_aside:
-            while (content := changed()) != (previous := self._content):
-                partial = await write_partial_aside(self._disk, FILE_NAME, with_checksum(content, "identity"))
-                # Start again if another change was saved during the sync: this content would undo it.
-                if self._content is previous:
-                    self._disk.rename(partial, FILE_NAME)
-                    self._content = content
-                    await self._disk.sync_folder_aside("")
+    async def _update_async(self, build_record: Callable[[], _IdentityRecord]) -> None:
+        async with self._async_save_lock:
+            while (record := build_record()) != (previous := self._record):
+                partial_path = await write_partial_async(
+                    self._disk, IDENTITY_FILE_NAME, encode_with_checksum(record, "identity")
+                )
+                # Start again if another change was saved during the sync, because this record would undo it.
+                if self._record is previous:
+                    self._disk.rename(partial_path, IDENTITY_FILE_NAME)
+                    self._record = record
+                    await self._disk.sync_directory_async("")
 
-    def _with_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> _Content:
-        return msgspec.structs.replace(self._replaced(addresses=addresses), voters=sorted(voters))
+    def _with_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> _IdentityRecord:
+        return msgspec.structs.replace(self._copy_with(addresses=addresses), voters=sorted(voters))
 
-    def _replaced(
+    def _copy_with(
         self,
         *,
         cluster_id: str | None = None,
-        formation: Mapping[NodeId, str] | None = None,
-        met: Mapping[NodeId, str] | None = None,
+        founders: Mapping[NodeId, str] | None = None,
+        discovered_founders: Mapping[NodeId, str] | None = None,
         addresses: Mapping[NodeId, str] | None = None,
-    ) -> _Content:
-        content = self._content
+    ) -> _IdentityRecord:
+        record = self._record
         return msgspec.structs.replace(
-            content,
-            cluster_id=content.cluster_id if cluster_id is None else cluster_id,
-            formation=content.formation if formation is None else _in_order(formation),
-            met=content.met if met is None else _in_order(met),
-            addresses=content.addresses if addresses is None else _in_order(addresses),
+            record,
+            cluster_id=record.cluster_id if cluster_id is None else cluster_id,
+            founders=record.founders if founders is None else _sorted_by_node(founders),
+            discovered_founders=record.discovered_founders
+            if discovered_founders is None
+            else _sorted_by_node(discovered_founders),
+            addresses=record.addresses if addresses is None else _sorted_by_node(addresses),
         )
 
-    def _change(self, content: _Content) -> None:
-        if content != self._content:
-            _save(self._disk, content, FILE_NAME)
-            self._content = content
+    def _update(self, record: _IdentityRecord) -> None:
+        if record != self._record:
+            _save(self._disk, record, IDENTITY_FILE_NAME)
+            self._record = record
 
 
 def read_identity(disk: Disk, path: str) -> Identity:
-    """An identity file wherever it lies, to be looked at.  Raises DamagedIdentity, UnknownFormat, OSError."""
+    """Read an identity file at any path, for inspection only.
+
+    Raises `CorruptIdentityError`, `UnknownFormatError` or `OSError`.
+    """
     return Identity(disk, _decode(disk.read(path)))
 
 
-def _with_format(content: _Content, format: int) -> _Content:
-    return msgspec.structs.replace(content, format=max(content.format, format))
+def _with_format(record: _IdentityRecord, format: int) -> _IdentityRecord:
+    return msgspec.structs.replace(record, format=max(record.format, format))
 
 
-def _in_order(mapping: Mapping[NodeId, str]) -> dict[NodeId, str]:
+def _sorted_by_node(mapping: Mapping[NodeId, str]) -> dict[NodeId, str]:
     return dict(sorted(mapping.items()))
 
 
 def _check_cluster_id(text: str) -> None:
     if not is_cluster_id(text):
-        raise ValueError(f"a cluster id is 32 hexadecimal digits, not {text!r}")
+        raise ValueError(f"a cluster id must be 32 hexadecimal digits, not {text!r}")
 
 
-def _save(disk: Disk, content: _Content, path: str) -> None:
-    replace_file(disk, path, with_checksum(content, "identity"))
+def _save(disk: Disk, record: _IdentityRecord, path: str) -> None:
+    replace_file(disk, path, encode_with_checksum(record, "identity"))
 
 
-def _decode(data: bytes) -> _Content:
-    """Raises UnknownFormat, DamagedIdentity."""
+def _decode(data: bytes) -> _IdentityRecord:
+    """Verify and decode an identity file. Raises `UnknownFormatError` or `CorruptIdentityError`."""
     try:
-        whole = checked(data, "identity")
+        payload = verify_checksum(data, "identity")
     except ValueError as error:
-        raise DamagedIdentity(f"{FILE_NAME} is damaged: {error}") from error
+        raise CorruptIdentityError(f"{IDENTITY_FILE_NAME} is corrupt: {error}") from error
     try:
-        version = msgspec.json.decode(whole, type=_Version).format
+        version = msgspec.json.decode(payload, type=_FormatHeader).format
         format_version.check(
-            FILE_NAME, version, FORMAT_WITHOUT_PROTOCOL, *range(format_version.OLDEST, format_version.NEWEST + 1)
+            IDENTITY_FILE_NAME,
+            version,
+            FORMAT_WITHOUT_PROTOCOL,
+            *range(format_version.OLDEST, format_version.NEWEST + 1),
         )
-        content = msgspec.json.decode(whole, type=_Content)
+        record = msgspec.json.decode(payload, type=_IdentityRecord)
     except (msgspec.DecodeError, ValueError) as error:
-        raise format_version.undecodable(FILE_NAME, error) from error
-    return (
-        content if version >= format_version.OLDEST else msgspec.structs.replace(content, format=format_version.OLDEST)
-    )
+        raise format_version.undecodable_error(IDENTITY_FILE_NAME, error) from error
+    return record if version >= format_version.OLDEST else msgspec.structs.replace(record, format=format_version.OLDEST)

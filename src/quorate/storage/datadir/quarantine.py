@@ -1,96 +1,106 @@
-"""Putting away what is damaged: nothing of it is lost, and nothing of it is used again by accident.
+"""Moves a data directory's corrupt state into a subdirectory, where it is preserved but never used by accident.
 
-    folder = set_aside(disk, "log/0000000000000002.segment at offset 4096: ...")    # "damaged-1"
+```python
+archive_dir = quarantine(disk, "log/0000000000000002.segment at offset 4096: ...")  # "damaged-1"
+quarantine_at_next_start(disk, "...")  # For a running node, whose files are open.
+```
 
-The log, the snapshots and the identity of the data folder move into `damaged-N/`, with the
-reason in `damaged-N/WHY.txt`.  What is left is a folder without any state: the node comes
-back as one that has to be let in and refilled.
+The WAL, the snapshots and the identity file move to `damaged-N/`, and the reason is written to `damaged-N/WHY.txt`. The
+data directory then has no state, so the node must be readmitted to the cluster and resynced from its peers.
 
-    set_aside_at_next_start(disk, "...")    # of a node that runs: its files are open
+After a crash in the middle, `Identity.load` reports the directory as corrupt, so the next startup calls `quarantine`
+again and completes the move (see `atomic_rename`). Partial state, such as a WAL without its last segments or an old WAL
+under a new identity, is never mistaken for complete state.
 
-A crash in the middle leaves a folder that `Identity.load` calls damaged, so that the next
-start comes here again and finishes (see `moves`).  Never does a part of the old state pass
-for the whole, such as a log without its last segments, or an old log under a new identity.
-
-Nothing is ever deleted: what was set aside may be needed by `quorate recover`.  Whoever
-calls says in its log where it is.
+Nothing is deleted, because `quorate recover` may need the quarantined files. The caller should log their location.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from quorate.runtime.format_version import UnknownFormat
+from quorate.runtime.format_version import UnknownFormatError
 from quorate.storage.datadir.atomic_rename import (
-    DamagedMoves,
-    Moves,
-    Purpose,
-    begin,
-    carry_out,
-    next_folder,
-    settle_names,
-    unfinished_moves,
+    CorruptRenamePlanError,
+    RenamePlan,
+    RenamePurpose,
+    execute_plan,
+    load_plan,
+    next_archive_dir,
+    save_plan,
+    sync_directories,
 )
-from quorate.storage.datadir.metadata import FILE_NAME, DamagedIdentity, UnfinishedRecovery, read_identity
+from quorate.storage.datadir.metadata import (
+    IDENTITY_FILE_NAME,
+    CorruptIdentityError,
+    UnfinishedRecoveryError,
+    read_identity,
+)
 from quorate.storage.disk.api import Disk
 
-STATE_FOLDERS = ("log", "snapshots")
+STATE_DIRECTORIES = ("log", "snapshots")
 
 
-def set_aside(disk: Disk, why: str) -> str:
-    """Move a data folder's state to `damaged-N/`, durably; returns that folder's name.
+def quarantine(disk: Disk, reason: str) -> str:
+    """Durably move the data directory's state to `damaged-N/`, and return that directory's name.
 
-    Finishes an earlier call that a crash cut off, whose reason then stays.  Raises
-    UnfinishedRecovery where `quorate recover` has to be run to its end first, OSError.
+    If an earlier quarantine is still pending, complete it and keep its reason.
+
+    Raises:
+        UnfinishedRecoveryError: An interrupted `quorate recover` must be completed first.
+        OSError: A disk operation failed.
     """
-    moves = _interrupted(disk) or _planned(disk, why)
-    if not moves.away:
-        settle_names(disk, ("", *STATE_FOLDERS))
-        moves = replace(moves, away=state_files(disk, STATE_FOLDERS, moves.folder))
-        begin(disk, moves)
-    carry_out(disk, moves)
-    return moves.folder
+    plan = _load_pending_plan(disk) or _new_plan(disk, reason)
+    if not plan.to_archive:
+        sync_directories(disk, ("", *STATE_DIRECTORIES))
+        plan = replace(plan, to_archive=archive_renames(disk, STATE_DIRECTORIES, plan.archive_dir))
+        save_plan(disk, plan)
+    execute_plan(disk, plan)
+    return plan.archive_dir
 
 
-def set_aside_at_next_start(disk: Disk, why: str) -> None:
-    """From now on the folder counts as damaged; its next start puts away what is there then.  Raises OSError."""
-    begin(disk, _planned(disk, why))
+def quarantine_at_next_start(disk: Disk, reason: str) -> None:
+    """Mark the data directory as corrupt, so that the next startup quarantines its state. Raises `OSError`."""
+    save_plan(disk, _new_plan(disk, reason))
 
 
-def _planned(disk: Disk, why: str) -> Moves:
-    """Without any files yet."""
-    return Moves(Purpose.SET_ASIDE, next_folder(disk, "damaged"), why, ())
+def _new_plan(disk: Disk, reason: str) -> RenamePlan:
+    """Return a quarantine plan that does not list any files yet."""
+    return RenamePlan(RenamePurpose.QUARANTINE, next_archive_dir(disk, "damaged"), reason, ())
 
 
-def was_set_aside(disk: Disk) -> bool:
-    """Whether this data folder has lost the state of a member: its node must not pass for one that never was any.
+def has_quarantined_member(disk: Disk) -> bool:
+    """Return whether the state of a cluster member was ever quarantined in this data directory.
 
-    Where the identity that was set aside says that it belonged to no cluster yet, nothing was lost.
+    Such a node must not present itself as one that has never been a member. A quarantine does not count if its identity
+    file shows that the node had not joined a cluster yet, because nothing was lost.
     """
-    return any(name.startswith("damaged-") and not _was_no_member(disk, name) for name in disk.list(""))
+    return any(name.startswith("damaged-") and not _was_never_member(disk, name) for name in disk.list(""))
 
 
-def _was_no_member(disk: Disk, folder: str) -> bool:
+def _was_never_member(disk: Disk, archive_dir: str) -> bool:
     try:
-        return not read_identity(disk, f"{folder}/{FILE_NAME}").cluster_id
-    except (OSError, DamagedIdentity, UnknownFormat):
+        return not read_identity(disk, f"{archive_dir}/{IDENTITY_FILE_NAME}").cluster_id
+    except (OSError, CorruptIdentityError, UnknownFormatError):
         return False
 
 
-def state_files(disk: Disk, folders: tuple[str, ...], target: str) -> tuple[tuple[str, str], ...]:
-    """(path, path below `target`) of every file in these folders, and of the identity."""
-    paths = [f"{folder}/{name}" for folder in folders for name in disk.list(folder)]
-    if disk.exists(FILE_NAME):
-        paths.append(FILE_NAME)
-    return tuple((path, f"{target}/{path}") for path in paths)
+def archive_renames(disk: Disk, directories: tuple[str, ...], archive_dir: str) -> tuple[tuple[str, str], ...]:
+    """Return the (source, target) pairs that move all files in `directories`, and the identity file, to
+    `archive_dir`.
+    """
+    paths = [f"{directory}/{name}" for directory in directories for name in disk.list(directory)]
+    if disk.exists(IDENTITY_FILE_NAME):
+        paths.append(IDENTITY_FILE_NAME)
+    return tuple((path, f"{archive_dir}/{path}") for path in paths)
 
 
-def _interrupted(disk: Disk) -> Moves | None:
+def _load_pending_plan(disk: Disk) -> RenamePlan | None:
     try:
-        moves = unfinished_moves(disk)
-    except DamagedMoves:
-        # Whatever it was to be, all of it goes.
+        plan = load_plan(disk)
+    except CorruptRenamePlanError:
+        # The plan is unreadable. Regardless of its purpose, the caller quarantines everything with a new plan.
         return None
-    if moves is not None and moves.purpose is Purpose.START_OVER:
-        raise UnfinishedRecovery(moves.folder)
-    return moves
+    if plan is not None and plan.purpose is RenamePurpose.REBUILD:
+        raise UnfinishedRecoveryError(plan.archive_dir)
+    return plan

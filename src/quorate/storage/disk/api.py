@@ -1,10 +1,11 @@
-"""The only way to files: an interface small enough to simulate honestly, and the real one.
+"""Defines `Disk` and `File`, a file system interface that is small enough to simulate faithfully.
 
-Everything that must survive a crash goes through `Disk`, so that the simulator can lose
-unsynced writes, tear them, flip bits, run out of space and make a sync slow.  What a
-real file system promises, and no more, is promised here: written bytes survive a power
-loss only after `File.sync` returned; a created, renamed or removed name survives only
-after `Disk.sync_folder` of its folder returned.
+All data that must survive a crash goes through `Disk`, so that the simulator can lose or tear unsynced writes, flip
+bits, run out of space and slow down syncs.
+
+The interface guarantees only what a real file system does. Written bytes are certain to survive a power loss only after
+`File.sync` has returned. The creation, renaming or removal of a file is certain to survive only after
+`Disk.sync_directory` has returned for its directory.
 """
 
 from __future__ import annotations
@@ -12,35 +13,48 @@ from __future__ import annotations
 from typing import Protocol
 
 
-class DiskFull(OSError):
-    """No space is left for what was asked; nothing that existed was lost."""
+class DiskFullError(OSError):
+    """The disk has no space left for the operation. No existing data was lost."""
 
 
 class File(Protocol):
-    """An open file.  Offsets and sizes in bytes."""
+    """An open file that supports reads and writes at explicit offsets. All offsets and sizes are in bytes."""
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """Up to `size` bytes; fewer only at the end of the file."""
+        """Read `size` bytes at `offset`. The result is shorter only at the end of the file."""
         ...
 
     def write_at(self, offset: int, data: bytes) -> None:
-        """Write all of `data`.  Raises DiskFull, or OSError."""
+        """Write all of `data` at `offset`.
+
+        Raises:
+            DiskFullError: The disk has no space left.
+            OSError: The write failed for another reason.
+        """
         ...
 
     def allocate(self, size: int) -> None:
-        """Make the file at least `size` bytes long, its space reserved.  Raises DiskFull."""
+        """Extend the file to at least `size` bytes, and reserve the disk space for it.
+
+        Raises:
+            DiskFullError: The disk has no space left.
+        """
         ...
 
-    async def allocate_aside(self, size: int) -> None:
-        """`allocate` without stopping the loop.  What is written meanwhile stays.  Raises DiskFull."""
+    async def allocate_async(self, size: int) -> None:
+        """Like `allocate`, but without blocking the event loop. Data that is written in the meantime is preserved."""
         ...
 
     def sync(self) -> None:
-        """Return once everything written is durable (fdatasync).  Raises OSError: the node must stop then."""
+        """Block until everything written to the file is durable, like `fdatasync`.
+
+        Raises:
+            OSError: It is unknown which writes are durable, so the node must stop.
+        """
         ...
 
-    async def sync_aside(self) -> None:
-        """`sync` without stopping the loop, for large files that nobody waits for and for slow disks."""
+    async def sync_async(self) -> None:
+        """Like `sync`, but without blocking the event loop. Use it for large background writes and on slow disks."""
         ...
 
     def size(self) -> int: ...
@@ -51,36 +65,56 @@ class File(Protocol):
 
 
 class Disk(Protocol):
-    """A folder tree.  Paths are relative to the node's data folder, with `/` between parts."""
+    """The file system operations on a node's data directory.
+
+    Paths are relative to the data directory and use `/` as the separator.
+
+    Example:
+        ```python
+        file = disk.open("example", create=True)
+        file.write_at(0, b"data")
+        file.sync()  # The content is durable.
+        file.close()
+        disk.sync_directory("")  # The name is durable.
+        ```
+    """
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing.  Raises FileNotFoundError unless `create`."""
+        """Open a file for reading and writing.
+
+        Raises:
+            FileNotFoundError: The file does not exist and `create` is false.
+        """
         ...
 
     def read(self, path: str) -> bytes:
-        """The whole of a small file.  Raises FileNotFoundError."""
+        """Return the entire content of a small file.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+        """
         ...
 
     def exists(self, path: str) -> bool: ...
 
-    def list(self, folder: str) -> list[str]:
-        """Names in a folder, sorted; empty where the folder is not there."""
+    def list(self, directory: str) -> list[str]:
+        """Return the sorted names in a directory, or an empty list if the directory does not exist."""
         ...
 
-    def make_folder(self, path: str) -> None:
-        """Create it, and its parents, durably; no error where it is there."""
+    def make_directory(self, path: str) -> None:
+        """Durably create a directory and its parents, unless they already exist."""
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """Atomic, replaces `target`; durable only after `sync_folder`."""
+        """Rename a file atomically, replacing `target`. The rename is durable only after `sync_directory`."""
         ...
 
     def remove(self, path: str) -> None: ...
 
-    def sync_folder(self, path: str) -> None: ...
+    def sync_directory(self, path: str) -> None: ...
 
-    async def sync_folder_aside(self, path: str) -> None:
-        """`sync_folder` without stopping the loop.  Covers the names that were changed before the call."""
+    async def sync_directory_async(self, path: str) -> None:
+        """Like `sync_directory`, but without blocking the event loop. It covers the changes made before the call."""
         ...
 
     def free_bytes(self) -> int: ...

@@ -1,7 +1,7 @@
-"""Making files private and durable, on each system by the call that does it there.
+"""Portable wrappers around the system calls that sync, preallocate and protect files.
 
-Linux has fdatasync and posix_fallocate.  macOS has neither, and its fsync hands the data to the disk without having the
-disk write it: F_FULLFSYNC does that.
+Linux has `fdatasync` and `posix_fallocate`. macOS has neither, and its `fsync` passes the data to the drive without
+flushing the drive's cache, which requires `F_FULLFSYNC`.
 """
 
 from __future__ import annotations
@@ -16,81 +16,87 @@ from pathlib import Path
 from typing import Final
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-_NOT_HERE: Final = (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY)
-"""What F_FULLFSYNC says on file systems that do not know it, like those of a network."""
+_UNSUPPORTED_ERRNOS: Final = (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY)
+"""The errors that `F_FULLFSYNC` returns on file systems that do not support it, such as network file systems."""
 
 _ZEROS: Final = bytes(1 << 20)
-_MOST_ZEROS: Final = 64 << 20
-"""Bytes that `reserve` writes at most, in some ten milliseconds.  A segment of the log is smaller.  Only snapshots are
-larger, and a disk that fills up while one comes harms nothing."""
+_MAX_ZERO_FILL_BYTES: Final = 64 << 20
+"""The most zeros that `preallocate` writes, which takes tens of milliseconds. A WAL segment is smaller than this. Only
+snapshots are larger, and running out of space while receiving one is harmless.
+"""
 
 
 def create_private(path: Path) -> int:
-    """A new file that its owner alone can read.  Raises FileExistsError where anything is there, a link too."""
+    """Create a file that only its owner can access, and return a file descriptor for writing.
+
+    Raises `FileExistsError` if anything exists at `path`, including a symbolic link.
+    """
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
 
 
-def sync(descriptor: int) -> None:
-    """Return once the file, or folder, is on the disk.  Raises OSError."""
+def sync(fd: int) -> None:
+    """Block until the file or directory is durable. Raises `OSError`."""
     if _FULL_SYNC is None:
-        os.fsync(descriptor)
+        os.fsync(fd)
         return
     try:
-        fcntl.fcntl(descriptor, _FULL_SYNC)
+        fcntl.fcntl(fd, _FULL_SYNC)
     except OSError as error:
-        if error.errno not in _NOT_HERE:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
             raise
-        os.fsync(descriptor)
+        os.fsync(fd)
 
 
-def sync_data(descriptor: int) -> None:
-    """`sync`, but for times and the like, which nobody needs after a crash.  Raises OSError."""
+def sync_data(fd: int) -> None:
+    """Like `sync`, but skip metadata that is not needed after a crash, such as timestamps. Raises `OSError`."""
     if _FULL_SYNC is None and hasattr(os, "fdatasync"):
-        os.fdatasync(descriptor)
+        os.fdatasync(fd)
     else:
-        sync(descriptor)
+        sync(fd)
 
 
-def sync_folder(folder: Path) -> None:
-    """Make names durable that were given or taken away in this folder.  Raises OSError."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def sync_directory(directory: Path) -> None:
+    """Make the creation, renaming and removal of files in `directory` durable. Raises `OSError`."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        sync(descriptor)
+        sync(fd)
     finally:
-        os.close(descriptor)
+        os.close(fd)
 
 
-def reserves_without_writing() -> bool:
-    """Whether a thread may `reserve` while the file is written."""
+def has_fallocate() -> bool:
+    """Return whether `preallocate` works without writing zeros, and so can run in a thread while the file is
+    written.
+    """
     return hasattr(os, "posix_fallocate")
 
 
-def reserve(descriptor: int, size: int) -> None:
-    """Make the file at least `size` bytes long, and take that space from the disk.  Raises OSError."""
-    if reserves_without_writing():
-        os.posix_fallocate(descriptor, 0, size)
+def preallocate(fd: int, size: int) -> None:
+    """Extend the file to at least `size` bytes, and reserve the disk space for it. Raises `OSError`."""
+    if has_fallocate():
+        os.posix_fallocate(fd, 0, size)
         return
-    before = end = os.fstat(descriptor).st_size
+    original_size = end = os.fstat(fd).st_size
     try:
-        while end < min(size, before + _MOST_ZEROS):
-            end += os.pwrite(descriptor, _ZEROS[: size - end], end)
+        while end < min(size, original_size + _MAX_ZERO_FILL_BYTES):
+            end += os.pwrite(fd, _ZEROS[: size - end], end)
         if end < size:
-            os.ftruncate(descriptor, size)
+            os.ftruncate(fd, size)
     except OSError:
-        os.ftruncate(descriptor, before)
+        os.ftruncate(fd, original_size)
         raise
 
 
 @contextmanager
-def left_to_owner(folder: Path) -> Iterator[None]:
-    """What root writes there belongs to the folder's owner afterwards, whose node has to use it."""
+def restore_ownership(directory: Path) -> Iterator[None]:
+    """On exit, if running as root, give all files under `directory` to the directory's owner, whose node needs them."""
     try:
         yield
     finally:
-        if os.geteuid() == 0 and folder.is_dir():
-            owner = folder.stat()
-            for path in folder.rglob("*"):
-                found = path.lstat()
-                # A file with another name elsewhere may be anybody's.
-                if found.st_nlink == 1 or stat.S_ISDIR(found.st_mode):
-                    os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        if os.geteuid() == 0 and directory.is_dir():
+            directory_stat = directory.stat()
+            for path in directory.rglob("*"):
+                path_stat = path.lstat()
+                # Skip files with other hard links, because they may belong to another user.
+                if path_stat.st_nlink == 1 or stat.S_ISDIR(path_stat.st_mode):
+                    os.chown(path, directory_stat.st_uid, directory_stat.st_gid, follow_symlinks=False)

@@ -1,4 +1,4 @@
-"""`Disk` in memory: as fast as a sync that has nothing to do, and gone with its process."""
+"""An in-memory implementation of `Disk`, whose syncs do nothing and whose data is lost when the process exits."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import errno
 from typing import Final
 
 FREE_BYTES: Final = 1 << 40
-"""What it says is free: the process runs out of memory before that."""
+"""The free space that is reported. The process runs out of memory before it uses this much."""
 
 
 class MemoryFile:
-    """An open file; see `quorate.storage.disk.api.File`."""
+    """A `File` that keeps its content in a `bytearray`."""
 
     def __init__(self, content: bytearray) -> None:
-        self._open: bytearray | None = content
+        self._buffer: bytearray | None = content
 
     @property
     def _content(self) -> bytearray:
-        if self._open is None:
+        if self._buffer is None:
             raise OSError(errno.EBADF, "the file is closed")
-        return self._open
+        return self._buffer
 
     def read_at(self, offset: int, size: int) -> bytes:
         return bytes(self._content[offset : offset + size])
@@ -33,14 +33,14 @@ class MemoryFile:
         if size > len(self._content):
             self._content.extend(bytes(size - len(self._content)))
 
-    async def allocate_aside(self, size: int) -> None:
+    async def allocate_async(self, size: int) -> None:
         self.allocate(size)
 
     def sync(self) -> None:
-        """Nothing to do: no write outlives the process."""
+        """Only check that the file is open, because no write outlives the process."""
         assert self._content is not None
 
-    async def sync_aside(self) -> None:
+    async def sync_async(self) -> None:
         self.sync()
 
     def size(self) -> int:
@@ -51,64 +51,64 @@ class MemoryFile:
         del self._content[size:]
 
     def close(self) -> None:
-        self._open = None
+        self._buffer = None
 
 
 class MemoryDisk:
-    """See `quorate.storage.disk.api.Disk`."""
+    """A `Disk` that keeps all files in memory and persists nothing."""
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
-        self._folders = {""}
+        self._directories = {""}
 
     def open(self, path: str, *, create: bool = False) -> MemoryFile:
         if create and path not in self._files:
-            self._check_folder(_folder_of(path))
+            self._check_directory(_parent_dir(path))
             self._files[path] = bytearray()
-        return MemoryFile(self._existing(path))
+        return MemoryFile(self._get_content(path))
 
     def read(self, path: str) -> bytes:
-        return bytes(self._existing(path))
+        return bytes(self._get_content(path))
 
     def exists(self, path: str) -> bool:
-        return path in self._files or path in self._folders
+        return path in self._files or path in self._directories
 
-    def list(self, folder: str) -> list[str]:
-        paths = (*self._files, *self._folders - {""})
-        return sorted(path.rpartition("/")[2] for path in paths if _folder_of(path) == folder)
+    def list(self, directory: str) -> list[str]:
+        paths = (*self._files, *self._directories - {""})
+        return sorted(path.rpartition("/")[2] for path in paths if _parent_dir(path) == directory)
 
-    def make_folder(self, path: str) -> None:
+    def make_directory(self, path: str) -> None:
         while path:
-            self._folders.add(path)
-            path = _folder_of(path)
+            self._directories.add(path)
+            path = _parent_dir(path)
 
     def rename(self, source: str, target: str) -> None:
-        self._check_folder(_folder_of(target))
-        self._files[target] = self._existing(source)
+        self._check_directory(_parent_dir(target))
+        self._files[target] = self._get_content(source)
         del self._files[source]
 
     def remove(self, path: str) -> None:
-        self._existing(path)
+        self._get_content(path)
         del self._files[path]
 
-    def sync_folder(self, path: str) -> None:
-        self._check_folder(path)
+    def sync_directory(self, path: str) -> None:
+        self._check_directory(path)
 
-    async def sync_folder_aside(self, path: str) -> None:
-        self.sync_folder(path)
+    async def sync_directory_async(self, path: str) -> None:
+        self.sync_directory(path)
 
     def free_bytes(self) -> int:
         return FREE_BYTES
 
-    def _existing(self, path: str) -> bytearray:
+    def _get_content(self, path: str) -> bytearray:
         if path not in self._files:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
         return self._files[path]
 
-    def _check_folder(self, path: str) -> None:
-        if path not in self._folders:
-            raise FileNotFoundError(errno.ENOENT, "no such folder", path)
+    def _check_directory(self, path: str) -> None:
+        if path not in self._directories:
+            raise FileNotFoundError(errno.ENOENT, "no such directory", path)
 
 
-def _folder_of(path: str) -> str:
+def _parent_dir(path: str) -> str:
     return path.rpartition("/")[0]

@@ -1,7 +1,6 @@
-"""`Disk` on a real file system: one data folder, locked for one process.
+"""Implements `Disk` on a real file system, with a lock that reserves the data directory for one process.
 
-Reads and writes go to the page cache and return; only `sync`, `sync_aside` and
-`sync_folder` wait for the device.
+Reads and writes go through the page cache. Only the sync methods wait for the device.
 """
 
 from __future__ import annotations
@@ -16,136 +15,140 @@ from functools import partial
 from pathlib import Path
 
 from quorate.storage.disk import fsync
-from quorate.storage.disk.api import DiskFull
+from quorate.storage.disk.api import DiskFullError
 
-LOCK_NAME = "lock"
-_NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE)
+LOCK_FILE_NAME = "lock"
+_FD_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE)
 
 
-class DataFolderInUse(OSError):
-    """Another process works in this data folder."""
+class DataDirInUseError(OSError):
+    """Another process holds the lock on the data directory."""
 
 
 @contextmanager
-def _disk_full_told_apart() -> Iterator[None]:
+def _translate_disk_full() -> Iterator[None]:
+    """Convert `ENOSPC` and `EDQUOT` errors to `DiskFullError`."""
     try:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFull(error.errno, error.strerror, error.filename) from error
+            raise DiskFullError(error.errno, error.strerror, error.filename) from error
         raise
 
 
-class RealFile:
-    """An open file; see `quorate.storage.disk.api.File`."""
+class PosixFile:
+    """A `File` that is backed by an operating system file descriptor."""
 
-    def __init__(self, path: Path, descriptor: int) -> None:
+    def __init__(self, path: Path, fd: int) -> None:
         self._path = path
-        self._descriptor = descriptor
+        self._fd = fd
 
     def read_at(self, offset: int, size: int) -> bytes:
-        data = os.pread(self._descriptor, size, offset)
+        data = os.pread(self._fd, size, offset)
         if len(data) == size or not data:
             return data
-        # A signal or a limit of the kernel (2 GiB a call) may cut a read short before the end of the file.
+        # A signal or the kernel's limit of 2 GiB per call can cause a short read before the end of the file.
         parts = [data]
-        missing = size - len(data)
-        while missing:
-            data = os.pread(self._descriptor, missing, offset + size - missing)
+        remaining_bytes = size - len(data)
+        while remaining_bytes:
+            data = os.pread(self._fd, remaining_bytes, offset + size - remaining_bytes)
             if not data:
                 break
             parts.append(data)
-            missing -= len(data)
+            remaining_bytes -= len(data)
         return b"".join(parts)
 
     def write_at(self, offset: int, data: bytes) -> None:
         try:
-            written = os.pwrite(self._descriptor, data, offset)
+            written = os.pwrite(self._fd, data, offset)
             if written != len(data):
-                rest = memoryview(data)[written:]
-                while rest:
-                    written = os.pwrite(self._descriptor, rest, offset + len(data) - len(rest))
-                    rest = rest[written:]
+                unwritten = memoryview(data)[written:]
+                while unwritten:
+                    written = os.pwrite(self._fd, unwritten, offset + len(data) - len(unwritten))
+                    unwritten = unwritten[written:]
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise DiskFull(error.errno, error.strerror, str(self._path)) from error
+                raise DiskFullError(error.errno, error.strerror, str(self._path)) from error
             raise
 
     def allocate(self, size: int) -> None:
         if size > 0:
-            with _disk_full_told_apart():
-                fsync.reserve(self._descriptor, size)
+            with _translate_disk_full():
+                fsync.preallocate(self._fd, size)
 
-    async def allocate_aside(self, size: int) -> None:
-        if not fsync.reserves_without_writing():
+    async def allocate_async(self, size: int) -> None:
+        if not fsync.has_fallocate():
             self.allocate(size)
             return
-        with _disk_full_told_apart():
-            await self._do_aside(partial(fsync.reserve, size=size))
+        with _translate_disk_full():
+            await self._run_in_thread(partial(fsync.preallocate, size=size))
 
     def sync(self) -> None:
-        fsync.sync_data(self._descriptor)
+        fsync.sync_data(self._fd)
 
-    async def sync_aside(self) -> None:
-        await self._do_aside(fsync.sync_data)
+    async def sync_async(self) -> None:
+        await self._run_in_thread(fsync.sync_data)
 
-    async def _do_aside(self, work: Callable[[int], None]) -> None:
-        """Have a thread do something with the descriptor."""
-        # The thread owns a descriptor of its own: should the waiting task be cancelled and the file
-        # be closed meanwhile, the number of ours may already belong to another file.  Both share one
-        # open file description, so write-back errors are reported here as they would be there.
+    async def _run_in_thread(self, operation: Callable[[int], None]) -> None:
+        """Call `operation` with a duplicate of the file descriptor in a worker thread."""
+        # The thread needs its own descriptor: if the waiting task is cancelled and the file is closed, the original
+        # number may be reused for another file. Both descriptors share one open file description, so write-back errors
+        # are reported on the duplicate just as on the original.
         try:
-            descriptor = os.dup(self._descriptor)
+            fd = os.dup(self._fd)
         except OSError as error:
-            if error.errno not in _NO_DESCRIPTOR:
+            if error.errno not in _FD_LIMIT_ERRNOS:
                 raise
-            # A loop that stands still for one sync is better than a node that stops for want of a descriptor.
-            work(self._descriptor)
+            # Blocking the event loop for one sync is better than stopping the node because it ran out of descriptors.
+            operation(self._fd)
             return
-        await asyncio.get_running_loop().run_in_executor(None, _do_and_close, work, descriptor)
+        await asyncio.get_running_loop().run_in_executor(None, _run_and_close, operation, fd)
 
     def size(self) -> int:
-        return os.fstat(self._descriptor).st_size
+        return os.fstat(self._fd).st_size
 
     def truncate(self, size: int) -> None:
-        with _disk_full_told_apart():
-            os.ftruncate(self._descriptor, size)
+        with _translate_disk_full():
+            os.ftruncate(self._fd, size)
 
     def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
 
 
-def _do_and_close(work: Callable[[int], None], descriptor: int) -> None:
+def _run_and_close(operation: Callable[[int], None], fd: int) -> None:
     try:
-        work(descriptor)
+        operation(fd)
     finally:
-        os.close(descriptor)
+        os.close(fd)
 
 
-class RealDisk:
-    """A data folder; see `quorate.storage.disk.api.Disk`.
+class PosixDisk:
+    """A `Disk` that is backed by an exclusively locked directory on the local file system.
 
-    Creates the folder where it is missing.  Raises DataFolderInUse where another process
-    (or another RealDisk of this one) holds it, OSError where it cannot be used.
+    The constructor creates the directory if it does not exist.
+
+    Raises:
+        DataDirInUseError: Another process, or another `PosixDisk` in this process, holds the lock.
+        OSError: The directory cannot be used.
     """
 
     def __init__(self, root: Path) -> None:
         self._root = root
         root.mkdir(0o700, parents=True, exist_ok=True)
-        self._lock = _lock_folder(root)
+        self._lock_fd = _lock_directory(root)
 
     def close(self) -> None:
-        """Let another process have the folder.  Files that are still open stay usable: close them first."""
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        """Release the lock on the directory. Close all files first, because open files remain usable."""
+        if self._lock_fd >= 0:
+            os.close(self._lock_fd)
+            self._lock_fd = -1
 
-    def open(self, path: str, *, create: bool = False) -> RealFile:
+    def open(self, path: str, *, create: bool = False) -> PosixFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        with _disk_full_told_apart():
-            return RealFile(self._root / path, os.open(self._root / path, flags, 0o600))
+        with _translate_disk_full():
+            return PosixFile(self._root / path, os.open(self._root / path, flags, 0o600))
 
     def read(self, path: str) -> bytes:
         return (self._root / path).read_bytes()
@@ -153,31 +156,31 @@ class RealDisk:
     def exists(self, path: str) -> bool:
         return (self._root / path).exists()
 
-    def list(self, folder: str) -> list[str]:
+    def list(self, directory: str) -> list[str]:
         try:
-            return sorted(os.listdir(self._root / folder))
+            return sorted(os.listdir(self._root / directory))
         except FileNotFoundError:
             return []
 
-    def make_folder(self, path: str) -> None:
-        folder = self._root
+    def make_directory(self, path: str) -> None:
+        directory = self._root
         for part in Path(path).parts:
-            parent, folder = folder, folder / part
-            with _disk_full_told_apart():
-                folder.mkdir(0o700, exist_ok=True)
-            fsync.sync_folder(parent)
+            parent, directory = directory, directory / part
+            with _translate_disk_full():
+                directory.mkdir(0o700, exist_ok=True)
+            fsync.sync_directory(parent)
 
     def rename(self, source: str, target: str) -> None:
-        with _disk_full_told_apart():
+        with _translate_disk_full():
             os.replace(self._root / source, self._root / target)
 
     def remove(self, path: str) -> None:
-        # Giving back the blocks of 300 MiB takes 50 ms.  While a descriptor is open only the name
-        # goes; the blocks follow when a thread closes it.
+        # Freeing the blocks of a 300 MiB file takes 50 ms. While a descriptor is open, `unlink` removes only the name,
+        # and the blocks are freed when a worker thread closes the descriptor.
         try:
-            descriptor = os.open(self._root / path, os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(self._root / path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
-            if error.errno not in _NO_DESCRIPTOR:
+            if error.errno not in _FD_LIMIT_ERRNOS:
                 raise
             os.unlink(self._root / path)
             return
@@ -185,30 +188,32 @@ class RealDisk:
             os.unlink(self._root / path)
         finally:
             try:
-                asyncio.get_running_loop().run_in_executor(None, os.close, descriptor)
+                asyncio.get_running_loop().run_in_executor(None, os.close, fd)
             except RuntimeError:
-                # No loop runs, or its threads have ended already: nobody is kept waiting.
-                os.close(descriptor)
+                # No event loop is running, or its executor has shut down, so blocking here delays nothing.
+                os.close(fd)
 
-    def sync_folder(self, path: str) -> None:
-        fsync.sync_folder(self._root / path)
+    def sync_directory(self, path: str) -> None:
+        fsync.sync_directory(self._root / path)
 
-    async def sync_folder_aside(self, path: str) -> None:
-        await asyncio.get_running_loop().run_in_executor(None, self.sync_folder, path)
+    async def sync_directory_async(self, path: str) -> None:
+        await asyncio.get_running_loop().run_in_executor(None, self.sync_directory, path)
 
     def free_bytes(self) -> int:
-        status = os.statvfs(self._root)
-        return status.f_bavail * status.f_frsize
+        fs_stat = os.statvfs(self._root)
+        return fs_stat.f_bavail * fs_stat.f_frsize
 
 
-def _lock_folder(root: Path) -> int:
-    """Take the folder's lock: the kernel lets it go when the process ends, however it ends."""
-    descriptor = os.open(root / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def _lock_directory(root: Path) -> int:
+    """Lock the directory and return the lock's descriptor. The kernel releases the lock however the process exits."""
+    fd = os.open(root / LOCK_FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        os.close(descriptor)
+        os.close(fd)
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
-            raise DataFolderInUse(error.errno, "the data folder is in use by another process", str(root)) from error
+            raise DataDirInUseError(
+                error.errno, "the data directory is in use by another process", str(root)
+            ) from error
         raise
-    return descriptor
+    return fd

@@ -1,12 +1,13 @@
-"""What can be wrong with a log."""
+"""The exceptions that report a corrupt WAL or a failure to write it."""
 
 from __future__ import annotations
 
 
-class CorruptLog(Exception):
-    """Bytes that may have been acknowledged are missing or damaged.  The node must not vote on what is left.
+class CorruptWalError(Exception):
+    """WAL data that may have been acknowledged is missing or corrupt.
 
-    `file` is relative to the data folder, `offset` in bytes from its start.
+    The node must not vote based on the remaining data. `file` is relative to the data directory, and `offset` is in
+    bytes from the start of that file.
     """
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
@@ -16,9 +17,9 @@ class CorruptLog(Exception):
         self.reason = reason
 
 
-class LogSyncFailed(Exception):
-    """The disk refused a write or a sync that it had room for; what is durable is unknown.
+class WalSyncError(Exception):
+    """A WAL write or sync failed although its space was reserved, so it is unknown which data is durable.
 
-    Never retried: after a failed fsync the kernel may have dropped the very pages that it
-    could not write, so a second, successful fsync would prove nothing.  The node stops.
+    The operation is never retried, and the node stops. After a failed `fsync`, the kernel may have dropped the pages
+    that it could not write, so a second, successful `fsync` would prove nothing.
     """

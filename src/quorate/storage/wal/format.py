@@ -1,10 +1,12 @@
-"""The bytes of a log segment: header, blocks, records.  Pure; byte layouts in docs/storage.md.
+"""Encodes and decodes the headers, blocks and records of a WAL segment.
 
-A *block* is what one write appended: records under one checksum, so that a write is
-recovered whole or not at all.  A block names its own segment and offset, so that bytes
-copied from elsewhere (a client may well store a piece of a log) are never taken for a
-block.  It also says how far the segment was known to be durable when it was written: that
-is what tells a torn tail from damage (see `log_recovery`).
+This module does no I/O. docs/storage.md describes the byte layouts.
+
+A *block* is the data appended by one write. Its records share one checksum, so a write is recovered either completely
+or not at all. A block stores its own segment number and offset, so bytes copied from elsewhere are never mistaken for a
+block, even if a client stores part of a WAL as a value. A block also records the offset up to which the segment was
+known to be durable when the block was written. Recovery uses this to distinguish a torn tail from corruption (see
+`recovery`).
 """
 
 from __future__ import annotations
@@ -32,42 +34,45 @@ BLOCK_HEADER_BYTES: Final = _BLOCK_HEADER.size + _CRC.size
 _MAX_BODY_BYTES: Final = (1 << 32) - 1
 
 OPENING_BLOCK: Final = 1
-"""First block of a segment: every group's state when the segment was begun."""
+"""The first block of a segment. It holds every group's state at the time the segment was started."""
 RECORDS_BLOCK: Final = 2
 CLOSING_BLOCK: Final = 3
-"""Empty; written by an orderly stop.  It vouches for everything before it."""
+"""An empty block that is written on a clean shutdown. It confirms that everything before it is durable."""
 
-_RECORD: Final = struct.Struct("<BIQQI")
-RECORD_HEADER_BYTES: Final = _RECORD.size
-_STATE, _ENTRY, _TRUNCATE, _COMPACTED, _OLDEST = 1, 2, 3, 4, 5
+_RECORD_HEADER: Final = struct.Struct("<BIQQI")
+RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
+_STATE_RECORD, _ENTRY_RECORD, _TRUNCATE_RECORD, _COMPACTED_RECORD, _OLDEST_NEEDED_RECORD = 1, 2, 3, 4, 5
 
 
 @dataclass(frozen=True, slots=True)
 class OldestNeeded:
-    """Segments before this sequence number are no longer needed and may be missing.  Written by the log itself."""
+    """A WAL record stating that the segments before `sequence` are no longer needed and may be missing.
+
+    The WAL writes this record itself. It does not belong to any group.
+    """
 
     sequence: int
 
 
-LogRecord = Record | OldestNeeded
+WalRecord = Record | OldestNeeded
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """What a segment says of itself and of those before it."""
+    """The header of a segment file, which describes the segment and its predecessors."""
 
     sequence: int
     size_bytes: int
-    """Of the whole preallocated file: a shorter one was cut off."""
+    """The size of the whole preallocated file. A shorter file has been truncated."""
     previous_end: int
-    """Where the segment before ended, all of it durable; 0 in the first segment."""
+    """The end offset of the previous segment, all of which is durable. It is 0 in the first segment."""
     oldest_needed: int
-    """The oldest segment whose entries were still needed when this one was begun."""
+    """The oldest segment whose entries were still needed when this segment was started."""
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A block whose checksums are right."""
+    """A decoded WAL block whose header and body checksums are valid."""
 
     offset: int
     kind: int
@@ -75,12 +80,12 @@ class Block:
     record_count: int
     body: bytes
     end: int
-    """Offset of the next block."""
+    """The offset of the next block."""
 
 
 @dataclass(frozen=True, slots=True)
-class BadBytes:
-    """Why there is no block at an offset."""
+class DecodeFailure:
+    """Explains why the bytes at `offset` are not a valid block or segment header."""
 
     offset: int
     reason: str
@@ -101,7 +106,10 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader] | None:
-    """(format version, header) where the checksum is right, else None.  Every format has such a header."""
+    """Return the format version and the header, or `None` if the length, checksum or magic number is wrong.
+
+    All format versions share this header layout.
+    """
     if len(data) < SEGMENT_HEADER_BYTES:
         return None
     fields = data[: _SEGMENT_HEADER.size]
@@ -114,7 +122,7 @@ def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader] | None:
 
 
 class BlockBuilder:
-    """Encodes records as they come; copies no payload until `finish`."""
+    """Builds one WAL block from records, without copying their payloads until `finish`."""
 
     __slots__ = ("_body_bytes", "_crc", "_parts", "_record_count")
 
@@ -124,40 +132,40 @@ class BlockBuilder:
         self._body_bytes = 0
         self._record_count = 0
 
-    def add(self, group: int, records: Sequence[LogRecord]) -> None:
+    def add(self, group: int, records: Sequence[WalRecord]) -> None:
         """Append records of one group."""
         for record in records:
             data = b""
             if isinstance(record, SaveEntry):
                 entry = record.entry
                 data = entry.payload
-                head = _RECORD.pack(_ENTRY, group, entry.position, entry.generation, len(data))
+                record_header = _RECORD_HEADER.pack(_ENTRY_RECORD, group, entry.index, entry.term, len(data))
             elif isinstance(record, SaveState):
                 data = record.data
-                head = _RECORD.pack(_STATE, group, 0, 0, len(data))
+                record_header = _RECORD_HEADER.pack(_STATE_RECORD, group, 0, 0, len(data))
             elif isinstance(record, TruncateFrom):
-                head = _RECORD.pack(_TRUNCATE, group, record.position, 0, 0)
+                record_header = _RECORD_HEADER.pack(_TRUNCATE_RECORD, group, record.index, 0, 0)
             elif isinstance(record, CompactedThrough):
                 data = record.configuration
-                head = _RECORD.pack(_COMPACTED, group, record.position, record.generation, len(data))
+                record_header = _RECORD_HEADER.pack(_COMPACTED_RECORD, group, record.index, record.term, len(data))
             else:
-                head = _RECORD.pack(_OLDEST, group, record.sequence, 0, 0)
-            self._parts.append(head)
-            self._crc = extend(self._crc, head)
+                record_header = _RECORD_HEADER.pack(_OLDEST_NEEDED_RECORD, group, record.sequence, 0, 0)
+            self._parts.append(record_header)
+            self._crc = extend(self._crc, record_header)
             if data:
                 self._parts.append(data)
                 self._crc = extend(self._crc, data)
-            self._body_bytes += len(head) + len(data)
+            self._body_bytes += len(record_header) + len(data)
             self._record_count += 1
 
     def size_bytes(self) -> int:
-        """Of the whole block, with header and padding."""
-        return _aligned(BLOCK_HEADER_BYTES + self._body_bytes)
+        """Return the size of the whole block, including its header and padding."""
+        return _align_up(BLOCK_HEADER_BYTES + self._body_bytes)
 
     def finish(self, kind: int, sequence: int, offset: int, durable_offset: int) -> bytes:
-        """The block's bytes.  Raises ValueError where its records exceed 4 GiB."""
+        """Return the encoded block. Raises `ValueError` if its records exceed 4 GiB."""
         if self._body_bytes > _MAX_BODY_BYTES:
-            raise ValueError(f"{self._body_bytes} bytes in one write to the log; at most {_MAX_BODY_BYTES} are allowed")
+            raise ValueError(f"a WAL write of {self._body_bytes} bytes exceeds the limit of {_MAX_BODY_BYTES} bytes")
         fields = _BLOCK_HEADER.pack(
             BLOCK_MAGIC, kind, 0, sequence, offset, durable_offset, self._record_count, self._body_bytes, self._crc
         )
@@ -166,83 +174,88 @@ class BlockBuilder:
         return b"".join(self._parts)
 
 
-def decode_block(data: bytes, sequence: int, offset: int) -> Block | BadBytes:
-    """The block at an offset of a whole segment's bytes."""
+def decode_block(data: bytes, sequence: int, offset: int) -> Block | DecodeFailure:
+    """Decode and verify the block at `offset`. `data` is the content of the whole segment."""
     header = _decode_block_header(data, sequence, offset)
-    if isinstance(header, BadBytes):
+    if isinstance(header, DecodeFailure):
         return header
     kind, durable_offset, record_count, body_bytes, body_crc = header
     start = offset + BLOCK_HEADER_BYTES
     if start + body_bytes > len(data):
-        return BadBytes(offset, f"a block of {body_bytes} bytes goes beyond the end of the file")
+        return DecodeFailure(offset, f"a block of {body_bytes} bytes extends past the end of the file")
     body = data[start : start + body_bytes]
     if value(body) != body_crc:
-        return BadBytes(offset, "the block's checksum is wrong")
-    return Block(offset, kind, durable_offset, record_count, body, _aligned(start + body_bytes))
+        return DecodeFailure(offset, "block checksum mismatch")
+    return Block(offset, kind, durable_offset, record_count, body, _align_up(start + body_bytes))
 
 
-def durable_claims_after(data: bytes, sequence: int, offset: int) -> Iterator[tuple[int, int]]:
-    """(offset, durable_offset) of every intact block header behind `offset`: what later writes vouch for."""
-    found = data.find(BLOCK_MAGIC, offset)
-    while found >= 0:
-        if found % BLOCK_ALIGNMENT == 0:
-            header = _decode_block_header(data, sequence, found)
-            if not isinstance(header, BadBytes):
-                yield found, header[1]
-        found = data.find(BLOCK_MAGIC, found + 1)
+def scan_block_headers(data: bytes, sequence: int, offset: int) -> Iterator[tuple[int, int]]:
+    """Yield `(offset, durable_offset)` for every intact block header at or after `offset`.
+
+    The scan continues past corrupt bytes, to find how much of the segment later writes confirm as durable.
+    """
+    candidate_offset = data.find(BLOCK_MAGIC, offset)
+    while candidate_offset >= 0:
+        if candidate_offset % BLOCK_ALIGNMENT == 0:
+            header = _decode_block_header(data, sequence, candidate_offset)
+            if not isinstance(header, DecodeFailure):
+                yield candidate_offset, header[1]
+        candidate_offset = data.find(BLOCK_MAGIC, candidate_offset + 1)
 
 
-def decode_records(block: Block) -> Iterator[tuple[int, int, LogRecord]]:
-    """(offset in the file, group, record) of each record.
+def decode_records(block: Block) -> Iterator[tuple[int, int, WalRecord]]:
+    """Yield `(file offset, group, record)` for each record in a block.
 
-    Raises ValueError where the body, although its checksum is right, is not made of records.
+    Raises `ValueError` if the body has a valid checksum but does not consist of valid records.
     """
     body = block.body
-    at = 0
+    body_offset = 0
     count = 0
-    while at < len(body):
-        if at + RECORD_HEADER_BYTES > len(body):
-            raise ValueError(f"a record header is cut off {len(body) - at} bytes before the block's end")
-        kind, group, position, generation, size = _RECORD.unpack_from(body, at)
-        start = at + RECORD_HEADER_BYTES
+    while body_offset < len(body):
+        if body_offset + RECORD_HEADER_BYTES > len(body):
+            raise ValueError(f"a record header is truncated: only {len(body) - body_offset} bytes remain in the block")
+        kind, group, index, term, size = _RECORD_HEADER.unpack_from(body, body_offset)
+        start = body_offset + RECORD_HEADER_BYTES
         if start + size > len(body):
-            raise ValueError(f"a record of {size} bytes goes beyond its block")
-        record: LogRecord
-        if kind == _ENTRY:
-            record = SaveEntry(Entry(position, generation, body[start : start + size]))
-        elif kind == _STATE:
+            raise ValueError(f"a record of {size} bytes extends past the end of its block")
+        record: WalRecord
+        if kind == _ENTRY_RECORD:
+            record = SaveEntry(Entry(index, term, body[start : start + size]))
+        elif kind == _STATE_RECORD:
             record = SaveState(body[start : start + size])
-        elif kind == _TRUNCATE:
-            record = TruncateFrom(position)
-        elif kind == _COMPACTED:
-            record = CompactedThrough(position, generation, body[start : start + size])
-        elif kind == _OLDEST:
-            record = OldestNeeded(position)
+        elif kind == _TRUNCATE_RECORD:
+            record = TruncateFrom(index)
+        elif kind == _COMPACTED_RECORD:
+            record = CompactedThrough(index, term, body[start : start + size])
+        elif kind == _OLDEST_NEEDED_RECORD:
+            record = OldestNeeded(index)
         else:
             raise ValueError(f"record of unknown kind {kind}")
-        yield block.offset + BLOCK_HEADER_BYTES + at, group, record
-        at = start + size
+        yield block.offset + BLOCK_HEADER_BYTES + body_offset, group, record
+        body_offset = start + size
         count += 1
     if count != block.record_count:
-        raise ValueError(f"the block holds {count} records and claims {block.record_count}")
+        raise ValueError(f"the block contains {count} records, but its header states {block.record_count}")
 
 
-def _decode_block_header(data: bytes, sequence: int, offset: int) -> tuple[int, int, int, int, int] | BadBytes:
-    """(kind, durable offset, record count, body bytes, body CRC)."""
+def _decode_block_header(data: bytes, sequence: int, offset: int) -> tuple[int, int, int, int, int] | DecodeFailure:
+    """Verify a block header and return its kind, durable offset, record count, body size and body CRC."""
     if offset + BLOCK_HEADER_BYTES > len(data):
-        return BadBytes(offset, "a block header goes beyond the end of the file")
+        return DecodeFailure(offset, "a block header extends past the end of the file")
     fields = data[offset : offset + _BLOCK_HEADER.size]
-    magic, kind, _, own_sequence, own_offset, durable_offset, record_count, body_bytes, body_crc = _BLOCK_HEADER.unpack(
-        fields
+    magic, kind, _, stored_sequence, stored_offset, durable_offset, record_count, body_bytes, body_crc = (
+        _BLOCK_HEADER.unpack(fields)
     )
     if magic != BLOCK_MAGIC:
-        return BadBytes(offset, "no block begins here")
+        return DecodeFailure(offset, "no block starts at this offset")
     if _CRC.unpack_from(data, offset + _BLOCK_HEADER.size)[0] != value(fields):
-        return BadBytes(offset, "the block header's checksum is wrong")
-    if (own_sequence, own_offset) != (sequence, offset):
-        return BadBytes(offset, f"a block of segment {own_sequence}, offset {own_offset}, stands here")
+        return DecodeFailure(offset, "block header checksum mismatch")
+    if (stored_sequence, stored_offset) != (sequence, offset):
+        return DecodeFailure(
+            offset, f"misplaced block: it belongs to segment {stored_sequence}, offset {stored_offset}"
+        )
     return kind, durable_offset, record_count, body_bytes, body_crc
 
 
-def _aligned(size: int) -> int:
+def _align_up(size: int) -> int:
     return -(-size // BLOCK_ALIGNMENT) * BLOCK_ALIGNMENT

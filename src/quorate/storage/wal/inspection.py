@@ -1,4 +1,4 @@
-"""Reading a log for people: every record, and everything that is wrong, changing nothing."""
+"""Lists every record and every defect in a WAL for an operator, without modifying the files."""
 
 from __future__ import annotations
 
@@ -13,135 +13,139 @@ from quorate.storage.disk.api import Disk
 from quorate.storage.wal.format import (
     CLOSING_BLOCK,
     SEGMENT_HEADER_BYTES,
-    BadBytes,
     Block,
-    LogRecord,
+    DecodeFailure,
+    WalRecord,
     decode_block,
     decode_records,
-    durable_claims_after,
+    scan_block_headers,
 )
 from quorate.storage.wal.recovery import TornTail
 from quorate.storage.wal.segments import (
+    is_confirmed_durable,
     nonzero_bytes_after,
+    read_file,
     read_segment_header,
-    read_whole,
     segment_path,
     segment_sequences,
-    vouched_for,
 )
 
 
 @dataclass(frozen=True, slots=True)
 class InspectedSegment:
-    """A segment file begins.  `begun` is false for the spare."""
+    """Marks the start of a segment file in the output of `inspect`. `is_started` is false for the spare segment."""
 
     file: str
     sequence: int
     size_bytes: int
-    begun: bool
+    is_started: bool
 
 
 @dataclass(frozen=True, slots=True)
 class InspectedRecord:
-    """A record whose block's checksum is right.
+    """Summarizes a WAL record from a block with a valid checksum.
 
-    `kind` is "state", "entry", "truncate", "compacted", or one of the log's own: "oldest"
-    (segments before `position` may be missing) and "closed" (an orderly stop).  What a
-    kind does not have is 0.  `length` is that of the state, payload or configuration in bytes.
+    `kind` is "state", "entry", "truncate" or "compacted" for a group's records. The WAL's own kinds are "oldest" (the
+    segments before `index` may be missing) and "closed" (a clean shutdown). Fields that do not apply to a kind are 0.
+    `length` is the size in bytes of the state, payload or configuration.
     """
 
     file: str
     offset: int
     group: int
     kind: str
-    position: int
-    generation: int
+    index: int
+    term: int
     length: int
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
-    """Bytes that may have been acknowledged are missing or damaged from `offset` on."""
+class Corruption:
+    """Reports that WAL data that may have been acknowledged is missing or corrupt, starting at `offset`."""
 
     file: str
     offset: int
     reason: str
 
 
-Inspected: TypeAlias = InspectedSegment | InspectedRecord | Damage | TornTail
+InspectionItem: TypeAlias = InspectedSegment | InspectedRecord | Corruption | TornTail
 
 
-def inspect(disk: Disk, folder: str = "log") -> Iterator[Inspected]:
-    """Everything in a log, in order; goes on behind damage.  Raises UnknownFormat, OSError."""
-    sequences = segment_sequences(disk, folder)
+def inspect(disk: Disk, directory: str = "log") -> Iterator[InspectionItem]:
+    """Yield all segments, records and defects of a WAL in order, continuing past any corruption.
+
+    Raises `UnknownFormatError` or `OSError`.
+    """
+    sequences = segment_sequences(disk, directory)
     for sequence, next_sequence in zip_longest(sequences, sequences[1:]):
-        path = segment_path(folder, sequence)
-        data = read_whole(disk, path)
-        yield from _inspect_segment(path, data, sequence, _stated_end(disk, folder, next_sequence))
+        path = segment_path(directory, sequence)
+        data = read_file(disk, path)
+        yield from _inspect_segment(path, data, sequence, _read_segment_end(disk, directory, next_sequence))
         if next_sequence is not None:
-            for missing in range(sequence + 1, next_sequence):
-                yield Damage(segment_path(folder, missing), 0, "the segment is missing")
+            for missing_sequence in range(sequence + 1, next_sequence):
+                yield Corruption(segment_path(directory, missing_sequence), 0, "the segment is missing")
 
 
-def _stated_end(disk: Disk, folder: str, next_sequence: int | None) -> int | None:
-    """Where a segment ended according to the next one, if that was begun."""
+def _read_segment_end(disk: Disk, directory: str, next_sequence: int | None) -> int | None:
+    """Return a segment's end offset from the header of the next segment, or `None` if there is no such header."""
     if next_sequence is None:
         return None
-    path = segment_path(folder, next_sequence)
+    path = segment_path(directory, next_sequence)
     file = disk.open(path)
     try:
         header = read_segment_header(path, file.read_at(0, SEGMENT_HEADER_BYTES), next_sequence)
     finally:
         file.close()
-    return None if isinstance(header, BadBytes) else header.previous_end
+    return None if isinstance(header, DecodeFailure) else header.previous_end
 
 
-def _inspect_segment(path: str, data: bytes, sequence: int, end: int | None) -> Iterator[Inspected]:
+def _inspect_segment(path: str, data: bytes, sequence: int, end: int | None) -> Iterator[InspectionItem]:
+    """Yield the records and defects of one segment. `end` is its end offset, if the next segment states it."""
     header = read_segment_header(path, data, sequence)
-    yield InspectedSegment(path, sequence, len(data), not isinstance(header, BadBytes))
+    yield InspectedSegment(path, sequence, len(data), not isinstance(header, DecodeFailure))
     offset: int | None = SEGMENT_HEADER_BYTES
-    if isinstance(header, BadBytes):
+    if isinstance(header, DecodeFailure):
         if not nonzero_bytes_after(data, 0):
             return
-        if end is None and not vouched_for(data, sequence, 0):
+        if end is None and not is_confirmed_durable(data, sequence, 0):
             yield TornTail(path, 0, nonzero_bytes_after(data, 0))
             return
-        yield Damage(path, 0, header.reason)
+        yield Corruption(path, 0, header.reason)
     elif len(data) < header.size_bytes:
-        yield Damage(path, len(data), f"the file is cut off; it had {header.size_bytes} bytes")
+        yield Corruption(path, len(data), f"the file is truncated: expected {header.size_bytes} bytes")
     while offset is not None and (end is None or offset < end):
         block = decode_block(data, sequence, offset)
         if isinstance(block, Block):
             yield from _inspect_block(path, block)
             offset = block.end
             continue
-        if end is None and not vouched_for(data, sequence, offset):
+        if end is None and not is_confirmed_durable(data, sequence, offset):
             remaining_bytes = nonzero_bytes_after(data, offset)
             if remaining_bytes:
                 yield TornTail(path, offset, remaining_bytes)
             return
-        yield Damage(path, offset, block.reason)
-        offset = next((start for start, _ in durable_claims_after(data, sequence, offset + 1)), None)
+        yield Corruption(path, offset, block.reason)
+        offset = next((start for start, _ in scan_block_headers(data, sequence, offset + 1)), None)
 
 
-def _inspect_block(path: str, block: Block) -> Iterator[Inspected]:
+def _inspect_block(path: str, block: Block) -> Iterator[InspectionItem]:
     if block.kind == CLOSING_BLOCK:
         yield InspectedRecord(path, block.offset, 0, "closed", 0, 0, 0)
     try:
         for offset, group, record in decode_records(block):
             yield InspectedRecord(path, offset, group, *_describe(record))
     except ValueError as error:
-        raise format_version.undecodable(f"the block at offset {block.offset} of {path}", error) from error
+        raise format_version.undecodable_error(f"the block at offset {block.offset} of {path}", error) from error
 
 
-def _describe(record: LogRecord) -> tuple[str, int, int, int]:
-    """(kind, position, generation, length)."""
+def _describe(record: WalRecord) -> tuple[str, int, int, int]:
+    """Return the kind, index, term and length of a record."""
     if isinstance(record, SaveEntry):
-        return "entry", record.entry.position, record.entry.generation, len(record.entry.payload)
+        return "entry", record.entry.index, record.entry.term, len(record.entry.payload)
     if isinstance(record, SaveState):
         return "state", 0, 0, len(record.data)
     if isinstance(record, TruncateFrom):
-        return "truncate", record.position, 0, 0
+        return "truncate", record.index, 0, 0
     if isinstance(record, CompactedThrough):
-        return "compacted", record.position, record.generation, len(record.configuration)
+        return "compacted", record.index, record.term, len(record.configuration)
     return "oldest", record.sequence, 0, 0

@@ -1,22 +1,23 @@
-"""One write-ahead log a node, shared by its groups.
+"""Writes the node's write-ahead log (WAL), which all of its groups share.
 
-    log, recovery = Log.open(disk)
-    log.append(group, records)      # gathers, in memory
-    log.write()                     # one block, one write
-    log.sync()                      # or: await log.sync_aside()
-    ...                             # only now may a vote, an acknowledgement or a reply leave
+```python
+wal, recovery = WriteAheadLog.open(disk)
+wal.append(group, records)  # Buffers the records in memory.
+wal.write()                 # Writes them as one block.
+wal.sync()                  # Or: await wal.sync_async()
+...                         # Only now may the node send a vote, an acknowledgement or a response.
+```
 
-The log is a row of preallocated segment files.  Each opens with every group's state, so a
-segment is needed only as long as it holds an entry that some group has not compacted.  Room
-is taken from the disk only when a segment is allocated, and one allocated segment always
-lies in wait: the *spare*.  When no spare can be had, for want of space or of a free file
-descriptor, `full` becomes true.  Callers then refuse new entries, while votes and other
-small records still fit into the active segment.
+The WAL is a sequence of preallocated segment files. Each segment starts with every group's state, so an older segment
+is needed only while it holds an entry that some group has not compacted.
 
-Zeros are written ahead of the blocks, a piece at a time, and go to disk with the next sync.
-Reserved space that was never written costs fdatasync a commit of the file system's journal
-on its first use; zeros pay for that once for many blocks (docs/performance.md, "How to
-sync").
+Disk space is consumed only when a segment is allocated, and one segment, the *spare*, is always allocated in advance.
+If the spare cannot be allocated because there is no disk space or no free file descriptor, `is_full` becomes true.
+Callers then reject new entries, while votes and other small records still fit in the active segment.
+
+Zeros are written ahead of the blocks in chunks, and reach the disk with the next sync. The first write to reserved
+space forces `fdatasync` to commit the file system's journal. Writing zeros pays that cost once for many blocks (see
+"How to sync" in docs/performance.md).
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from collections.abc import Sequence
 from typing import Final, Self
 
 from quorate.consensus.api.records import Record
-from quorate.storage.disk.api import Disk, DiskFull, File
-from quorate.storage.wal.errors import LogSyncFailed
+from quorate.storage.disk.api import Disk, DiskFullError, File
+from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.format import (
     BLOCK_HEADER_BYTES,
     CLOSING_BLOCK,
@@ -35,23 +36,25 @@ from quorate.storage.wal.format import (
     RECORDS_BLOCK,
     SEGMENT_HEADER_BYTES,
     BlockBuilder,
-    LogRecord,
     OldestNeeded,
     SegmentHeader,
+    WalRecord,
     encode_segment_header,
 )
-from quorate.storage.wal.recovery import LogContents, Recovery, TornTail, read_log
-from quorate.storage.wal.retention import GroupMarks
+from quorate.storage.wal.recovery import RecoveryResult, TornTail, WalContents, read_wal_contents
+from quorate.storage.wal.retention import GroupRetention
 from quorate.storage.wal.segments import SegmentInfo, segment_path
 
 DEFAULT_SEGMENT_BYTES: Final = 16 << 20
 _ZEROS_AHEAD: Final = bytes(256 << 10)
-_NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
-"""Comes and goes with the connections of clients, and says nothing against what is on disk."""
+_FD_LIMIT_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)
+"""Running out of file descriptors depends on the number of client connections. It is temporary, and does not put the
+data on disk in doubt.
+"""
 
 
 class _Segment:
-    """An open segment file."""
+    """An open segment file, with the offsets up to which it has been written, synced and zeroed."""
 
     __slots__ = ("durable_end", "end", "file", "sequence", "size_bytes", "zeroed_end")
 
@@ -60,88 +63,118 @@ class _Segment:
         self.file = file
         self.size_bytes = size_bytes
         self.end = 0
-        """Where the next block goes."""
+        """The offset at which the next block will be written."""
         self.durable_end = 0
-        """Everything before it is known to be durable."""
+        """All bytes before this offset are known to be durable."""
         self.zeroed_end = 0
-        """Zeros were written up to here."""
+        """The offset up to which zeros have been written."""
 
 
-class Log:
-    """See the module head.  Not safe for use by several threads."""
+class WriteAheadLog:
+    """An append-only, segmented log on disk that stores the entries and hard state of all groups on a node.
 
-    def __init__(self, disk: Disk, folder: str, segment_bytes: int) -> None:
-        """Use `Log.open`."""
+    The module docstring explains the design. This class is not thread-safe.
+
+    Example:
+        ```python
+        wal, recovery = WriteAheadLog.open(disk)
+        wal.append(group, [SaveEntry(entry)])
+        wal.commit()
+        wal.close()
+        ```
+    """
+
+    def __init__(self, disk: Disk, directory: str, segment_bytes: int) -> None:
+        """Initialize the fields. Use `open` or `read` instead of calling this directly."""
         self._disk = disk
-        self._folder = folder
-        self._contents: LogContents | None = None
-        """What `read` found, until `resume` has succeeded."""
+        self._directory = directory
+        self._recovered: WalContents | None = None
+        """The contents that `read` recovered. They are kept until `resume` succeeds."""
         self._segment_bytes = max(segment_bytes, SEGMENT_HEADER_BYTES + 2 * BLOCK_HEADER_BYTES)
         self._active: _Segment
         self._spare: _Segment | None = None
-        self._older: dict[int, int] = {}
-        self._marks: dict[int, GroupMarks] = {}
+        self._sealed_sizes: dict[int, int] = {}
+        self._retention: dict[int, GroupRetention] = {}
         self._oldest_needed = 1
-        self._missing_allowed: tuple[int, int, int] | None = None
-        """(n, segment, offset): segments before n may be deleted once that segment is durable up to there."""
-        self._gathered: list[tuple[int, Sequence[LogRecord]]] = []
-        self._no_room: OSError | None = None
-        """Why no spare could be had at the last try."""
+        self._pending_deletion: tuple[int, int, int] | None = None
+        """`(n, segment, offset)`: the segments before `n` may be deleted once `segment` is durable up to `offset`."""
+        self._buffered: list[tuple[int, Sequence[WalRecord]]] = []
+        self._allocation_error: OSError | None = None
+        """The error from the last attempt to allocate the spare, if it failed."""
         self._failure: OSError | None = None
 
     @classmethod
     def open(
-        cls, disk: Disk, folder: str = "log", *, segment_bytes: int = DEFAULT_SEGMENT_BYTES
-    ) -> tuple[Self, Recovery]:
-        """`read` and `resume`."""
-        log, recovery = cls.read(disk, folder, segment_bytes=segment_bytes)
-        log.resume()
-        return log, recovery
+        cls, disk: Disk, directory: str = "log", *, segment_bytes: int = DEFAULT_SEGMENT_BYTES
+    ) -> tuple[Self, RecoveryResult]:
+        """Recover the WAL and prepare it for writing. This is `read` followed by `resume`."""
+        wal, recovery = cls.read(disk, directory, segment_bytes=segment_bytes)
+        wal.resume()
+        return wal, recovery
 
     @classmethod
     def read(
-        cls, disk: Disk, folder: str = "log", *, segment_bytes: int = DEFAULT_SEGMENT_BYTES
-    ) -> tuple[Self, Recovery]:
-        """Read the log back, changing nothing.  `resume` it before anything but `segments` and `close`.
+        cls, disk: Disk, directory: str = "log", *, segment_bytes: int = DEFAULT_SEGMENT_BYTES
+    ) -> tuple[Self, RecoveryResult]:
+        """Recover the WAL without modifying the disk.
 
-        Raises CorruptLog where acknowledged bytes may be missing or damaged, UnknownFormat, OSError.
+        Until `resume` is called, only `segments` and `close` may be used.
+
+        Args:
+            disk: The data directory.
+            directory: The subdirectory that holds the segment files.
+            segment_bytes: The size of newly allocated segments.
+
+        Returns:
+            The WAL and the recovered state of its groups.
+
+        Raises:
+            CorruptWalError: Acknowledged data may be missing or corrupt.
+            UnknownFormatError: This release cannot read a segment.
+            OSError: A segment could not be read.
         """
-        log = cls(disk, folder, segment_bytes)
-        contents = log._contents = read_log(disk, folder)
-        return log, Recovery(contents.groups, next(iter(contents.torn), None), contents.active is None)
+        wal = cls(disk, directory, segment_bytes)
+        contents = wal._recovered = read_wal_contents(disk, directory)
+        return wal, RecoveryResult(
+            contents.groups, next(iter(contents.torn_tails), None), contents.active_sequence is None
+        )
 
     def resume(self) -> None:
-        """Cut a torn tail, and go on where the log ended.
+        """Erase any torn tail, and prepare to append after the last valid block.
 
-        Raises DiskFull where not even the first segment of a new log fits, LogSyncFailed.
+        Raises:
+            DiskFullError: There is no space for the first segment of a new WAL.
+            WalSyncError: Another disk operation failed.
         """
-        assert self._contents is not None, "a log is resumed once"
+        assert self._recovered is not None, "resume() must be called only once"
         try:
-            self._resume(self._contents)
-        except DiskFull:
+            self._resume(self._recovered)
+        except DiskFullError:
             raise
         except OSError as error:
-            raise LogSyncFailed(f"the log could not be made ready: {error}") from error
-        self._contents = None
+            raise WalSyncError(f"the WAL could not be opened for writing: {error}") from error
+        self._recovered = None
 
     # --- writing -----------------------------------------------------------------------------
 
     def append(self, group: int, records: Sequence[Record]) -> None:
-        """Gather records for the next `write`.  The sequence must not change until then."""
+        """Buffer records for the next `write`. The caller must not modify `records` until then."""
         if records:
-            self._gathered.append((group, records))
+            self._buffered.append((group, records))
 
     def write(self) -> None:
-        """Write all gathered records as one block; recovery will see all of them or none.
+        """Write all buffered records as one block, so that recovery sees either all of them or none.
 
-        Raises DiskFull where a new segment is needed and cannot be had: nothing was
-        written then, and the records stay gathered.  Raises LogSyncFailed.
+        Raises:
+            DiskFullError: A new segment is needed and cannot be allocated. Nothing was written, and the records remain
+                buffered.
+            WalSyncError: The write failed.
         """
-        if not self._gathered:
+        if not self._buffered:
             return
         self._check_usable()
         builder = BlockBuilder()
-        for group, records in self._gathered:
+        for group, records in self._buffered:
             builder.add(group, records)
         size_bytes = builder.size_bytes()
         prefix = b""
@@ -151,192 +184,218 @@ class Log:
         block_offset = active.end + len(prefix)
         block = builder.finish(RECORDS_BLOCK, active.sequence, block_offset, active.durable_end)
         self._write_active(prefix + block if prefix else block)
-        for group, records in self._gathered:
+        for group, records in self._buffered:
             for record in records:
                 if isinstance(record, OldestNeeded):
-                    self._missing_allowed = (record.sequence, active.sequence, active.end)
+                    self._pending_deletion = (record.sequence, active.sequence, active.end)
                 else:
-                    self._marks_of(group).note(record, active.sequence)
-        self._gathered = []
+                    self._retention_for(group).observe(record, active.sequence)
+        self._buffered = []
 
     def sync(self) -> None:
-        """Return once everything written is durable.  Raises LogSyncFailed: stop the node then, never retry."""
+        """Block until everything written is durable.
+
+        Raises:
+            WalSyncError: The sync failed. The caller must stop the node and never retry.
+        """
         self._check_usable()
         active = self._active
         end = active.end
         try:
             if end != active.durable_end:
                 active.file.sync()
-                self._became_durable(active, end)
+                self._on_synced(active, end)
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
 
-    async def sync_aside(self) -> None:
-        """`sync` without stopping the loop.  Covers what was written before the call; more may be written meanwhile."""
+    async def sync_async(self) -> None:
+        """Like `sync`, but without blocking the event loop.
+
+        It covers the blocks written before the call. More blocks may be written while it runs.
+        """
         self._check_usable()
         active = self._active
         end = active.end
         try:
             if end != active.durable_end:
-                await active.file.sync_aside()
-                self._became_durable(active, end)
+                await active.file.sync_async()
+                self._on_synced(active, end)
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
 
     def commit(self) -> None:
-        """`write` and `sync`, and allocate the spare segment."""
+        """Write and sync the buffered records, then allocate the spare segment if necessary."""
         self.write()
         self.sync()
-        if self.wants_spare():
+        if self.needs_spare():
             self.try_allocate()
 
-    # --- room --------------------------------------------------------------------------------
+    # --- disk space ------------------------------------------------------------------------------------
 
     @property
-    def full(self) -> bool:
-        """True while no spare segment can be allocated: refuse new entries.  `try_allocate` finds out anew."""
-        return self._no_room is not None
+    def is_full(self) -> bool:
+        """Whether the spare segment could not be allocated, in which case callers must reject new entries.
+
+        Call `try_allocate` to check again.
+        """
+        return self._allocation_error is not None
 
     @property
-    def why_full(self) -> OSError | None:
-        """What kept the spare from being allocated: no space, or no file descriptor."""
-        return self._no_room
+    def allocation_error(self) -> OSError | None:
+        """The error that prevented allocating the spare (no disk space or no file descriptor), or `None`."""
+        return self._allocation_error
 
-    def room_bytes(self) -> int:
-        """What entries may still take while `full`: an eighth of the active segment stays for small records."""
+    def available_bytes(self) -> int:
+        """Return how many bytes entries may still use while the WAL is full.
+
+        One eighth of the active segment is reserved for small records such as votes.
+        """
         active = self._active
-        gathered = BlockBuilder()
-        for group, records in self._gathered:
-            gathered.add(group, records)
-        return active.size_bytes - active.size_bytes // 8 - active.end - gathered.size_bytes()
+        builder = BlockBuilder()
+        for group, records in self._buffered:
+            builder.add(group, records)
+        return active.size_bytes - active.size_bytes // 8 - active.end - builder.size_bytes()
 
     def try_allocate(self) -> bool:
-        """Allocate the spare segment if there is none; False where there is no room, or no descriptor, for one.
+        """Allocate the spare segment if there is none. Call this periodically while `is_full` is true.
 
-        Call it now and then while `full`.  Raises LogSyncFailed.
+        Returns:
+            `False` if there is no disk space or no file descriptor for the spare.
+
+        Raises:
+            WalSyncError: The allocation failed for another reason.
         """
         self._check_usable()
         if self._spare is None:
             sequence = self._active.sequence + 1
             try:
-                self._spare = self._create(sequence)
+                self._spare = self._create_segment(sequence)
             except OSError as error:
-                self._found_no_room(error)
+                self._on_allocation_error(error)
                 return False
-        self._no_room = None
+        self._allocation_error = None
         return True
 
-    async def allocate_aside(self) -> None:
-        """Allocate the spare segment if there is none, without stopping the loop.  Raises LogSyncFailed."""
-        if not self.wants_spare():
+    async def allocate_async(self) -> None:
+        """Allocate the spare segment if it is needed, without blocking the event loop. Raises `WalSyncError`."""
+        if not self.needs_spare():
             return
         self._check_usable()
         sequence = self._active.sequence + 1
-        path = segment_path(self._folder, sequence)
+        path = segment_path(self._directory, sequence)
         file = None
         try:
             file = self._disk.open(path, create=True)
-            await file.allocate_aside(self._segment_bytes)
-            await file.sync_aside()
-            await self._disk.sync_folder_aside(self._folder)
+            await file.allocate_async(self._segment_bytes)
+            await file.sync_async()
+            await self._disk.sync_directory_async(self._directory)
         except OSError as error:
             if file is not None:
-                file.close()  # its name may stay: a blank file will do next time
-            if isinstance(error, DiskFull):
-                if self._has(sequence):
+                file.close()  # the blank file may stay, because the next attempt can reuse it
+            if isinstance(error, DiskFullError):
+                if self._is_allocated(sequence):
                     return
                 if file is not None:
                     self._disk.remove(path)
-            self._found_no_room(error)
+            self._on_allocation_error(error)
             return
-        if self._has(sequence):
+        if self._is_allocated(sequence):
             file.close()
         else:
             self._spare = _Segment(sequence, file, max(self._segment_bytes, file.size()))
 
-    def _has(self, sequence: int) -> bool:
-        """A write could not wait for this segment, and made it itself."""
+    def _is_allocated(self, sequence: int) -> bool:
+        """Return whether the segment is already allocated, as happens when a write cannot wait for `allocate_async`."""
         return self._spare is not None or self._active.sequence >= sequence
 
-    def _found_no_room(self, error: OSError) -> None:
-        """Raises LogSyncFailed where it is another error."""
-        if not isinstance(error, DiskFull) and error.errno not in _NO_DESCRIPTOR:
-            raise self._failed(error) from error
-        self._no_room = error
+    def _on_allocation_error(self, error: OSError) -> None:
+        """Mark the WAL as full if it ran out of space or file descriptors. Raise `WalSyncError` for any other error."""
+        if not isinstance(error, DiskFullError) and error.errno not in _FD_LIMIT_ERRNOS:
+            raise self._record_failure(error) from error
+        self._allocation_error = error
 
     def size_bytes(self) -> int:
-        """Disk space taken by all segments, the spare included."""
+        """Return the disk space used by all segments, including the spare."""
         return sum(segment.size_bytes for segment in self.segments())
 
     def segments(self) -> list[SegmentInfo]:
-        """All segment files, oldest first.  Empty before `resume`."""
-        if self._contents is not None:
+        """Return all segment files, oldest first. The list is empty before `resume`."""
+        if self._recovered is not None:
             return []
-        found = [
-            SegmentInfo(sequence, segment_path(self._folder, sequence), size_bytes)
-            for sequence, size_bytes in self._older.items()
+        segments = [
+            SegmentInfo(sequence, segment_path(self._directory, sequence), size_bytes)
+            for sequence, size_bytes in self._sealed_sizes.items()
         ]
         for segment in (self._active, self._spare):
             if segment is not None:
-                path = segment_path(self._folder, segment.sequence)
-                found.append(SegmentInfo(segment.sequence, path, segment.size_bytes, segment is self._spare))
-        return found
+                path = segment_path(self._directory, segment.sequence)
+                segments.append(SegmentInfo(segment.sequence, path, segment.size_bytes, segment is self._spare))
+        return segments
 
-    def pinned_by(self) -> int | None:
-        """The group that needs the oldest segment, if that is not the active one: snapshot it to free the segment."""
-        pins = [(marks.oldest_needed() or self._active.sequence, group) for group, marks in self._marks.items()]
+    def pinning_group(self) -> int | None:
+        """Return the group that retains the oldest segment, or `None` if no group needs a segment before the active
+        one.
+
+        Taking a snapshot of that group lets it release the segment.
+        """
+        pins = [
+            (retention.oldest_needed() or self._active.sequence, group) for group, retention in self._retention.items()
+        ]
         oldest, group = min(pins, default=(self._active.sequence, 0))
         return group if oldest < self._active.sequence else None
 
-    def release(self) -> int:
-        """Give up the segments that no group needs; returns how many.
+    def release_segments(self) -> int:
+        """Schedule the deletion of the segments that no group needs, and return their number.
 
-        They are deleted after the next sync, which makes durable that they may be missing.
+        They are deleted after the next write and sync, once the record that allows them to be missing is durable.
         """
-        needed = min(
-            (marks.oldest_needed() or self._active.sequence for marks in self._marks.values()),
+        oldest_needed = min(
+            (retention.oldest_needed() or self._active.sequence for retention in self._retention.values()),
             default=self._active.sequence,
         )
-        released = sum(self._oldest_needed <= sequence < needed for sequence in self._older)
-        if released:
-            self._oldest_needed = needed
-            self._gathered.append((0, [OldestNeeded(needed)]))
-        return released
+        released_count = sum(self._oldest_needed <= sequence < oldest_needed for sequence in self._sealed_sizes)
+        if released_count:
+            self._oldest_needed = oldest_needed
+            self._buffered.append((0, [OldestNeeded(oldest_needed)]))
+        return released_count
 
     def close(self) -> None:
-        """Write and sync what was gathered, vouch for it with a closing block, and close the files.
+        """Write and sync the buffered records, append a closing block, and close the files.
 
-        Raises DiskFull where what was gathered found no room: it is lost, and nothing rests on it yet.
-        Raises LogSyncFailed.  After a failed sync it only closes the files.
+        After an earlier failed sync, this only closes the files.
+
+        Raises:
+            DiskFullError: The buffered records did not fit. They are lost, but they had not been acknowledged.
+            WalSyncError: A write or sync failed.
         """
-        if self._contents is not None:
+        if self._recovered is not None:
             return
         try:
             if self._failure is None:
                 try:
                     self.write()
                 finally:
-                    self._vouch_for_all()
+                    self._write_closing_block()
         finally:
             for segment in (self._active, self._spare):
                 if segment is not None:
                     segment.file.close()
 
-    # --- inside ------------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------------------
 
     def _check_usable(self) -> None:
         if self._failure is not None:
-            raise LogSyncFailed(f"the log failed before: {self._failure}") from self._failure
+            raise WalSyncError(f"the WAL is unusable after an earlier failure: {self._failure}") from self._failure
 
-    def _failed(self, error: OSError) -> LogSyncFailed:
+    def _record_failure(self, error: OSError) -> WalSyncError:
         self._failure = error
-        return LogSyncFailed(f"the log could not be written to disk: {error}")
+        return WalSyncError(f"the WAL could not be written to disk: {error}")
 
-    def _marks_of(self, group: int) -> GroupMarks:
-        marks = self._marks.get(group)
-        if marks is None:
-            marks = self._marks[group] = GroupMarks()
-        return marks
+    def _retention_for(self, group: int) -> GroupRetention:
+        retention = self._retention.get(group)
+        if retention is None:
+            retention = self._retention[group] = GroupRetention()
+        return retention
 
     def _write_active(self, data: bytes) -> None:
         active = self._active
@@ -346,30 +405,32 @@ class Log:
             if active.zeroed_end < active.end < active.size_bytes:
                 self._write_zeros_ahead(active)
         except OSError as error:
-            # Even DiskFull: the space was reserved, and how much was written is unknown.
-            raise self._failed(error) from error
+            # Even `DiskFullError` is fatal here: the space was reserved, and it is unknown how much was written.
+            raise self._record_failure(error) from error
 
     def _write_zeros_ahead(self, active: _Segment) -> None:
-        ahead = _ZEROS_AHEAD[: active.size_bytes - active.end]
+        zeros = _ZEROS_AHEAD[: active.size_bytes - active.end]
         try:
-            active.file.write_at(active.end, ahead)
-            active.zeroed_end = active.end + len(ahead)
-        except DiskFull:
-            # A file system that copies on write reserves nothing.  The zeros are only for speed.
+            active.file.write_at(active.end, zeros)
+            active.zeroed_end = active.end + len(zeros)
+        except DiskFullError:
+            # A copy-on-write file system does not really reserve space. The zeros are only an optimization.
             active.zeroed_end = active.size_bytes
 
     def _rotate(self, block_bytes: int) -> bytes:
-        """Make the spare the active segment; returns the bytes to write before its first block."""
-        old = self._active
-        if old.end != old.durable_end:
-            # The new segment's header vouches for all of the old one.
+        """Make the spare the active segment, and return the header and opening block that must be written first."""
+        previous = self._active
+        if previous.end != previous.durable_end:
+            # The new segment's header will confirm that the whole previous segment is durable.
             self.sync()
-        opening = BlockBuilder()
-        for group, marks in self._marks.items():
-            opening.add(group, marks.opening_records())
-        needed_bytes = SEGMENT_HEADER_BYTES + opening.size_bytes() + block_bytes
+        opening_block = BlockBuilder()
+        for group, retention in self._retention.items():
+            opening_block.add(group, retention.opening_records())
+        needed_bytes = SEGMENT_HEADER_BYTES + opening_block.size_bytes() + block_bytes
         if not self.try_allocate():
-            raise DiskFull(f"no room for segment {old.sequence + 1} of the log: {self._no_room}") from self._no_room
+            raise DiskFullError(
+                f"cannot allocate WAL segment {previous.sequence + 1}: {self._allocation_error}"
+            ) from self._allocation_error
         spare = self._spare
         assert spare is not None
         if spare.size_bytes < needed_bytes:
@@ -377,38 +438,47 @@ class Log:
             try:
                 spare.file.sync()
             except OSError as error:
-                raise self._failed(error) from error
+                raise self._record_failure(error) from error
             spare.size_bytes = needed_bytes
-        header = SegmentHeader(spare.sequence, spare.size_bytes, old.end, self._oldest_needed)
-        self._older[old.sequence] = old.size_bytes
+        header = SegmentHeader(spare.sequence, spare.size_bytes, previous.end, self._oldest_needed)
+        self._sealed_sizes[previous.sequence] = previous.size_bytes
         self._active = spare
         self._spare = None
-        old.file.close()
-        return encode_segment_header(header) + opening.finish(OPENING_BLOCK, spare.sequence, SEGMENT_HEADER_BYTES, 0)
+        previous.file.close()
+        return encode_segment_header(header) + opening_block.finish(
+            OPENING_BLOCK, spare.sequence, SEGMENT_HEADER_BYTES, 0
+        )
 
-    def wants_spare(self) -> bool:
-        """Whether the next segment is to be allocated now.  While the log is `full`, only `try_allocate` tries."""
-        return self._spare is None and self._no_room is None
+    def needs_spare(self) -> bool:
+        """Return whether the spare should be allocated now. While the WAL is full, only `try_allocate` retries."""
+        return self._spare is None and self._allocation_error is None
 
-    def _became_durable(self, segment: _Segment, end: int) -> None:
-        """After a sync of the bytes before `end`.  Raises OSError."""
+    def _on_synced(self, segment: _Segment, end: int) -> None:
+        """Record that `segment` is durable up to `end`, and delete released segments if that is now safe. Raises
+        `OSError`.
+        """
         segment.durable_end = max(segment.durable_end, end)
         if segment is not self._active:
             return
-        if self._missing_allowed is not None:
-            needed, sequence, offset = self._missing_allowed
+        if self._pending_deletion is not None:
+            oldest_needed, sequence, offset = self._pending_deletion
             if (self._active.sequence, self._active.durable_end) >= (sequence, offset):
-                self._delete_before(needed)
-                self._missing_allowed = None
+                self._delete_before(oldest_needed)
+                self._pending_deletion = None
 
-    def _delete_before(self, needed: int) -> None:
-        """Not followed by a sync of the folder: a name that comes back after a crash is known not to be needed."""
-        for sequence in [sequence for sequence in self._older if sequence < needed]:
-            self._disk.remove(segment_path(self._folder, sequence))
-            del self._older[sequence]
+    def _delete_before(self, oldest_needed: int) -> None:
+        """Delete the segments before `oldest_needed`.
 
-    def _vouch_for_all(self) -> None:
-        """Sync, and say so in a closing block."""
+        The directory is not synced: if a file reappears after a crash, recovery knows that it is not needed.
+        """
+        for sequence in [sequence for sequence in self._sealed_sizes if sequence < oldest_needed]:
+            self._disk.remove(segment_path(self._directory, sequence))
+            del self._sealed_sizes[sequence]
+
+    def _write_closing_block(self) -> None:
+        """Sync the WAL, then append and sync a closing block, if it fits, to confirm that all earlier blocks are
+        durable.
+        """
         self.sync()
         active = self._active
         if active.end + BLOCK_HEADER_BYTES > active.size_bytes:
@@ -417,73 +487,77 @@ class Log:
         try:
             active.file.sync()
         except OSError as error:
-            raise self._failed(error) from error
+            raise self._record_failure(error) from error
 
-    def _create(self, sequence: int) -> _Segment:
-        """Create and preallocate a segment file, durably.  Raises like `_reserve`."""
-        segment = self._reserve(sequence)
+    def _create_segment(self, sequence: int) -> _Segment:
+        """Durably create and preallocate a segment file. Raises the same errors as `_preallocate_segment`."""
+        segment = self._preallocate_segment(sequence)
         try:
             segment.file.sync()
-            self._disk.sync_folder(self._folder)
+            self._disk.sync_directory(self._directory)
         except OSError:
             segment.file.close()
             raise
         return segment
 
-    def _reserve(self, sequence: int) -> _Segment:
-        """Create and preallocate a segment file that is not durable yet; one that is there and blank will do.
+    def _preallocate_segment(self, sequence: int) -> _Segment:
+        """Create and preallocate a segment file without syncing it. An existing blank file is reused.
 
-        Raises DiskFull, and leaves no file behind then; OSError, after which a later try may find a blank file.
+        Raises:
+            DiskFullError: There is not enough space. No file is left behind.
+            OSError: Another error occurred. A later attempt may find a blank file.
         """
-        path = segment_path(self._folder, sequence)
+        path = segment_path(self._directory, sequence)
         file = self._disk.open(path, create=True)
         try:
             file.allocate(self._segment_bytes)
         except OSError as error:
             file.close()
-            if isinstance(error, DiskFull):
+            if isinstance(error, DiskFullError):
                 self._disk.remove(path)
             raise
         return _Segment(sequence, file, max(self._segment_bytes, file.size()))
 
-    def _resume(self, contents: LogContents) -> None:
-        """Make the disk agree with what was read, and open the files.  Raises OSError."""
-        self._disk.make_folder(self._folder)
-        for torn in contents.torn:
-            self._cut(torn)
-        self._disk.sync_folder(self._folder)
-        self._marks = contents.marks
+    def _resume(self, contents: WalContents) -> None:
+        """Make the files on disk durably match the recovered contents, and open them for writing. Raises `OSError`."""
+        self._disk.make_directory(self._directory)
+        for torn_tail in contents.torn_tails:
+            self._erase_torn_tail(torn_tail)
+        self._disk.sync_directory(self._directory)
+        self._retention = contents.retention
         self._oldest_needed = contents.oldest_needed
-        if contents.active is None:
-            self._active = self._create(1)
-            opening = BlockBuilder().finish(OPENING_BLOCK, 1, SEGMENT_HEADER_BYTES, 0)
+        if contents.active_sequence is None:
+            self._active = self._create_segment(1)
+            opening_block = BlockBuilder().finish(OPENING_BLOCK, 1, SEGMENT_HEADER_BYTES, 0)
             header = SegmentHeader(1, self._active.size_bytes, 0, 1)
-            self._active.file.write_at(0, encode_segment_header(header) + opening)
-            self._active.end = SEGMENT_HEADER_BYTES + len(opening)
+            self._active.file.write_at(0, encode_segment_header(header) + opening_block)
+            self._active.end = SEGMENT_HEADER_BYTES + len(opening_block)
         else:
-            sizes = dict(contents.segments)
-            size_bytes = sizes.pop(contents.active)
-            self._older = sizes
-            file = self._disk.open(segment_path(self._folder, contents.active))
-            self._active = _Segment(contents.active, file, size_bytes)
+            sizes = dict(contents.segment_sizes)
+            size_bytes = sizes.pop(contents.active_sequence)
+            self._sealed_sizes = sizes
+            file = self._disk.open(segment_path(self._directory, contents.active_sequence))
+            self._active = _Segment(contents.active_sequence, file, size_bytes)
             self._active.end = contents.end
-            # What was read may have come from the page cache.  After a sync that failed, Linux takes the pages for
-            # clean: the next sync would say that all is well, and a loss of power would still take them.
-            unvouched = file.read_at(contents.vouched_end, contents.end - contents.vouched_end)
-            file.write_at(contents.vouched_end, unvouched)
-        # And a process that was killed does not sync.
+            # Rewrite the unconfirmed tail, because it may have been read from the page cache. After a failed sync,
+            # Linux marks the pages as clean, so the next sync would succeed although a power loss would still lose
+            # them.
+            unconfirmed = file.read_at(contents.confirmed_end, contents.end - contents.confirmed_end)
+            file.write_at(contents.confirmed_end, unconfirmed)
+        # The sync is also needed because the previous process may have been killed before it synced.
         self._active.file.sync()
         self._active.durable_end = self._active.end
-        # Only now: that they may be missing was perhaps in the page cache alone, too.
-        for sequence in contents.leftovers:
-            self._disk.remove(segment_path(self._folder, sequence))
+        # Delete only after the sync: the record that allows these segments to be missing may also have been only in the
+        # page cache.
+        for sequence in contents.obsolete_segments:
+            self._disk.remove(segment_path(self._directory, sequence))
         self.try_allocate()
 
-    def _cut(self, torn: TornTail) -> None:
-        """Zero a torn tail, so that no half of it is ever taken for something."""
-        file = self._disk.open(torn.file)
+    def _erase_torn_tail(self, torn_tail: TornTail) -> None:
+        """Overwrite a torn tail with zeros, so that no part of it is later mistaken for valid data."""
+        file = self._disk.open(torn_tail.file)
         try:
-            file.write_at(torn.offset, bytes(torn.bytes_cut))
+            file.write_at(torn_tail.offset, bytes(torn_tail.discarded_bytes))
             file.sync()
         finally:
             file.close()

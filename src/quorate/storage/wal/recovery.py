@@ -1,15 +1,15 @@
-"""Reading a log back: what its groups come to, and whether anything acknowledged is missing.
+"""Replays the WAL at startup to recover each group's state, and detects the loss of acknowledged data.
 
-A write is acknowledged only after its sync.  Every block says how far its segment was
-durable when it was written, and every segment's header says that all of the one before
-was, and where that ended.  So bytes that are not a block are
+A write is acknowledged only after it has been synced. Every block records how much of its segment was durable when the
+block was written. Every segment header confirms that the whole previous segment was durable, and records where it
+ended. Bytes that do not form a valid block therefore fall into two cases:
 
-- *damage* where a later intact block or segment vouches for them: they had been durable;
-- a *torn tail* otherwise: a write that a crash cut off before its sync returned.  It was
-  never acknowledged, and is cut.
+- They are *corruption* if a later intact block or segment confirms that they had been durable.
+- Otherwise they are a *torn tail*: a write that a crash interrupted before its sync returned. It was never
+  acknowledged, so it is discarded.
 
-The newest block is vouched for by nothing: if exactly it is damaged after its sync, that
-looks like a torn tail.  An orderly stop closes this gap with a closing block.
+Nothing confirms the newest block. If only that block is corrupted after its sync, it looks like a torn tail. A clean
+shutdown closes this gap by writing a closing block.
 """
 
 from __future__ import annotations
@@ -17,239 +17,268 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from quorate.consensus.api.records import CompactedThrough, Entry, Record, Recovered, SaveEntry, TruncateFrom
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry, TruncateFrom
 from quorate.runtime import format_version
 from quorate.storage.disk.api import Disk
-from quorate.storage.wal.errors import CorruptLog
+from quorate.storage.wal.errors import CorruptWalError
 from quorate.storage.wal.format import (
     CLOSING_BLOCK,
     OPENING_BLOCK,
     RECORDS_BLOCK,
     SEGMENT_HEADER_BYTES,
-    BadBytes,
     Block,
-    LogRecord,
+    DecodeFailure,
     OldestNeeded,
     SegmentHeader,
+    WalRecord,
     decode_records,
 )
-from quorate.storage.wal.retention import GroupMarks
+from quorate.storage.wal.retention import GroupRetention
 from quorate.storage.wal.segments import (
+    is_confirmed_durable,
+    iter_blocks,
     nonzero_bytes_after,
+    read_file,
     read_segment_header,
-    read_whole,
     segment_path,
     segment_sequences,
-    vouched_for,
-    walk,
 )
 
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """The end of a write that never became durable: `bytes_cut` from `offset` on hold nothing acknowledged."""
+    """The remains of a WAL write that never became durable.
+
+    The `discarded_bytes` bytes at `offset` contain nothing that was acknowledged.
+    """
 
     file: str
     offset: int
-    bytes_cut: int
+    discarded_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
-    """What `Log.open` found."""
+class RecoveryResult:
+    """The state that `WriteAheadLog.open` recovered from disk."""
 
-    groups: dict[int, Recovered]
-    """Groups of which nothing is recorded are not in it."""
-    torn: TornTail | None
-    fresh: bool
-    """No segment had been begun.  Beside an existing identity that means a lost log, or a crash in the first start."""
+    groups: dict[int, RecoveredState]
+    """The recovered state of each group. Groups without any records are omitted."""
+    torn_tail: TornTail | None
+    is_new: bool
+    """Whether no segment had been started. If an identity file exists, this means that the WAL was lost or that the
+    node crashed during its first startup.
+    """
 
 
 @dataclass(slots=True)
-class LogContents:
-    """All that a log's segments come to.  Nothing on disk has been changed yet."""
+class WalContents:
+    """The group state and segment layout found by reading a WAL, before any repair is made on disk."""
 
-    groups: dict[int, Recovered] = field(default_factory=dict)
-    marks: dict[int, GroupMarks] = field(default_factory=dict)
-    segments: dict[int, int] = field(default_factory=dict)
-    """Sequence number to file size in bytes, of all segments that were begun and are needed."""
-    leftovers: list[int] = field(default_factory=list)
-    """Segments that were released before the crash and still lie there."""
-    active: int | None = None
-    """The newest segment that was begun."""
+    groups: dict[int, RecoveredState] = field(default_factory=dict)
+    retention: dict[int, GroupRetention] = field(default_factory=dict)
+    segment_sizes: dict[int, int] = field(default_factory=dict)
+    """The file size in bytes of each segment that was started and is still needed, by sequence number."""
+    obsolete_segments: list[int] = field(default_factory=list)
+    """The segments that were released before the crash but whose files still exist."""
+    active_sequence: int | None = None
+    """The sequence number of the newest segment that was started."""
     end: int = 0
-    """Where the next block goes in the active segment."""
-    vouched_end: int = 0
-    """The active segment was durable up to here when its newest block was written; nothing vouches for what follows."""
-    not_begun: int | None = None
-    """A file after the active one: the spare, or one whose first write was torn."""
+    """The offset in the active segment at which the next block will be written."""
+    confirmed_end: int = 0
+    """The offset up to which the active segment was durable when its newest block was written. Nothing confirms the
+    bytes after it.
+    """
+    unstarted_sequence: int | None = None
+    """The segment after the active one, if any. It is either the spare or a segment whose first write was torn."""
     oldest_needed: int = 1
-    torn: list[TornTail] = field(default_factory=list)
-    """A crash leaves one at most; a file after the active one may hold stray bytes besides."""
+    torn_tails: list[TornTail] = field(default_factory=list)
+    """A crash leaves at most one torn tail, but the file after the active segment may also contain stray bytes."""
 
 
-def read_log(disk: Disk, folder: str) -> LogContents:
-    """Read a whole log, one segment at a time.  Raises CorruptLog, UnknownFormat, OSError."""
-    contents = LogContents()
-    sequences = segment_sequences(disk, folder)
+def read_wal_contents(disk: Disk, directory: str) -> WalContents:
+    """Read and replay the whole WAL, one segment at a time, without modifying it.
+
+    Raises `CorruptWalError`, `UnknownFormatError` or `OSError`.
+    """
+    contents = WalContents()
+    sequences = segment_sequences(disk, directory)
     if not sequences:
         return contents
-    newest = _read_if_begun(disk, folder, sequences[-1], contents)
-    if newest is None:
-        contents.not_begun = sequences.pop()
+    active_segment = _read_if_started(disk, directory, sequences[-1], contents)
+    if active_segment is None:
+        contents.unstarted_sequence = sequences.pop()
         if not sequences:
-            if contents.not_begun != 1:
-                raise CorruptLog(segment_path(folder, contents.not_begun - 1), 0, "the segment is missing")
+            if contents.unstarted_sequence != 1:
+                raise CorruptWalError(
+                    segment_path(directory, contents.unstarted_sequence - 1), 0, "the segment is missing"
+                )
             return contents
-        if sequences[-1] != contents.not_begun - 1:
-            raise CorruptLog(segment_path(folder, contents.not_begun - 1), 0, "the segment is missing")
-        newest = _read_if_begun(disk, folder, sequences[-1], contents)
-        if newest is None:
-            # The next file was created only after a sync of this one, so this one had been begun.
-            raise CorruptLog(segment_path(folder, sequences[-1]), 0, "the segment's beginning is damaged")
-    contents.active = sequences[-1]
-    _replay_all(disk, folder, sequences, newest, contents)
+        if sequences[-1] != contents.unstarted_sequence - 1:
+            raise CorruptWalError(segment_path(directory, contents.unstarted_sequence - 1), 0, "the segment is missing")
+        active_segment = _read_if_started(disk, directory, sequences[-1], contents)
+        if active_segment is None:
+            # The next file is created only after this one has been synced, so this segment must have been started.
+            raise CorruptWalError(segment_path(directory, sequences[-1]), 0, "the start of the segment is corrupt")
+    contents.active_sequence = sequences[-1]
+    _replay_all(disk, directory, sequences, active_segment, contents)
     return contents
 
 
 @dataclass(frozen=True, slots=True)
-class _Newest:
-    """The newest segment, read ahead for what it says about older ones."""
+class _ActiveSegment:
+    """The decoded newest segment, which is read first because it says which older segments are needed."""
 
     header: SegmentHeader
     blocks: list[Block]
     size_bytes: int
 
 
-def _read_if_begun(disk: Disk, folder: str, sequence: int, contents: LogContents) -> _Newest | None:
-    """The last segment's blocks; None where it was not begun: blank, or its first write was torn."""
-    path = segment_path(folder, sequence)
-    data = read_whole(disk, path)
+def _read_if_started(disk: Disk, directory: str, sequence: int, contents: WalContents) -> _ActiveSegment | None:
+    """Read a segment at the end of the WAL, and record its end offset and any torn tail in `contents`.
+
+    Return `None` if the segment was never started, meaning that it is blank or that its first write was torn.
+    """
+    path = segment_path(directory, sequence)
+    data = read_file(disk, path)
     header = read_segment_header(path, data, sequence)
-    if isinstance(header, BadBytes):
-        stopped_at = header
+    if isinstance(header, DecodeFailure):
+        failure = header
         blocks: list[Block] = []
     else:
         if header.size_bytes > len(data):
-            raise CorruptLog(path, len(data), f"the file is cut off; it had {header.size_bytes} bytes")
-        *found, last = walk(data, sequence)
-        assert isinstance(last, BadBytes)
-        stopped_at = last
-        blocks = [block for block in found if isinstance(block, Block)]
-    if vouched_for(data, sequence, stopped_at.offset):
-        raise CorruptLog(path, stopped_at.offset, stopped_at.reason)
-    cut_offset = stopped_at.offset if blocks else 0
-    bytes_cut = nonzero_bytes_after(data, cut_offset)
-    if bytes_cut:
-        contents.torn.append(TornTail(path, cut_offset, bytes_cut))
-    if isinstance(header, BadBytes) or not blocks:
+            raise CorruptWalError(path, len(data), f"the file is truncated: expected {header.size_bytes} bytes")
+        *decoded, last = iter_blocks(data, sequence)
+        assert isinstance(last, DecodeFailure)
+        failure = last
+        blocks = [block for block in decoded if isinstance(block, Block)]
+    if is_confirmed_durable(data, sequence, failure.offset):
+        raise CorruptWalError(path, failure.offset, failure.reason)
+    discard_offset = failure.offset if blocks else 0
+    discarded_bytes = nonzero_bytes_after(data, discard_offset)
+    if discarded_bytes:
+        contents.torn_tails.append(TornTail(path, discard_offset, discarded_bytes))
+    if isinstance(header, DecodeFailure) or not blocks:
         return None
-    contents.end = stopped_at.offset
-    contents.vouched_end = blocks[-1].durable_offset
-    return _Newest(header, blocks, len(data))
+    contents.end = failure.offset
+    contents.confirmed_end = blocks[-1].durable_offset
+    return _ActiveSegment(header, blocks, len(data))
 
 
-def _replay_all(disk: Disk, folder: str, sequences: list[int], newest: _Newest, contents: LogContents) -> None:
-    active = sequences[-1]
-    active_path = segment_path(folder, active)
-    oldest = newest.header.oldest_needed
-    compacted: dict[int, int] = {}
-    for block in newest.blocks:
-        for _, group, record in _records(active_path, block):
+def _replay_all(
+    disk: Disk, directory: str, sequences: list[int], active_segment: _ActiveSegment, contents: WalContents
+) -> None:
+    """Check that all needed segments exist, and replay them into `contents`, oldest first."""
+    active_sequence = sequences[-1]
+    active_path = segment_path(directory, active_sequence)
+    oldest_needed = active_segment.header.oldest_needed
+    compacted_indexes: dict[int, int] = {}
+    for block in active_segment.blocks:
+        for _, group, record in _decode_block_records(active_path, block):
             if isinstance(record, OldestNeeded):
-                oldest = max(oldest, record.sequence)
+                oldest_needed = max(oldest_needed, record.sequence)
             elif isinstance(record, CompactedThrough):
-                compacted[group] = max(compacted.get(group, 0), record.position)
-    contents.oldest_needed = oldest
-    contents.leftovers = [sequence for sequence in sequences if sequence < oldest]
+                compacted_indexes[group] = max(compacted_indexes.get(group, 0), record.index)
+    contents.oldest_needed = oldest_needed
+    contents.obsolete_segments = [sequence for sequence in sequences if sequence < oldest_needed]
     present = set(sequences)
-    for sequence in range(oldest, active):
+    for sequence in range(oldest_needed, active_sequence):
         if sequence not in present:
-            raise CorruptLog(segment_path(folder, sequence), 0, "the segment is missing")
-    replay = _Replay(contents.marks, compacted)
-    for sequence in range(oldest, active):
-        end = _end_by_next(disk, folder, sequence, newest.header if sequence + 1 == active else None)
-        contents.segments[sequence] = _replay_older(disk, folder, sequence, end, replay)
-    for block in newest.blocks:
-        _replay_block(active_path, block, active, replay)
-    contents.segments[active] = newest.size_bytes
-    contents.groups = replay.recovered()
+            raise CorruptWalError(segment_path(directory, sequence), 0, "the segment is missing")
+    replayer = _Replayer(contents.retention, compacted_indexes)
+    for sequence in range(oldest_needed, active_sequence):
+        end = _read_segment_end(
+            disk, directory, sequence, active_segment.header if sequence + 1 == active_sequence else None
+        )
+        contents.segment_sizes[sequence] = _replay_sealed(disk, directory, sequence, end, replayer)
+    for block in active_segment.blocks:
+        _replay_block(active_path, block, active_sequence, replayer)
+    contents.segment_sizes[active_sequence] = active_segment.size_bytes
+    contents.groups = replayer.recovered()
 
 
-def _end_by_next(disk: Disk, folder: str, sequence: int, next_header: SegmentHeader | None) -> int:
-    """Where segment `sequence` ended, according to the header of the next one."""
+def _read_segment_end(disk: Disk, directory: str, sequence: int, next_header: SegmentHeader | None) -> int:
+    """Return the end offset of segment `sequence`, as recorded in the header of the next segment."""
     if next_header is None:
-        path = segment_path(folder, sequence + 1)
+        path = segment_path(directory, sequence + 1)
         file = disk.open(path)
         try:
             header = read_segment_header(path, file.read_at(0, SEGMENT_HEADER_BYTES), sequence + 1)
         finally:
             file.close()
-        if isinstance(header, BadBytes):
-            raise CorruptLog(path, header.offset, header.reason)
+        if isinstance(header, DecodeFailure):
+            raise CorruptWalError(path, header.offset, header.reason)
         next_header = header
     return next_header.previous_end
 
 
-def _replay_older(disk: Disk, folder: str, sequence: int, end: int, replay: _Replay) -> int:
-    """Replay a segment that another one follows: every byte up to its end had been durable.  Returns its size."""
-    path = segment_path(folder, sequence)
-    data = read_whole(disk, path)
+def _replay_sealed(disk: Disk, directory: str, sequence: int, end: int, replayer: _Replayer) -> int:
+    """Replay a segment that has a successor, and return its file size.
+
+    Every byte before `end` had been durable, so any invalid block there is corruption.
+    """
+    path = segment_path(directory, sequence)
+    data = read_file(disk, path)
     header = read_segment_header(path, data, sequence)
-    if isinstance(header, BadBytes):
-        raise CorruptLog(path, header.offset, header.reason)
-    for block in walk(data, sequence):
+    if isinstance(header, DecodeFailure):
+        raise CorruptWalError(path, header.offset, header.reason)
+    for block in iter_blocks(data, sequence):
         if block.offset == end:
             return len(data)
-        if isinstance(block, BadBytes):
-            raise CorruptLog(path, block.offset, block.reason)
-        _replay_block(path, block, sequence, replay)
-    raise AssertionError("a walk ends with bad bytes")
+        if isinstance(block, DecodeFailure):
+            raise CorruptWalError(path, block.offset, block.reason)
+        _replay_block(path, block, sequence, replayer)
+    raise AssertionError("unreachable: iter_blocks() always ends with a DecodeFailure")
 
 
-def _replay_block(path: str, block: Block, sequence: int, replay: _Replay) -> None:
-    for _, group, record in _records(path, block):
+def _replay_block(path: str, block: Block, sequence: int, replayer: _Replayer) -> None:
+    for _, group, record in _decode_block_records(path, block):
         if not isinstance(record, OldestNeeded):
-            replay.add(group, record, sequence)
+            replayer.add(group, record, sequence)
 
 
-def _records(path: str, block: Block) -> Iterator[tuple[int, int, LogRecord]]:
+def _decode_block_records(path: str, block: Block) -> Iterator[tuple[int, int, WalRecord]]:
     try:
         if block.kind not in (OPENING_BLOCK, RECORDS_BLOCK, CLOSING_BLOCK):
             raise ValueError(f"block of unknown kind {block.kind}")
         yield from decode_records(block)
     except ValueError as error:
-        raise format_version.undecodable(f"the block at offset {block.offset} of {path}", error) from error
+        raise format_version.undecodable_error(f"the block at offset {block.offset} of {path}", error) from error
 
 
-class _Replay:
-    """Applies records in log order, holding only entries that the newest segment does not call compacted."""
+class _Replayer:
+    """Rebuilds each group's state by applying WAL records in order.
 
-    def __init__(self, marks: dict[int, GroupMarks], compacted: dict[int, int]) -> None:
-        self._marks = marks
-        self._compacted = compacted
+    To save memory, it skips the entries that the newest segment marks as compacted.
+    """
+
+    def __init__(self, retention: dict[int, GroupRetention], compacted_indexes: dict[int, int]) -> None:
+        self._retention = retention
+        self._compacted_indexes = compacted_indexes
         self._entries: dict[int, dict[int, Entry]] = {}
 
     def add(self, group: int, record: Record, sequence: int) -> None:
-        marks = self._marks.get(group)
-        if marks is None:
-            marks = self._marks[group] = GroupMarks()
+        retention = self._retention.get(group)
+        if retention is None:
+            retention = self._retention[group] = GroupRetention()
             self._entries[group] = {}
-        marks.note(record, sequence)
+        retention.observe(record, sequence)
         entries = self._entries[group]
         if isinstance(record, SaveEntry):
-            if record.entry.position > self._compacted.get(group, 0):
-                entries[record.entry.position] = record.entry
+            if record.entry.index > self._compacted_indexes.get(group, 0):
+                entries[record.entry.index] = record.entry
         elif isinstance(record, TruncateFrom):
-            for position in [position for position in entries if position >= record.position]:
-                del entries[position]
+            for index in [index for index in entries if index >= record.index]:
+                del entries[index]
 
-    def recovered(self) -> dict[int, Recovered]:
-        """Groups that have anything: one whose entries were all truncated may be forgotten at any rotation."""
+    def recovered(self) -> dict[int, RecoveredState]:
+        """Return the state of every group that is not empty.
+
+        A group that has only truncated entries is omitted, because any segment rotation may drop all trace of it.
+        """
         groups = {}
-        for group, marks in self._marks.items():
-            found = sorted(self._entries[group].items())
-            entries = tuple(entry for position, entry in found if position > marks.compacted.position)
-            if entries or marks.state is not None or marks.compacted != CompactedThrough(0, 0):
-                groups[group] = Recovered(marks.state, marks.compacted, entries)
+        for group, retention in self._retention.items():
+            sorted_entries = sorted(self._entries[group].items())
+            entries = tuple(entry for index, entry in sorted_entries if index > retention.compacted.index)
+            if entries or retention.state is not None or retention.compacted != CompactedThrough(0, 0):
+                groups[group] = RecoveredState(retention.state, retention.compacted, entries)
         return groups

@@ -1,46 +1,47 @@
-"""What a log must remember of each group to begin a new segment and to delete old ones."""
+"""Tracks the per-group state that the WAL needs in order to start new segments and delete old ones."""
 
 from __future__ import annotations
 
 from quorate.consensus.api.records import CompactedThrough, Record, SaveEntry, SaveState, TruncateFrom
 
 
-class GroupMarks:
-    """One group's newest state, and which segments hold entries that it still needs.
+class GroupRetention:
+    """Tracks one group's latest hard state and the WAL segments that hold entries it still needs.
 
-    `_highest` maps a segment to the highest position that the group wrote into it; those
-    at or before the compacted position are dropped.  An entry that was overwritten later
-    keeps its segment until it is compacted: deleting late is safe, and nothing has to be
-    remembered of single entries.
+    `_max_index_by_segment` maps each segment to the highest index that the group wrote to it. A segment is dropped from
+    the map once that index has been compacted. An entry that was later overwritten retains its segment until its index
+    is compacted. Deleting late is safe, and avoids tracking individual entries.
     """
 
-    __slots__ = ("_highest", "compacted", "state")
+    __slots__ = ("_max_index_by_segment", "compacted", "state")
 
     def __init__(self) -> None:
         self.state: bytes | None = None
         self.compacted = CompactedThrough(0, 0)
-        self._highest: dict[int, int] = {}
+        self._max_index_by_segment: dict[int, int] = {}
 
-    def note(self, record: Record, sequence: int) -> None:
-        """The record was written to segment `sequence`."""
+    def observe(self, record: Record, sequence: int) -> None:
+        """Account for a record that was written to segment `sequence`."""
         if isinstance(record, SaveEntry):
-            position = record.entry.position
-            if position > self.compacted.position and position > self._highest.get(sequence, 0):
-                self._highest[sequence] = position
+            index = record.entry.index
+            if index > self.compacted.index and index > self._max_index_by_segment.get(sequence, 0):
+                self._max_index_by_segment[sequence] = index
         elif isinstance(record, SaveState):
             self.state = record.data
         elif isinstance(record, TruncateFrom):
-            self._keep({segment: min(highest, record.position - 1) for segment, highest in self._highest.items()})
-        elif record.position >= self.compacted.position:
+            self._keep_uncompacted(
+                {segment: min(max_index, record.index - 1) for segment, max_index in self._max_index_by_segment.items()}
+            )
+        elif record.index >= self.compacted.index:
             self.compacted = record
-            self._keep(self._highest)
+            self._keep_uncompacted(self._max_index_by_segment)
 
     def oldest_needed(self) -> int | None:
-        """The oldest segment with an entry that is not compacted."""
-        return min(self._highest, default=None)
+        """Return the oldest segment that holds an uncompacted entry, or `None` if there is none."""
+        return min(self._max_index_by_segment, default=None)
 
     def opening_records(self) -> list[Record]:
-        """What a new segment must repeat, so that older ones can be deleted."""
+        """Return the records that a new segment must repeat so that older segments can be deleted."""
         records: list[Record] = []
         if self.state is not None:
             records.append(SaveState(self.state))
@@ -48,7 +49,7 @@ class GroupMarks:
             records.append(self.compacted)
         return records
 
-    def _keep(self, highest: dict[int, int]) -> None:
-        self._highest = {
-            segment: position for segment, position in highest.items() if position > self.compacted.position
+    def _keep_uncompacted(self, max_index_by_segment: dict[int, int]) -> None:
+        self._max_index_by_segment = {
+            segment: index for segment, index in max_index_by_segment.items() if index > self.compacted.index
         }

@@ -1,4 +1,4 @@
-"""Segment files of a log: their names, and reading one from its start to where its blocks end."""
+"""Helpers for naming, listing and reading the segment files of the WAL."""
 
 from __future__ import annotations
 
@@ -11,37 +11,37 @@ from quorate.storage.disk.api import Disk
 from quorate.storage.wal.format import (
     FORMAT_VERSION,
     SEGMENT_HEADER_BYTES,
-    BadBytes,
     Block,
+    DecodeFailure,
     SegmentHeader,
     decode_block,
     decode_segment_header,
-    durable_claims_after,
+    scan_block_headers,
 )
 
-_NAME = re.compile(r"(\d{16})\.segment")
+_FILE_NAME_PATTERN = re.compile(r"(\d{16})\.segment")
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentInfo:
-    """One file of the log.  `spare` is the preallocated one after the segment that is being written."""
+    """Describes one WAL segment file. `is_spare` marks the preallocated segment that follows the active one."""
 
     sequence: int
     path: str
     size_bytes: int
-    spare: bool = False
+    is_spare: bool = False
 
 
-def segment_path(folder: str, sequence: int) -> str:
-    return f"{folder}/{sequence:016d}.segment"
+def segment_path(directory: str, sequence: int) -> str:
+    return f"{directory}/{sequence:016d}.segment"
 
 
-def segment_sequences(disk: Disk, folder: str) -> list[int]:
-    """Sequence numbers of the segment files in a folder, ascending."""
-    return sorted(int(match[1]) for name in disk.list(folder) if (match := _NAME.fullmatch(name)))
+def segment_sequences(disk: Disk, directory: str) -> list[int]:
+    """Return the sequence numbers of the segment files in `directory`, in ascending order."""
+    return sorted(int(match[1]) for name in disk.list(directory) if (match := _FILE_NAME_PATTERN.fullmatch(name)))
 
 
-def read_whole(disk: Disk, path: str) -> bytes:
+def read_file(disk: Disk, path: str) -> bytes:
     file = disk.open(path)
     try:
         return file.read_at(0, file.size())
@@ -49,20 +49,20 @@ def read_whole(disk: Disk, path: str) -> bytes:
         file.close()
 
 
-def read_segment_header(path: str, data: bytes, sequence: int) -> SegmentHeader | BadBytes:
-    """The header at the start of a segment's bytes.  Raises UnknownFormat."""
+def read_segment_header(path: str, data: bytes, sequence: int) -> SegmentHeader | DecodeFailure:
+    """Decode and validate the header at the start of `data`. Raises `UnknownFormatError`."""
     decoded = decode_segment_header(data)
     if decoded is None:
-        return BadBytes(0, "the segment's header is damaged")
+        return DecodeFailure(0, "the segment header is corrupt")
     version, header = decoded
     format_version.check(path, version, FORMAT_VERSION)
     if header.sequence != sequence:
-        return BadBytes(0, f"the header says segment {header.sequence}, the file name says {sequence}")
+        return DecodeFailure(0, f"the header says segment {header.sequence}, but the file name says {sequence}")
     return header
 
 
-def walk(data: bytes, sequence: int) -> Iterator[Block | BadBytes]:
-    """All blocks up to the first bytes that are none, which come last."""
+def iter_blocks(data: bytes, sequence: int) -> Iterator[Block | DecodeFailure]:
+    """Yield a segment's consecutive valid blocks, followed by one `DecodeFailure` for the offset at which they end."""
     offset = SEGMENT_HEADER_BYTES
     while isinstance(block := decode_block(data, sequence, offset), Block):
         yield block
@@ -71,10 +71,10 @@ def walk(data: bytes, sequence: int) -> Iterator[Block | BadBytes]:
 
 
 def nonzero_bytes_after(data: bytes, offset: int) -> int:
-    """Bytes from `offset` through the last one that is not zero."""
+    """Return the number of bytes from `offset` through the last nonzero byte."""
     return len(data[offset:].rstrip(b"\0"))
 
 
-def vouched_for(data: bytes, sequence: int, offset: int) -> bool:
-    """True where an intact block behind `offset` says that bytes beyond `offset` were durable before it was written."""
-    return any(durable > offset for _, durable in durable_claims_after(data, sequence, offset))
+def is_confirmed_durable(data: bytes, sequence: int, offset: int) -> bool:
+    """Return whether a later intact block confirms that the segment was durable beyond `offset` when it was written."""
+    return any(durable_offset > offset for _, durable_offset in scan_block_headers(data, sequence, offset))

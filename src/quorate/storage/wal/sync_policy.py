@@ -1,68 +1,69 @@
-"""When to sync inline and when aside.
+"""Decides whether to sync the WAL on the event loop or in a worker thread, based on measured latency.
 
-Inline is the faster way while the disk is fast, and it stops the loop for as long as the
-disk takes.  Aside costs a hop through a thread, whose completion waits for its turn on a
-busy loop, and lets heartbeats go on while the disk is slow.  Figures in
-docs/performance.md, "How to sync".
+An inline sync is faster on a fast disk, but it blocks the event loop until the disk responds. A threaded sync adds a
+thread switch, and its completion may wait behind other work on a busy loop, but heartbeats continue while the disk is
+slow. See "How to sync" in docs/performance.md for measurements.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-SLOW_MS: Final = 5.0
-"""Inline syncs that take longer on the average stop the loop too much."""
-FAST_MS: Final = 2.0
-_WEIGHT: Final = 0.125
-_FIRST_PROBE_AFTER: Final = 32
-_MAX_PROBE_AFTER: Final = 4096
+SLOW_SYNC_MS: Final = 5.0
+"""Inline syncs that take longer than this on average block the event loop too much."""
+FAST_SYNC_MS: Final = 2.0
+_EWMA_WEIGHT: Final = 0.125
+_INITIAL_PROBE_INTERVAL: Final = 32
+_MAX_PROBE_INTERVAL: Final = 4096
 
 
 class SyncPolicy:
-    """Feed it every sync's duration; ask it before every sync.
+    """Chooses between inline and threaded WAL syncs from a moving average of their durations.
 
-    While aside, a duration includes the hop and the loop's own delays, so it says little
-    of the disk when it is high, and proves a fast disk when it is low.  So now and then
-    one sync is made inline as a probe, but never right after an aside sync that took long:
-    a disk that hangs is not probed at the price of the heartbeats.
+    Check `use_thread` before every sync, and pass the sync's duration to `observe` afterwards.
+
+    The duration of a threaded sync includes the thread switch and event loop lag. A low value proves that the disk is
+    fast, but a high value says little about it. The policy therefore occasionally runs one sync inline as a probe. It
+    never does so right after a slow threaded sync, because probing a hung disk would delay heartbeats.
     """
 
     def __init__(self) -> None:
         self._estimate_ms = 0.0
-        self._aside = False
-        self._probing = False
-        self._probe_after = _FIRST_PROBE_AFTER
-        self._until_probe = 0
+        self._is_threaded = False
+        self._is_probing = False
+        self._probe_interval = _INITIAL_PROBE_INTERVAL
+        self._syncs_until_probe = 0
 
     @property
-    def aside(self) -> bool:
-        """True where the next sync should not stop the loop."""
-        return self._aside and not self._probing
+    def use_thread(self) -> bool:
+        """Whether the next sync should run in a worker thread."""
+        return self._is_threaded and not self._is_probing
 
     @property
     def estimate_ms(self) -> float:
-        """Moving average of the syncs' durations."""
+        """The exponentially weighted moving average of the sync durations."""
         return self._estimate_ms
 
     def observe(self, duration_ms: float) -> None:
-        """The sync that was made as `aside` said took this long."""
-        self._estimate_ms += _WEIGHT * (duration_ms - self._estimate_ms)
-        if self._probing:
+        """Record the duration of a sync that was run in the mode that `use_thread` indicated."""
+        self._estimate_ms += _EWMA_WEIGHT * (duration_ms - self._estimate_ms)
+        if self._is_probing:
             self._end_probe(duration_ms)
-        elif not self._aside:
-            if self._estimate_ms > SLOW_MS:
-                self._aside = True
-                self._until_probe = self._probe_after
+        elif not self._is_threaded:
+            if self._estimate_ms > SLOW_SYNC_MS:
+                self._is_threaded = True
+                self._syncs_until_probe = self._probe_interval
         else:
-            self._until_probe -= 1
-            self._probing = self._until_probe <= 0 and duration_ms < 4 * SLOW_MS
+            self._syncs_until_probe -= 1
+            self._is_probing = self._syncs_until_probe <= 0 and duration_ms < 4 * SLOW_SYNC_MS
 
     def _end_probe(self, duration_ms: float) -> None:
-        self._probing = False
-        if duration_ms < FAST_MS:
-            self._aside = False
+        """Return to inline syncs if the probe was fast. Otherwise, double the number of syncs until the next probe."""
+        self._is_probing = False
+        if duration_ms < FAST_SYNC_MS:
+            self._is_threaded = False
             self._estimate_ms = duration_ms
-            self._probe_after = _FIRST_PROBE_AFTER
+            self._probe_interval = _INITIAL_PROBE_INTERVAL
         else:
-            self._probe_after = min(2 * self._probe_after, _MAX_PROBE_AFTER)
-            self._until_probe = self._probe_after
+            self._probe_interval = min(2 * self._probe_interval, _MAX_PROBE_INTERVAL)
+            self._syncs_until_probe = self._probe_interval

@@ -1,55 +1,49 @@
-"""Consensus in synchronous rounds: FloodSet, after Nancy Lynch (Distributed Algorithms, 1996, section 6.2).
+"""The FloodSet algorithm for consensus in synchronous rounds (Lynch, Distributed Algorithms, 1996, section 6.2).
 
-The model
----------
-All processes run in lockstep.  In each *round* every process sends a message to every other
-one, then hears all that was sent to it in this round.  No message is lost, and none is late:
-who is not heard of in a round has stopped.  At most *f* processes stop.  One that stops in a
-round may have reached some of the others with its message, and not the rest.
+Model -----
 
-The protocol
-------------
-Each process begins with a value.  It keeps the set of all values that it has seen, at first
-its own.  In each of f + 1 rounds it sends the set, and adds the sets that it hears.  After
-the last round it decides by a rule that depends on the set alone.
+All processes run in lockstep. In each *round*, every process sends a message to every other process and then receives
+all messages sent to it in that round. Messages are never lost or delayed, so a process that is silent in a round must
+have crashed. At most *f* processes crash (Lynch's stopping failures). A process that crashes during a round may deliver
+its message to any subset of the others.
 
-*Agreement*: nobody who decides decides otherwise than another.  There are f + 1 rounds and
-at most f processes that stop, so in at least one round nobody does.  After that round all
-have the same set, and nobody can bring anything new any more.
+Algorithm ---------
 
-*Validity*: the smallest value seen is somebody's.  *Termination*: after f + 1 rounds.
+Each process starts with an input value and keeps the set of all values that it has seen. In each of f + 1 rounds, it
+broadcasts this set and adds the sets that it receives. After the last round, it decides by a rule that depends only on
+the set.
 
-f rounds are not enough for any protocol, as soon as there are two processes more than may
-stop (section 6.7; shown first by Fischer and Lynch, 1982, for processes that lie).  For
-FloodSet the run is plain: one process after another stops, each of them in its round
-reaching nobody but the next with what it has just learned.
+- *Agreement*: no two processes decide differently. With f + 1 rounds and at most f crashes, at least one round has no
+  crash. After that round all live processes have the same set, and it never changes again.
+- *Validity*: the decision, the smallest value seen, is the input of some process.
+- *Termination*: every live process decides after f + 1 rounds.
 
-What it costs to believe in rounds
-----------------------------------
-A real network has no bound on delay, only habits.  A process that waits for one round's
-messages must stop waiting at some time, and to it a late message is one that was not sent;
-but the sender is alive, counts itself in, and decides.  So a late message costs what a
-crash costs: with l messages late and c processes stopped, l + c <= f, some round is still
-without either and all agree; one more, and two processes may decide differently.  `late`
-has the smallest such run, and nothing in it tells anybody that it happened.
+No algorithm can solve the problem in f rounds if there are at least f + 2 processes (section 6.7; first shown for
+Byzantine failures by Fischer and Lynch, 1982). For FloodSet the counterexample is simple: one process crashes in each
+round, after passing the value that it has just learned only to the next process to crash.
 
-Without any bound on delay no deterministic protocol always decides (Fischer, Lynch and
-Paterson, 1985).  What the other protocols of `quorate.consensus` make of that: agreement
-never depends on time, since a quorum's word stays true however late it comes; only
-progress does.
+The cost of assuming synchrony ------------------------------
 
-The package
------------
-Read it in this order:
+A real network has no upper bound on message delay. A process must eventually stop waiting for the messages of a round,
+and it cannot distinguish a late message from one that was never sent. The sender, however, is still alive and decides.
+A late message therefore uses up the fault budget just as a crash does. With l late messages and c crashes, agreement
+holds if l + c <= f, because some round has neither. With one more fault, two processes may decide differently.
+`late_message` contains the smallest such execution, in which no process notices the disagreement.
 
-- `rounds`    runs processes round by round, with a schedule of crashes and late messages
-- `floodset`  the process, and a run of it
-- `late`      one late message
+Without a bound on delay, no deterministic algorithm is guaranteed to terminate (Fischer, Lynch and Paterson, 1985). The
+protocols in `quorate.consensus` therefore rely on timing only for liveness. Their safety rests on quorum responses,
+which stay valid however late they arrive.
 
-Where this differs from the book, and why
------------------------------------------
-1. *The smallest value is decided*, where the book takes a default value if the set has more
-   than one.  So the decision is always a value that somebody had (the book's stronger
-   validity, for values that have an order).
-2. *The runner knows late messages*, which the model excludes: to show why it is not ours.
+Modules, in reading order -------------------------
+
+- `rounds`: runs processes round by round under a schedule of crashes and late messages.
+- `floodset`: the algorithm.
+- `late_message`: an execution in which one late message breaks agreement.
+
+Differences from the book -------------------------
+
+1. *Processes decide the smallest value*, whereas the book decides a default value if the set has more than one element.
+   The decision is thus always the input of some process, which is the book's stronger validity condition for ordered
+   values.
+2. *The runner supports late messages*, which the model excludes, to show why Quorate does not assume synchrony.
 """

@@ -1,4 +1,4 @@
-"""FloodSet: tell everybody all that you have seen, f + 1 times, then decide (Lynch, section 6.2.1)."""
+"""FloodSet consensus: broadcast all known values for f + 1 rounds, then decide (Lynch, section 6.2.1)."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from quorate.consensus.api.replica import NodeId
-from quorate.textbook.floodset.rounds import Crash, Delivery, Late, run_rounds
+from quorate.textbook.floodset.rounds import Crash, Delivery, LateMessage, run_rounds
 
 
 class FloodSet:
-    """One process.  It decides in the last of its rounds, and not again, whatever it hears later."""
+    """One process of the FloodSet consensus algorithm.
+
+    It decides once, at the end of the last round. Messages that arrive later do not change the decision.
+    """
 
     def __init__(self, value: str, rounds: int) -> None:
-        """Agreement takes one round more than processes may stop."""
+        """Create a process with input `value`. To tolerate f crashes, `rounds` must be at least f + 1."""
         assert rounds > 0
         self._rounds = rounds
         self.seen = frozenset({value})
@@ -29,25 +32,28 @@ class FloodSet:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """What came of a run."""
+class FloodSetResult:
+    """The decisions, final value sets and message deliveries of one FloodSet execution."""
 
     decisions: dict[NodeId, str]
-    """Of those that did not stop."""
+    """The decision of each process that did not crash."""
     seen: dict[NodeId, frozenset[str]]
-    """What they know in the end, which may be more than they decided on."""
+    """The final set of each process that decided. It may include values that arrived after the decision."""
     deliveries: list[Delivery[frozenset[str]]]
 
     @property
-    def agrees(self) -> bool:
+    def has_agreement(self) -> bool:
         return len(set(self.decisions.values())) <= 1
 
 
-def flood(
-    values: Mapping[NodeId, str], rounds: int, crashes: Collection[Crash] = (), late: Collection[Late] = ()
-) -> Outcome:
-    """Run FloodSet among processes that begin with these values."""
+def run_floodset(
+    values: Mapping[NodeId, str],
+    rounds: int,
+    crashes: Collection[Crash] = (),
+    late_messages: Collection[LateMessage] = (),
+) -> FloodSetResult:
+    """Run FloodSet with the given input values and faults, and return the result."""
     processes = {node: FloodSet(value, rounds) for node, value in values.items()}
-    deliveries = run_rounds(processes, rounds, crashes, late)
+    deliveries = run_rounds(processes, rounds, crashes, late_messages)
     decisions = {node: process.decision for node, process in processes.items() if process.decision is not None}
-    return Outcome(decisions, {node: processes[node].seen for node in decisions}, deliveries)
+    return FloodSetResult(decisions, {node: processes[node].seen for node in decisions}, deliveries)

@@ -1,19 +1,19 @@
-"""One late message: the run in which two processes decide differently, and neither can tell."""
+"""A FloodSet execution in which one late message makes two processes decide differently without noticing."""
 
 from __future__ import annotations
 
-from quorate.textbook.floodset.floodset import Outcome, flood
-from quorate.textbook.floodset.rounds import Crash, Late
+from quorate.textbook.floodset.floodset import FloodSetResult, run_floodset
+from quorate.textbook.floodset.rounds import Crash, LateMessage
 
 
-def one_late_message() -> tuple[Outcome, Outcome]:
-    """The same run twice: with all messages in time, and with one that comes after its round.
+def run_late_message_scenario() -> tuple[FloodSetResult, FloodSetResult]:
+    """Run the same scenario twice: first with all messages on time, then with one message a round late.
 
-    Three processes, of which one may stop, so two rounds.  Process 1, which alone has the
-    smallest value, stops in round 1 and reaches only process 2.  In round 2 process 2 tells
-    process 3, in time or not.  To process 3 the late message looks like a second crash,
-    which it was promised would not happen; but process 2 lives, and has decided.
+    There are three processes and f = 1, so the algorithm takes two rounds. Only process 1 has the smallest value. It
+    crashes in round 1 after reaching only process 2, which forwards the value to process 3 in round 2. If that message
+    is late, process 3 sees what looks like a second crash, which the model excludes. But process 2 is alive and decides
+    a different value.
     """
     values = {1: "a", 2: "b", 3: "c"}
     crashes = [Crash(1, 1, frozenset({2}))]
-    return flood(values, 2, crashes), flood(values, 2, crashes, [Late(2, 3, 2)])
+    return run_floodset(values, 2, crashes), run_floodset(values, 2, crashes, [LateMessage(2, 3, 2)])

@@ -1,4 +1,4 @@
-"""Processes in lockstep: who sends what in a round, who hears it, and who stops in the midst of it."""
+"""Runs processes in synchronous rounds, with scheduled crashes and late messages."""
 
 from __future__ import annotations
 
@@ -11,27 +11,29 @@ M = TypeVar("M")
 
 
 class Process(Protocol[M]):
-    """What runs in rounds, which are counted from 1."""
+    """The interface of a process in the synchronous model. Rounds are numbered from 1."""
 
     def send(self, round_: int) -> M:
-        """What it sends to everybody else in this round."""
+        """Return the message to broadcast to all other processes in this round."""
         ...
 
     def receive(self, round_: int, messages: Sequence[M]) -> None:
-        """The round is over, and this is all that came in it, in the order of the senders."""
+        """Handle all messages that arrived in this round. Late messages come first, and each group is in sender
+        order.
+        """
         ...
 
 
 class Crash(NamedTuple):
-    """The process stops in this round: its message gets to `reached`, and it hears nothing any more."""
+    """A process crash in a given round: its last message goes only to `reached`, and it receives nothing more."""
 
     process: NodeId
     round: int
     reached: frozenset[NodeId]
 
 
-class Late(NamedTuple):
-    """The message that `sender` sends to `receiver` in this round comes in the next one."""
+class LateMessage(NamedTuple):
+    """A fault that delays the message from `sender` to `receiver` in this round until the next round."""
 
     sender: NodeId
     receiver: NodeId
@@ -39,12 +41,12 @@ class Late(NamedTuple):
 
 
 class Delivery(NamedTuple, Generic[M]):
-    """A message that was heard."""
+    """A record of one delivered message, with the rounds in which it was sent and received."""
 
     sender: NodeId
     receiver: NodeId
     sent_round: int
-    heard_round: int
+    received_round: int
     message: M
 
 
@@ -52,41 +54,44 @@ def run_rounds(
     processes: Mapping[NodeId, Process[M]],
     rounds: int,
     crashes: Collection[Crash] = (),
-    late: Collection[Late] = (),
+    late_messages: Collection[LateMessage] = (),
 ) -> list[Delivery[M]]:
-    """Let the processes go through this many rounds, each stopping at most once; what was heard, in order.
+    """Run the processes for `rounds` rounds and return all deliveries in order.
 
-    What is still under way after the last round is heard in one more, in which nobody speaks.
+    Each process may crash at most once. Messages still in flight after the last round are delivered in one extra round,
+    in which no process sends.
     """
-    stops = {crash.process: crash for crash in crashes}
-    assert len(stops) == len(crashes), "a process stops once"
-    heard: list[Delivery[M]] = []
+    crash_by_process = {crash.process: crash for crash in crashes}
+    assert len(crash_by_process) == len(crashes), "a process can crash only once"
+    delivered: list[Delivery[M]] = []
     delayed: list[Delivery[M]] = []
     for round_ in range(1, rounds + 2):
         arriving, delayed = delayed, []
         if round_ <= rounds:
-            for delivery in _sent(processes, round_, stops):
-                is_late = Late(delivery.sender, delivery.receiver, round_) in late
-                (delayed if is_late else arriving).append(delivery._replace(heard_round=round_ + is_late))
+            for delivery in _collect_messages(processes, round_, crash_by_process):
+                is_late = LateMessage(delivery.sender, delivery.receiver, round_) in late_messages
+                (delayed if is_late else arriving).append(delivery._replace(received_round=round_ + is_late))
         for receiver, process in processes.items():
-            if receiver not in stops or stops[receiver].round > round_:
-                own = [delivery for delivery in arriving if delivery.receiver == receiver]
-                process.receive(round_, [delivery.message for delivery in own])
-                heard += own
-    return heard
+            if receiver not in crash_by_process or crash_by_process[receiver].round > round_:
+                inbox = [delivery for delivery in arriving if delivery.receiver == receiver]
+                process.receive(round_, [delivery.message for delivery in inbox])
+                delivered += inbox
+    return delivered
 
 
-def _sent(processes: Mapping[NodeId, Process[M]], round_: int, stops: Mapping[NodeId, Crash]) -> list[Delivery[M]]:
-    """What leaves its sender in this round; from one that stops in it, what goes to those whom it reaches."""
+def _collect_messages(
+    processes: Mapping[NodeId, Process[M]], round_: int, crash_by_process: Mapping[NodeId, Crash]
+) -> list[Delivery[M]]:
+    """Return the messages sent in this round. A process that crashes in it sends only to `Crash.reached`."""
     sent: list[Delivery[M]] = []
     for sender, process in processes.items():
-        stop = stops.get(sender)
-        if stop is not None and stop.round < round_:
+        crash = crash_by_process.get(sender)
+        if crash is not None and crash.round < round_:
             continue
         message = process.send(round_)
         sent += [
             Delivery(sender, receiver, round_, round_, message)
             for receiver in processes
-            if receiver != sender and (stop is None or stop.round > round_ or receiver in stop.reached)
+            if receiver != sender and (crash is None or crash.round > round_ or receiver in crash.reached)
         ]
     return sent

@@ -1,4 +1,4 @@
-"""An acceptor: the memory of the protocol (Paxos Made Simple, section 2.2)."""
+"""The Paxos acceptor, which promises ballots and accepts proposals (Paxos Made Simple, section 2.2)."""
 
 from __future__ import annotations
 
@@ -18,34 +18,42 @@ from quorate.textbook.single_decree_paxos.messages import (
 
 
 class Acceptor:
-    """Answers every request at once; does nothing by itself."""
+    """A Paxos acceptor: responds to `Prepare` and `Accept` requests, and rejects ballots below its promise.
+
+    It is purely reactive and has no timers.
+    """
 
     def __init__(self, learners: tuple[NodeId, ...], recovered: bytes | None = None) -> None:
-        """`recovered` is the last `Effects.state` that is durable.  Raises InvalidHardState."""
+        """Create an acceptor. `recovered` is the last durable `Effects.state`, or None on the first start.
+
+        Raises:
+            InvalidHardState: `recovered` is not a valid acceptor state.
+        """
         self._learners = learners
         self.promised, self.accepted = decode_acceptor(recovered)
-        """It accepts nothing below `promised`, which never falls, and `accepted` is never above it."""
+        """Invariants: `promised` never decreases, no lower ballot is accepted, and `accepted` never exceeds it."""
 
     def receive(self, sender: NodeId, message: ToAcceptor) -> Effects:
+        """Handle a request from a proposer, and return the state to persist and the responses to send."""
         if message.ballot < self.promised:
             return Effects(messages=(Send(sender, Rejected(message.ballot, self.promised)),))
         if isinstance(message, Prepare):
-            return self._promise(sender, message)
-        return self._accept(message)
+            return self._handle_prepare(sender, message)
+        return self._handle_accept(message)
 
-    def _promise(self, proposer: NodeId, message: Prepare) -> Effects:
-        former = self.promised
+    def _handle_prepare(self, proposer: NodeId, message: Prepare) -> Effects:
+        previous = self.promised
         self.promised = message.ballot
-        answer = Promise(message.ballot, self.accepted)
-        return self._effects(self.promised != former, (proposer,), answer)
+        response = Promise(message.ballot, self.accepted)
+        return self._respond(self.promised != previous, (proposer,), response)
 
-    def _accept(self, message: Accept) -> Effects:
-        former = self.promised, self.accepted
+    def _handle_accept(self, message: Accept) -> Effects:
+        previous = self.promised, self.accepted
         self.promised = message.ballot
         self.accepted = Proposal(message.ballot, message.value)
-        answer = Accepted(message.ballot, message.value)
-        return self._effects((self.promised, self.accepted) != former, self._learners, answer)
+        response = Accepted(message.ballot, message.value)
+        return self._respond((self.promised, self.accepted) != previous, self._learners, response)
 
-    def _effects(self, has_changed: bool, to: tuple[NodeId, ...], answer: PaxosMessage) -> Effects:
+    def _respond(self, has_changed: bool, recipients: tuple[NodeId, ...], response: PaxosMessage) -> Effects:
         state = encode_acceptor(self.promised, self.accepted) if has_changed else None
-        return Effects(state, tuple([Send(node, answer) for node in to]))
+        return Effects(state, tuple([Send(node, response) for node in recipients]))

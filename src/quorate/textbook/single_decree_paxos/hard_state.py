@@ -1,4 +1,4 @@
-"""What must survive a crash: an acceptor's promise and accepted proposal, a proposer's latest round."""
+"""Encodes the state that Paxos acceptors and proposers must keep in stable storage."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from quorate.consensus.api.records import InvalidState
+from quorate.consensus.api.records import InvalidStateError
 from quorate.textbook.single_decree_paxos.messages import NO_BALLOT, Ballot, Proposal
 
 _VERSION: Final = 1
 _T = TypeVar("_T")
 
 
-class InvalidHardState(InvalidState):
-    """The bytes are not what an agent of this kind saved: it must not take part on them."""
+class InvalidHardStateError(InvalidStateError):
+    """The recovered state is corrupt or belongs to another kind of agent, so the agent must not start from it."""
 
 
 def encode_acceptor(promised: Ballot, accepted: Proposal | None) -> bytes:
@@ -22,14 +22,18 @@ def encode_acceptor(promised: Ballot, accepted: Proposal | None) -> bytes:
 
 
 def decode_acceptor(state: bytes | None) -> tuple[Ballot, Proposal | None]:
-    """(promised, accepted); one that never saved any has promised nothing.  Raises InvalidHardState."""
+    """Return the promised ballot and the accepted proposal, or their initial values if `state` is None.
+
+    Raises:
+        InvalidHardStateError: The state is malformed or inconsistent.
+    """
     if state is None:
         return NO_BALLOT, None
     version, promised, accepted = _decode(state, tuple[int, Ballot, Proposal | None], "an acceptor's")
     if version != _VERSION:
-        raise InvalidHardState(f"an acceptor's state has format {version}, expected {_VERSION}")
+        raise InvalidHardStateError(f"an acceptor's state has format {version}, expected {_VERSION}")
     if accepted is not None and accepted.ballot > promised:
-        raise InvalidHardState(f"an acceptor's state has accepted {accepted.ballot}, above its promise {promised}")
+        raise InvalidHardStateError(f"an acceptor's state has accepted {accepted.ballot}, above its promise {promised}")
     return promised, accepted
 
 
@@ -38,17 +42,23 @@ def encode_proposer(round_: int) -> bytes:
 
 
 def decode_proposer(state: bytes | None) -> int:
-    """The latest round used; 0 for none.  Raises InvalidHardState."""
+    """Return the latest round that the proposer used, or 0 if `state` is None.
+
+    Raises:
+        InvalidHardStateError: The state is malformed.
+    """
     if state is None:
         return 0
     version, round_ = _decode(state, tuple[int, int], "a proposer's")
     if version != _VERSION or round_ < 1:
-        raise InvalidHardState(f"a proposer's state has format {version} and round {round_}, expected {_VERSION}, >= 1")
+        raise InvalidHardStateError(
+            f"a proposer's state has format {version} and round {round_}, expected format {_VERSION} and round >= 1"
+        )
     return round_
 
 
-def _decode(state: bytes, kind: type[_T], whose: str) -> _T:
+def _decode(state: bytes, state_type: type[_T], owner: str) -> _T:
     try:
-        return msgspec.msgpack.decode(state, type=kind)
+        return msgspec.msgpack.decode(state, type=state_type)
     except msgspec.DecodeError as error:
-        raise InvalidHardState(f"{whose} state cannot be read: {error}") from error
+        raise InvalidHardStateError(f"{owner} state cannot be read: {error}") from error

@@ -1,4 +1,4 @@
-"""A learner: finds out that a value was chosen (Paxos Made Simple, section 2.3)."""
+"""The Paxos learner, which detects that a value has been chosen (Paxos Made Simple, section 2.3)."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from quorate.textbook.single_decree_paxos.messages import Accepted
 
 
 class Learner:
-    """Has learned as soon as it knows of a quorum of acceptors that accepted one proposal.
+    """A Paxos learner: learns the chosen value once a majority of acceptors report accepting the same proposal.
 
-    They must agree on the ballot, not only on the value: of a value that was accepted by
-    some in one ballot and by others in another one a proposer between the two need not have
-    heard, so that it may not be chosen.
+    The acceptors must agree on the ballot, not just on the value. A value that a majority accepted in different ballots
+    is not necessarily chosen, because the proposer of an intermediate ballot may not have seen it.
     """
 
     def __init__(self, acceptors: Majority) -> None:
         self._acceptors = acceptors
-        self._latest: dict[NodeId, Accepted] = {}
-        """By acceptor, of the highest ballot: what it no longer stands by is not needed to learn in the end."""
+        self._latest_accepted: dict[NodeId, Accepted] = {}
+        """The highest-ballot `Accepted` from each acceptor. Older ones are not needed to learn the value eventually."""
         self.chosen: bytes | None = None
-        """The value, once it is known.  It never changes."""
+        """The chosen value, or None until it is learned. Once set, it never changes."""
 
     def receive(self, sender: NodeId, message: Accepted) -> None:
-        former = self._latest.get(sender)
+        """Record an acceptance, and set `chosen` if it completes a majority for its ballot."""
+        previous = self._latest_accepted.get(sender)
         if self.chosen is not None or sender not in self._acceptors.members:
             return
-        if former is not None and former.ballot > message.ballot:
+        if previous is not None and previous.ballot > message.ballot:
             return
-        self._latest[sender] = message
-        holders = [node for node, accepted in self._latest.items() if accepted.ballot == message.ballot]
-        if self._acceptors.is_quorum(holders):
+        self._latest_accepted[sender] = message
+        accepted_by = [node for node, accepted in self._latest_accepted.items() if accepted.ballot == message.ballot]
+        if self._acceptors.is_quorum(accepted_by):
             self.chosen = message.value

@@ -1,4 +1,4 @@
-"""What proposers, acceptors and learners say to one another, and what a step of theirs wants."""
+"""Ballots, proposals, messages and step effects of single-decree Paxos."""
 
 from __future__ import annotations
 
@@ -10,57 +10,57 @@ import msgspec
 from quorate.consensus.api.replica import Message, NodeId, Send
 
 MAX_ROUND: Final = (1 << 62) - 1
-"""No decision takes so many attempts: decoding a message with more is an error."""
+"""The highest valid round. No real execution gets this far, so a message with a higher round fails to decode."""
 
 
 class Ballot(NamedTuple):
-    """The paper's proposal number.  Compared by round, then by the proposer's node; rounds count from 1."""
+    """A unique proposal number, ordered by round and then by the proposer's node ID. Rounds start at 1."""
 
     round: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUND)]
     node: NodeId
 
 
 NO_BALLOT: Final = Ballot(0, 0)
-"""Below every ballot that a proposer uses: what an acceptor has promised that was never asked."""
+"""The initial promise of an acceptor, which is lower than every real ballot."""
 
 
 class Proposal(NamedTuple):
-    """A numbered value.  No two proposals have the same ballot, because a proposer never uses one twice."""
+    """A value with a ballot. Each ballot identifies one proposal, because a proposer never reuses a ballot."""
 
     ballot: Ballot
     value: bytes
 
 
 class PaxosMessage(Message, frozen=True, array_like=True, gc=False):
-    """Base of the messages: all are about one ballot."""
+    """Base class of the Paxos messages, each of which refers to one ballot."""
 
     ballot: Ballot
 
 
 class Prepare(PaxosMessage, frozen=True, array_like=True, tag="Prepare", gc=False):
-    """Phase 1a, proposer to acceptors: promise to accept nothing below this ballot, and tell what you accepted."""
+    """Phase 1a: a proposer asks acceptors to reject lower ballots and to report their accepted proposal."""
 
 
 class Promise(PaxosMessage, frozen=True, array_like=True, tag="Promise", gc=False):
-    """Phase 1b, acceptor to proposer: promised; `accepted` is its highest-numbered accepted proposal, if any."""
+    """Phase 1b: an acceptor promises to reject lower ballots and reports its highest accepted proposal, if any."""
 
     accepted: Proposal | None
 
 
 class Accept(PaxosMessage, frozen=True, array_like=True, tag="Accept", gc=False):
-    """Phase 2a, proposer to acceptors: accept this proposal."""
+    """Phase 2a: a proposer asks acceptors to accept a proposal."""
 
     value: bytes
 
 
 class Accepted(PaxosMessage, frozen=True, array_like=True, tag="Accepted", gc=False):
-    """Phase 2b, acceptor to learners: it has accepted this proposal."""
+    """Phase 2b: an acceptor notifies the learners that it has accepted a proposal."""
 
     value: bytes
 
 
 class Rejected(PaxosMessage, frozen=True, array_like=True, tag="Rejected", gc=False):
-    """Acceptor to proposer: nothing can come of this ballot here, because of a promise to a higher one."""
+    """An acceptor's response to a proposer whose ballot is lower than the one that it has promised."""
 
     promised: Ballot
 
@@ -72,13 +72,13 @@ ToProposer: TypeAlias = Promise | Rejected
 
 @dataclass(frozen=True, slots=True)
 class Effects:
-    """All that one step wants: `state` is made durable, *then* `messages` leave.
+    """The output of one step of an agent: the driver persists `state` and *then* sends `messages`.
 
-    Steps need not wait for the disk, but their effects keep their order: no message leaves
-    before the states of all earlier steps are durable, even where its own step has none.
+    The driver may run further steps without waiting for the disk, but it must execute their effects in order. A message
+    may be sent only when the states of all earlier steps are durable, even if its own step has no state.
     """
 
     state: bytes | None = None
-    """Takes the place of the agent's former state; None where that still holds."""
+    """The new state to persist, replacing the previous one, or None if it is unchanged."""
     messages: tuple[Send, ...] = ()
-    """Also to the agent's own node, where another agent may be: they talk as if they were apart."""
+    """Messages to send. They may be addressed to the agent's own node, because local agents also use messages."""

@@ -1,4 +1,4 @@
-"""A proposer: tries to get a value chosen, and finds out what may have been (Paxos Made Simple, 2.2 and 2.4)."""
+"""The Paxos proposer, which runs both phases to get a value chosen (Paxos Made Simple, sections 2.2 and 2.4)."""
 
 from __future__ import annotations
 
@@ -22,21 +22,24 @@ from quorate.textbook.single_decree_paxos.messages import (
     ToProposer,
 )
 
-MAX_DOUBLINGS: Final = 5
-"""The bound of the back-off grows to 2**5 timeouts, in which any few rivals find room."""
+MAX_BACKOFF_DOUBLINGS: Final = 5
+"""The maximum backoff is 2**5 timeouts, which is long enough to separate a few competing proposers."""
 
 
 class Phase(enum.Enum):
-    """What a proposer is doing."""
+    """The current state of a Paxos proposer: idle, in phase 1 or 2, or backing off."""
 
-    IDLE = "has no value to propose, or need not any more"
-    PREPARE = "phase 1: gathers promises"
-    ACCEPT = "phase 2: has asked to accept"
-    BACK_OFF = "waits before it tries a higher ballot"
+    IDLE = "idle: has no value to propose, or was stopped"
+    PREPARE = "phase 1: collecting promises"
+    ACCEPT = "phase 2: accept requests sent"
+    BACK_OFF = "backing off before trying a higher ballot"
 
 
 class Proposer:
-    """Proposes one value, in ballot after ballot, until it is stopped.  It never learns what is chosen by itself."""
+    """A Paxos proposer: tries to get a value chosen, retrying with higher ballots until it is stopped.
+
+    The proposer does not learn the outcome. The driver calls `stop` when a learner has learned the chosen value.
+    """
 
     def __init__(
         self,
@@ -46,92 +49,105 @@ class Proposer:
         recovered: bytes | None = None,
         timeout_ms: int = 200,
     ) -> None:
-        """`recovered` is the last `Effects.state` that is durable.  Raises InvalidHardState.
+        """Create an idle proposer.
 
-        `timeout_ms` is how long a ballot may take, and should be a few round trips with
-        their writes to disk; a bad guess costs time and nothing else.
+        Args:
+            node_id: ID of this node, which makes its ballots unique.
+            acceptors: The acceptors and their quorum rule.
+            random: Source of the backoff jitter.
+            recovered: The last durable `Effects.state`, or None on the first start.
+            timeout_ms: Time limit for each phase. It should cover a few round trips including their disk writes. A bad
+                value affects only liveness.
+
+        Raises:
+            InvalidHardStateError: `recovered` is not a valid proposer state.
         """
         self._node_id = node_id
         self._acceptors = acceptors
         self._random = random
         self._timeout_ms = timeout_ms
         self._round = decode_proposer(recovered)
-        """The highest used or heard of.  What was used is durable before it is spoken of, so none is used twice."""
+        """The highest round used or seen. A round is persisted before it is sent, so it is never reused."""
         self._value: bytes | None = None
         self._promises: dict[NodeId, Promise] = {}
-        self._failures = 0
+        self._failed_attempts = 0
         self.phase = Phase.IDLE
         self.ballot = NO_BALLOT
-        """The latest one of its own."""
+        """The latest ballot that this proposer started."""
         self.deadline_ms: int | None = None
-        """When `tick` is due; None while idle."""
+        """When the driver must call `tick`, or None while the proposer is idle."""
 
     def propose(self, value: bytes, now_ms: int) -> Effects:
-        """Try to get `value` chosen.  Another one may be, and is then what this proposer proposes too."""
-        assert self._value is None, "a proposer proposes one value of its own"
+        """Start phase 1 for `value`. If acceptors report an earlier proposal, the proposer adopts that value
+        instead.
+        """
+        assert self._value is None, "propose() may be called only once"
         self._value = value
-        return self._prepare(now_ms)
+        return self._start_ballot(now_ms)
 
     def stop(self) -> None:
-        """A value is known to be chosen: further ballots would only repeat it."""
+        """Stop proposing because a value has been chosen. Further ballots would only choose it again."""
         self.phase = Phase.IDLE
         self.deadline_ms = None
 
     def tick(self, now_ms: int) -> Effects:
-        """Time has passed.  Harmless before the deadline."""
+        """Back off after a timeout, or start a new ballot after the backoff. Do nothing before the deadline."""
         if self.deadline_ms is None or now_ms < self.deadline_ms:
             return Effects()
         if self.phase is Phase.BACK_OFF:
-            return self._prepare(now_ms)
+            return self._start_ballot(now_ms)
         self._back_off(now_ms)
         return Effects()
 
     def receive(self, sender: NodeId, message: ToProposer, now_ms: int) -> Effects:
+        """Handle an acceptor's response, and start phase 2 once a majority has promised."""
         if sender not in self._acceptors.members or message.ballot != self.ballot:
-            return Effects()  # late: about a ballot that was given up
+            return Effects()  # A stale response, or the sender is not an acceptor.
         if isinstance(message, Rejected):
             return self._receive_rejected(message, now_ms)
         return self._receive_promise(sender, message, now_ms)
 
     def _receive_promise(self, acceptor: NodeId, message: Promise, now_ms: int) -> Effects:
         if self.phase is not Phase.PREPARE:
-            return Effects()  # a majority had promised before
+            return Effects()  # Phase 1 of this ballot is already over.
         self._promises[acceptor] = message
         if not self._acceptors.is_quorum(self._promises):
             return Effects()
         self.phase = Phase.ACCEPT
         self.deadline_ms = now_ms + self._timeout_ms
-        return self._to_acceptors(Accept(self.ballot, self._value_to_propose()))
+        return self._broadcast(Accept(self.ballot, self._value_to_propose()))
 
     def _receive_rejected(self, message: Rejected, now_ms: int) -> Effects:
-        """There is a rival: let it go first.  Perhaps this ballot could still succeed, which would do no harm."""
+        """Back off in favor of a competing proposer. The current ballot may still succeed, which is harmless."""
         self._round = max(self._round, message.promised.round)
         if self.phase in (Phase.PREPARE, Phase.ACCEPT):
             self._back_off(now_ms)
         return Effects()
 
     def _value_to_propose(self) -> bytes:
-        """That of the highest-numbered proposal that the promises tell of, else its own (P2c)."""
-        told: list[Proposal] = [promise.accepted for promise in self._promises.values() if promise.accepted]
-        if told:
-            return max(told, key=lambda proposal: proposal.ballot).value
+        """Return the value of the highest-numbered reported proposal, or this proposer's value if there is none
+        (P2c).
+        """
+        reported: list[Proposal] = [promise.accepted for promise in self._promises.values() if promise.accepted]
+        if reported:
+            return max(reported, key=lambda proposal: proposal.ballot).value
         assert self._value is not None
         return self._value
 
-    def _prepare(self, now_ms: int) -> Effects:
+    def _start_ballot(self, now_ms: int) -> Effects:
         self._round += 1
         self.ballot = Ballot(self._round, self._node_id)
         self._promises = {}
         self.phase = Phase.PREPARE
         self.deadline_ms = now_ms + self._timeout_ms
-        return self._to_acceptors(Prepare(self.ballot), encode_proposer(self._round))
+        return self._broadcast(Prepare(self.ballot), encode_proposer(self._round))
 
     def _back_off(self, now_ms: int) -> None:
-        """Wait for a random part of a time that doubles: sooner or later one proposer has two phases to itself."""
-        bound_ms = self._timeout_ms << min(self._failures, MAX_DOUBLINGS)
-        self._failures += 1
+        """Wait with randomized exponential backoff, so that one proposer eventually completes both phases alone."""
+        max_delay_ms = self._timeout_ms << min(self._failed_attempts, MAX_BACKOFF_DOUBLINGS)
+        self._failed_attempts += 1
         self.phase = Phase.BACK_OFF
-        self.deadline_ms = now_ms + self._random.randrange(0, bound_ms)
+        self.deadline_ms = now_ms + self._random.randrange(0, max_delay_ms)
 
-    def _to_acceptors(self, message: PaxosMessage, state: bytes | None = None) -> Effects:
+    def _broadcast(self, message: PaxosMessage, state: bytes | None = None) -> Effects:
         return Effects(state, tuple([Send(node, message) for node in self._acceptors.members]))

@@ -1,89 +1,87 @@
-"""Two-phase commit with presumed abort, sans-I/O, over participants that lock.
+"""Sans-I/O two-phase commit with presumed abort and strict two-phase locking.
 
-After Mohan, Lindsay and Obermarck (Transaction Management in the R* Distributed Database
-Management System, TODS 11(4), 1986) for presumed abort, Bernstein, Hadzilacos and Goodman
-(Concurrency Control and Recovery in Database Systems, 1987, chapters 3 and 7) for strict
-two-phase locking and cooperative termination, Gray and Lamport (Consensus on Transaction
-Commit, TODS 31(1), 2006) for why the parts should be groups.
+The implementation follows these sources:
 
-The protocol
-------------
-A transaction is one operation at each of several *participants*, and happens at all of them
-or at none.  The *coordinator* asks each to prepare.  A participant locks what its operation
-reads and writes, makes its promise durable (writes, locks, coordinator, peers) and votes
-yes; or it votes no and keeps nothing.  When every vote is yes the coordinator makes the
-commit durable, which is the decision, and tells everybody; participants apply the writes,
-release the locks and acknowledge; when all have, the coordinator forgets.  One no, or one
-vote that does not come in time, and it is aborted.
+- Presumed abort: Mohan, Lindsay and Obermarck, Transaction Management in the R* Distributed Database Management System,
+  TODS 11(4), 1986.
+- Strict two-phase locking and cooperative termination: Bernstein, Hadzilacos and Goodman, Concurrency Control and
+  Recovery in Database Systems, 1987, chapters 3 and 7.
+- Replicating the roles: Gray and Lamport, Consensus on Transaction Commit, TODS 31(1), 2006.
 
-*All or nothing*: a commit needs the yes of everybody, a yes outlives crashes, and whoever
-said it does not decide alone.  *Serializable*: all locks of a committed transaction were
-held, everywhere, at the moment when the last vote was given, so transactions can be put in
-the order of those moments.  *Deadlock* there is none, because nobody waits for a lock.
+Protocol --------
 
-*Presumed abort*: of an aborted transaction the coordinator writes nothing, and a
-transaction that it does not know is aborted.  This is sound because a commit is forgotten
-only when all have acknowledged it, each after making it durable.
+A transaction consists of one operation at each of several *participants*, and takes effect at all of them or at none.
+In phase one, the *coordinator* asks each participant to prepare. The participant either locks the keys that its
+operation reads and writes, persists a prepare record (writes, locks, coordinator and peers) and votes yes, or it votes
+no and keeps no state. A no vote or a vote timeout aborts the transaction.
 
-*In doubt* is a participant between its yes and the decision.  It asks the coordinator and
-its peers, again and again.  A peer that knows the outcome tells it; one that has not
-promised makes durable that it never will, and tells that it is aborted; one that is in
-doubt itself is silent.  If all are and the coordinator is gone they *block*, locks and all,
-until it is back: that is the nature of two-phase commit, and no timeout can mend it.
+If all votes are yes, the coordinator persists a commit record, which is the commit point. In phase two, it sends the
+decision to the participants, which apply their writes, release their locks and acknowledge. When all have acknowledged,
+the coordinator forgets the transaction.
 
-A process or a group
---------------------
-Coordinator and participant are deterministic machines whose durable half is a fold of
-records (`states`).  What a record is written to makes the difference:
+- *Atomicity*: a commit requires a yes vote from every participant, a yes vote survives crashes, and a participant that
+  voted yes never decides unilaterally.
+- *Serializability*: a committed transaction held all its locks at all participants at the moment of the last vote, and
+  these moments define a serial order.
+- *No deadlocks*: transactions never wait for locks.
 
-- **One process**: encoded records go to its disk; *durable* means synced.  After a crash the
-  state is folded from the disk, and nobody does the work meanwhile: participants block.
-- **A replicated group** (Raft, Multi-Paxos, ZAB): each record is a command of the group's
-  log; *durable* means applied, and taken by the fold.  Every replica folds.  Whoever comes
-  to lead begins a new life, `Coordinator(config, copy of the state, now_ms)`, under the same
-  address, and in doubt nobody remains for longer than an election takes.
+With *presumed abort*, the coordinator logs nothing for an aborted transaction and treats any unknown transaction as
+aborted. This is safe because it forgets a commit only after every participant has made it durable and acknowledged it.
 
-A deposed leader may not know that it is one.  Each life opens with a record of its own,
-behind which the records of earlier lives are void, and nothing is said that rests on a record
-which was not taken (`Fence`, `Core.send`).  A life whose record is void is over: drop it.
-The only word of a coordinator that rests on no record is "aborted", and it does not say that
-of numbers that a later life gave out.  The only such words of a participant are its no and
-its question, which harm nobody.
+A participant is *in doubt* between voting yes and learning the decision. It periodically asks the coordinator and its
+peers. A peer that knows the decision returns it. A peer that has not voted yes persists an abort record and returns
+"aborted". A peer that is also in doubt does not respond. If all participants are in doubt and the coordinator is down,
+they *block* and keep their locks until it recovers. This is inherent in two-phase commit, and no timeout can fix it.
 
-The package
------------
-Read it in this order:
+Single process or replicated group ----------------------------------
 
-- `messages`    what they say to one another
-- `records`     what they make durable
-- `effects`     events in, effects out
-- `states`      what records come to; which life may write them
-- `core`        tickets; **durable before spoken** is decided in `Core.send`
-- `coordinator`, `participant`   the roles
-- `resource`, `locks`   what a participant guards; `table` is a small one in memory
+The coordinator and participants are deterministic state machines whose durable state is built from log records
+(`states`). The records can be stored in two ways:
 
-Where this differs from the literature, and why
------------------------------------------------
-1. *Nobody waits for a lock*: a conflict is a no, and the client tries again.  Waiting would
-   need deadlock detection across participants; and an order of waiters that is the same on
-   all replicas.
-2. *A participant that only reads does not leave early* (R*'s read-only optimisation).  There
-   all work is done before the first Prepare, so every lock is held by then.  Here Prepare
-   itself takes the locks: one that was released before the others have theirs breaks the
-   two phases of locking, and a reader could see half of another transaction.
-3. *Transactions are numbered by the coordinator*, generation << 32 | counter, so that an id
-   is never used twice, a duplicate is known as one without remembering it, and late messages
-   can be told from news.  Each Prepare says below which number all is finished; until then a
-   participant remembers how a transaction ended, so that a late repetition of Prepare is not
-   carried out again.
-4. *A peer that has not promised aborts by itself when it is asked* (there an option).  So a
-   vote that is lost together with the coordinator blocks nobody.
-5. *Locks are recovered from the promise*: the record names keys read and written.
-6. *Aborts are recorded by participants, but nobody waits for it*: should the record be lost,
-   they are in doubt again, and are told again.
-7. *The outcome is told to the client once.*  If it is lost, or the coordinator is, the client
-   knows as little as with any lost answer, and a coordinator that has forgotten does not
-   know either.  An operation that must happen once makes a key that must not exist.
+- **Single process**: records are written to the local disk and are *durable* once synced. After a crash the process
+  replays its log. No other process can take over in the meantime, so participants may block.
+- **Replicated group** (Raft, Multi-Paxos or ZAB): each record is a command in the group's log and is *durable* once it
+  has been applied and accepted by the fence. Every replica applies the records. A new leader starts a new incarnation
+  under the same address, with `Coordinator(config, copy_of_state, now_ms)`, so participants block only for the duration
+  of an election.
+
+A deposed leader may not know that it has been replaced. Each incarnation therefore begins with a record that
+invalidates any later records from earlier incarnations, and no message is sent until the records that it depends on
+have been accepted (`IncarnationFence`, `EffectsBuilder.send`). The driver must discard an incarnation whose record was
+rejected. The only decision that a coordinator sends without a record is an abort, and it never sends one for a number
+that a later incarnation assigned. A participant sends only no votes and inquiries without a record, and both are
+harmless.
+
+Modules, in reading order -------------------------
+
+- `messages`: the protocol messages.
+- `records`: the log records.
+- `effects`: input events and output effects.
+- `states`: the durable state and incarnation fencing.
+- `base`: tickets, and the rule to **persist before sending** (`EffectsBuilder.send`).
+- `coordinator`, `participant`: the two roles.
+- `resource`: the interface to a participant's data. `table` is an in-memory example.
+
+Differences from the literature -------------------------------
+
+1. *Transactions never wait for locks.* A conflict causes a no vote, and the client retries. Waiting would require
+   deadlock detection across participants, and an order of waiters that is the same on all replicas.
+2. *There is no read-only optimization.* In R*, all work is done and all locks are held before the first `Prepare`, so a
+   read-only participant can leave early. Here `Prepare` acquires the locks. Releasing a lock before the other
+   participants have acquired theirs would violate two-phase locking, and a reader could see half of another
+   transaction.
+3. *The coordinator numbers transactions* as `incarnation << 32 | counter`. IDs are never reused, and duplicates and
+   stale messages can be recognized without remembering every transaction. Each `Prepare` carries the number below which
+   all transactions are finished. Until that number passes a transaction, participants remember its decision, so that a
+   delayed duplicate `Prepare` is not executed again.
+4. *A peer that has not voted yes always aborts when it receives an inquiry*, which is optional in the literature. A
+   `Prepare` that is lost together with the coordinator therefore blocks no participant.
+5. *Locks are recovered from the prepare record*, which lists the keys that were read and written.
+6. *Participants log aborts, but do not acknowledge them.* If the record is lost, the participant is in doubt again and
+   repeats its inquiry.
+7. *The outcome is sent to the client only once.* If the message is lost or the coordinator crashes, the outcome is
+   unknown to the client, as with any lost response. The coordinator cannot help once it has forgotten the transaction.
+   To make an operation happen exactly once, have it create a key that must not exist.
 """
 
 from __future__ import annotations

@@ -1,69 +1,74 @@
-"""What coordinator and participant share: steps, tickets, and the rule *durable before spoken*."""
+"""Effect handling shared by the coordinator and participants, which enforces the rule to persist before sending."""
 
 from __future__ import annotations
 
 from quorate.textbook.two_phase_commit.effects import Effects, Send
 from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, TransactionId
-from quorate.textbook.two_phase_commit.records import AnyRecord, Opened
+from quorate.textbook.two_phase_commit.records import AnyRecord, IncarnationStarted
 from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
 
 
-class Core:
-    """One life of a coordinator or participant.  It opens with its first step."""
+class EffectsBuilder:
+    """Collects each step's records and messages, and holds back messages until the records they need are durable.
+
+    One instance serves one incarnation of a coordinator or participant. Its first step persists the
+    `IncarnationStarted` record.
+    """
 
     def __init__(self, state: CoordinatorState | ParticipantState) -> None:
         self._state = state
         self._effects = Effects()
         self._last_ticket = 0
         self._persisted_ticket = 0
-        self._tickets: dict[TransactionId, int] = {}
-        """Of the last record about each transaction, oldest first, while it is not known to be durable."""
-        self.generation = state.fence.generation + 1
-        self._save(Opened(self.generation, state.fence.length))
-        self._opened_ticket = self._last_ticket + 1
+        self._pending_tickets: dict[TransactionId, int] = {}
+        """The ticket of each transaction's latest record that is not yet durable, oldest first."""
+        self.incarnation = state.fence.incarnation + 1
+        self._append_record(IncarnationStarted(self.incarnation, state.fence.record_count))
+        self._start_ticket = self._last_ticket + 1
 
-    def is_unopened(self) -> bool:
-        """Nothing has been asked to be made durable yet: a first step is due."""
+    def needs_first_step(self) -> bool:
+        """Return whether the first step, which emits the `IncarnationStarted` record, has yet to run."""
         return self._last_ticket == 0
 
-    def is_open(self) -> bool:
-        """The opening is durable, so that no other life has this generation."""
-        return self._opened_ticket <= self._persisted_ticket
+    def is_incarnation_durable(self) -> bool:
+        """Return whether the `IncarnationStarted` record is durable, which makes the incarnation number unique."""
+        return self._start_ticket <= self._persisted_ticket
 
     def save(self, transaction: TransactionId, record: AnyRecord) -> None:
-        """Change the state by a record about a transaction."""
-        self._save(record)
-        self._tickets.pop(transaction, None)
-        self._tickets[transaction] = self._last_ticket + 1
+        """Apply a transaction's record to the state, and queue it to be persisted."""
+        self._append_record(record)
+        self._pending_tickets.pop(transaction, None)
+        self._pending_tickets[transaction] = self._last_ticket + 1
 
-    def _save(self, record: AnyRecord) -> None:
-        taken = self._state.apply(record)
-        assert taken, f"{record} does not follow from what is here"
+    def _append_record(self, record: AnyRecord) -> None:
+        accepted = self._state.apply(record)
+        assert accepted, f"{record} was rejected by the local state"
         self._effects.records.append(record)
 
     def send(self, to: Address, message: AnyMessage) -> None:
-        """Send, as soon as all records about the message's transaction are durable: the only place that decides this.
+        """Queue a message to be sent once all records of its transaction are durable.
 
-        Every message also rests on the life's opening: until that is durable, another life
-        may have taken over, which knows better.
+        This is the only place that enforces the rule to persist before sending. Every message also depends on the
+        `IncarnationStarted` record, because until that is durable, another incarnation with newer state may have taken
+        over.
         """
-        rests_on = max(self._opened_ticket, self._tickets.get(message.transaction, 0))
-        if rests_on <= self._persisted_ticket:
+        required_ticket = max(self._start_ticket, self._pending_tickets.get(message.transaction, 0))
+        if required_ticket <= self._persisted_ticket:
             self._effects.messages.append(Send(to, message))
         else:
             self._effects.messages_after_persist.append(Send(to, message))
 
-    def persisted(self, ticket: int) -> None:
-        assert ticket <= self._last_ticket, f"ticket {ticket} was never given out"
+    def on_persisted(self, ticket: int) -> None:
+        assert ticket <= self._last_ticket, f"ticket {ticket} was never issued"
         self._persisted_ticket = max(self._persisted_ticket, ticket)
-        while self._tickets:
-            transaction, waiting = next(iter(self._tickets.items()))
-            if waiting > ticket:
+        while self._pending_tickets:
+            transaction, pending_ticket = next(iter(self._pending_tickets.items()))
+            if pending_ticket > ticket:
                 break
-            del self._tickets[transaction]
+            del self._pending_tickets[transaction]
 
     def finish(self) -> Effects:
-        """Close the step and number it."""
+        """Return the effects of the current step, with a new ticket if they involve persistence."""
         effects, self._effects = self._effects, Effects()
         if effects.records or effects.messages_after_persist:
             self._last_ticket += 1

@@ -1,15 +1,15 @@
-"""Events in, effects out: the same manners as a replica's (`quorate.consensus.api.replica`), for transactions.
+"""Input events and output effects of the sans-I/O two-phase commit coordinator and participant.
 
-`step(event, now_ms)` changes a coordinator or participant and returns `Effects`.  Whoever
-runs it carries them out in this order:
+The design mirrors `quorate.consensus.api.replica`. `step(event, now_ms)` updates a coordinator or participant and
+returns `Effects`, which the driver executes in this order:
 
-1. send `messages`, which need not wait;
-2. make `records` durable, after those of all earlier tickets; then send
-   `messages_after_persist` and feed `Persisted(ticket)`.
+1. Send `messages` immediately.
+2. Persist `records`, after the records of all earlier tickets. Then send `messages_after_persist` and deliver
+   `Persisted(ticket)`.
 
-*Durable* means synced to a disk for a process, and applied from the group's log for a group
-(see the head of the package).  Time is an argument, in milliseconds of a clock that never
-goes back and has no meaning between machines.
+A record is *durable* when a single process has synced it to disk, or when a replicated group has applied it from its
+log (see the package docstring). Time is passed in as milliseconds on a monotonic clock, and is not comparable between
+machines.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from quorate.textbook.two_phase_commit.records import AnyRecord
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """Time has passed.  Due whenever `now_ms` reaches `deadline_ms()`; harmless earlier."""
+    """A timer event, to be delivered when `now_ms` reaches `deadline_ms()`. An early tick is harmless."""
 
 
 class Receive(msgspec.Struct, frozen=True):
-    """A message from `sender`.  One that makes no sense is ignored."""
+    """The arrival of a message from `sender`. Unexpected messages are ignored."""
 
     sender: Address
     message: AnyMessage
 
 
 class Persisted(msgspec.Struct, frozen=True, gc=False):
-    """The records of every effect with a ticket up to `ticket` are durable."""
+    """A notification that the records of all effects up to and including `ticket` are durable."""
 
     ticket: int
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """Coordinator only: run a transaction, one operation at each participant; `client` gets its `Outcome`.
+    """A request for the coordinator to start a transaction, with one operation for each participant.
 
-    `number` is `Coordinator.next_number`, or more.  Numbers only grow, so one that comes a
-    second time is refused as `Refusal.NOT_NEW`, also after a restart.  Refused too until
-    the first ticket is persisted.
+    The coordinator sends the `Outcome` to `client`. `number` must be at least `Coordinator.next_number`. Numbers only
+    increase, so a duplicate is rejected with `RejectionReason.STALE_NUMBER`, even after a restart. All requests are
+    rejected until the first ticket is persisted.
     """
 
     number: int
@@ -57,24 +57,24 @@ class Begin(msgspec.Struct, frozen=True):
 Event: TypeAlias = Tick | Receive | Persisted | Begin
 
 
-class Refusal(enum.Enum):
-    """Why a coordinator did nothing with a Begin.  Nobody was asked to prepare."""
+class RejectionReason(enum.Enum):
+    """The reason why a coordinator rejected a `Begin` request without contacting any participant."""
 
-    NOT_OPEN = "this life of the coordinator is not durable yet"
-    NOT_NEW = "the transaction's number is not new"
-    NOT_OURS = "the transaction's number is none that this life of the coordinator may give out"
+    NOT_READY = "the coordinator's incarnation is not durable yet"
+    STALE_NUMBER = "the transaction number is stale"
+    NUMBER_OUT_OF_RANGE = "the transaction number is outside the range of the coordinator's incarnation"
     NO_PARTICIPANTS = "a transaction needs a participant"
 
 
-class Refused(msgspec.Struct, frozen=True, gc=False):
-    """`text` says which number came and which was expected."""
+class BeginRejected(msgspec.Struct, frozen=True, gc=False):
+    """The coordinator's rejection of a `Begin` request, with a reason code and a readable message."""
 
-    refusal: Refusal
-    text: str
+    reason: RejectionReason
+    message: str
 
 
 class Send(msgspec.Struct, frozen=True):
-    """One message to one address."""
+    """An outgoing message and its destination."""
 
     to: Address
     message: AnyMessage
@@ -82,12 +82,12 @@ class Send(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Effects:
-    """All that one step wants.  Lists are in order."""
+    """The records to persist and messages to send after one step. The driver must preserve the order of each list."""
 
     records: list[AnyRecord] = field(default_factory=list)
     ticket: int = 0
-    """Ticket of `records` and `messages_after_persist`; 0 where both are empty."""
+    """Identifies `records` and `messages_after_persist` in `Persisted`. It is 0 if both are empty."""
     messages: list[Send] = field(default_factory=list)
     messages_after_persist: list[Send] = field(default_factory=list)
-    refused: Refused | None = None
-    """Set where a Begin was refused."""
+    rejected: BeginRejected | None = None
+    """Set if this step rejected a `Begin` request."""

@@ -1,7 +1,6 @@
-"""What coordinator, participants and clients say to one another.
+"""Messages exchanged by the coordinator, participants and clients in two-phase commit.
 
-Messages may be lost, delayed, repeated and reordered.  Each names its transaction, and none
-means anything else when it comes a second time.
+Messages may be lost, delayed, duplicated and reordered. Every message names its transaction and is idempotent.
 """
 
 from __future__ import annotations
@@ -11,64 +10,67 @@ from typing import TypeAlias
 import msgspec
 
 Address: TypeAlias = str
-"""Name of a coordinator, participant or client; of a group it names whoever leads it."""
+"""The name of a coordinator, participant or client. For a replicated group, it refers to the current leader."""
 
 
 class TransactionId(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Unique for ever: the coordinator's numbers only grow, and no two of its lives share one."""
+    """A globally unique transaction ID: the coordinator's address and a number that it never reuses."""
 
     coordinator: Address
     number: int
-    """generation << 32 | counter, where each life of the coordinator is a generation."""
+    """`incarnation << 32 | counter`, so numbers keep increasing across restarts of the coordinator."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
-    """Base of all messages.  They travel as msgpack arrays."""
+    """Base class of the two-phase commit messages, which are encoded as msgpack arrays."""
 
     transaction: TransactionId
 
 
 class Prepare(Message, frozen=True, array_like=True, tag="Prepare"):
-    """Coordinator to participant, phase one: lock what the operation needs, and promise to be able to do it."""
+    """Phase one: the coordinator's request that a participant acquire the locks for an operation and vote."""
 
     participants: tuple[Address, ...]
-    """Everybody who takes part, in order: whom to ask when the coordinator is silent."""
+    """All participants, sorted. An in-doubt participant queries them in addition to the coordinator."""
     finished_below: int
-    """No transaction of this coordinator with a smaller number needs to be remembered by anybody."""
+    """All of this coordinator's transactions with lower numbers are finished, so their state may be discarded."""
     operation: bytes
 
 
 class Vote(Message, frozen=True, array_like=True, tag="Vote"):
-    """Participant to coordinator.  A yes is a promise that outlives crashes; a no comes with its reason."""
+    """A participant's response to `Prepare`. A yes vote survives crashes, and a no vote includes a reason."""
 
     yes: bool
     result: bytes = b""
-    """What the operation returns, with a yes."""
+    """The result of the operation, if the vote is yes."""
     reason: str = ""
 
 
 class Decision(Message, frozen=True, array_like=True, tag="Decision"):
-    """Coordinator to participants, phase two.  Also the answer to `Inquiry`, from the coordinator or a peer."""
+    """Phase two: the commit or abort decision, sent by the coordinator or in response to an `Inquiry`."""
 
     committed: bool
 
 
 class Acknowledgement(Message, frozen=True, array_like=True, tag="Acknowledgement"):
-    """Participant to coordinator: a commit is durable here, and will not be asked about again."""
+    """A participant's confirmation that it has made a commit durable and will send no more inquiries about it."""
 
 
 class Inquiry(Message, frozen=True, array_like=True, tag="Inquiry"):
-    """A participant in doubt to the coordinator and its peers.  Whoever does not know either is silent."""
+    """An in-doubt participant's request for the decision, sent to the coordinator and the other participants.
+
+    A recipient that cannot determine the decision does not respond.
+    """
 
 
 class Outcome(Message, frozen=True, array_like=True, tag="Outcome"):
-    """Coordinator to client: how it ended."""
+    """The final result of a transaction, sent by the coordinator to the client."""
 
     committed: bool
     results: dict[Address, bytes] = {}
-    """What each participant's operation returned, where it was committed."""
+    """The result of each participant's operation, if the transaction committed."""
     reason: str = ""
-    """Why it was aborted."""
+    """The reason, if the transaction aborted."""
 
 
 AnyMessage: TypeAlias = Prepare | Vote | Decision | Acknowledgement | Inquiry | Outcome

@@ -1,8 +1,8 @@
-"""What coordinator and participants make durable.
+"""Log records that the two-phase commit coordinator and participants persist.
 
-A record is written to a disk's log by a process, or is a command of a group's log; which of
-the two it is nobody here knows.  Each names the *generation*, the life, that wrote it: what
-comes of one that is over is void (`states`).
+A record is either appended to a local log on disk or replicated as a command in a group's log. The protocol is the same
+in both cases. Each record names the *incarnation* that wrote it, and records from a superseded incarnation are ignored
+(see `states`).
 """
 
 from __future__ import annotations
@@ -15,60 +15,64 @@ from quorate.textbook.two_phase_commit.messages import Address, TransactionId
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """Base of all records."""
+    """Base class of the two-phase commit log records."""
 
-    generation: int
+    incarnation: int
 
 
-class Opened(Record, frozen=True, array_like=True, tag="Opened"):
-    """A life begins, in the knowledge of exactly `follows` records: void where there are more by now."""
+class IncarnationStarted(Record, frozen=True, array_like=True, tag="Opened"):
+    """The first log record of an incarnation, which fences off all earlier incarnations.
 
-    follows: int
+    It is ignored unless exactly `preceding_records` records were accepted before it.
+    """
+
+    preceding_records: int
 
 
 class Committed(Record, frozen=True, array_like=True, tag="Committed"):
-    """Of a coordinator: the decision.  There is no record of the other one (presumed abort)."""
+    """The coordinator's commit record. Aborts are not logged (presumed abort)."""
 
     number: int
     participants: tuple[Address, ...]
 
 
 class Forgotten(Record, frozen=True, array_like=True, tag="Forgotten"):
-    """Of a coordinator: all participants have acknowledged the commit, nobody will ask again."""
+    """The coordinator's end record: all participants have acknowledged the commit, so it can be forgotten."""
 
     number: int
 
 
 class Prepared(Record, frozen=True, array_like=True, tag="Prepared"):
-    """Of a participant: all that its yes promises, and all that it needs to end the transaction after a crash."""
+    """A participant's prepare record, with everything needed to commit or abort the transaction after a crash."""
 
     transaction: TransactionId
     participants: tuple[Address, ...]
     finished_below: int
     reads: tuple[str, ...]
     writes: dict[str, bytes | None]
-    """New value by key; None deletes."""
+    """The new value of each written key, or None to delete the key."""
     result: bytes
 
 
 class Resolved(Record, frozen=True, array_like=True, tag="Resolved"):
-    """Of a participant: how a transaction ended; with `committed` its writes take effect here.
+    """A participant's commit or abort record. Applying a commit record applies the prepared writes.
 
-    An abort may come without a `Prepared` before it: the participant will never vote yes on it.
+    An abort record may appear without a preceding `Prepared`. It guarantees that the participant never votes yes on
+    that transaction.
     """
 
     transaction: TransactionId
     committed: bool
 
 
-AnyRecord: TypeAlias = Opened | Committed | Forgotten | Prepared | Resolved
+AnyRecord: TypeAlias = IncarnationStarted | Committed | Forgotten | Prepared | Resolved
 
 
 _DECODER: Final = msgspec.msgpack.Decoder[AnyRecord](AnyRecord)
 
 
-class InvalidRecord(ValueError):
-    """Recovered bytes are no record of ours: nothing may be promised on their ground."""
+class InvalidRecordError(ValueError):
+    """Recovered bytes are not a valid log record, so recovery must not continue."""
 
 
 def encode_record(record: AnyRecord) -> bytes:
@@ -76,9 +80,9 @@ def encode_record(record: AnyRecord) -> bytes:
 
 
 def decode_record(data: bytes) -> AnyRecord:
-    """Raises InvalidRecord."""
+    """Decode a log record. Raise `InvalidRecordError` if it is malformed."""
     try:
         record: AnyRecord = _DECODER.decode(data)
     except msgspec.DecodeError as error:
-        raise InvalidRecord(f"not a record of a transaction: {error}") from error
+        raise InvalidRecordError(f"invalid transaction record: {error}") from error
     return record

@@ -1,4 +1,4 @@
-"""What a participant guards: values by key, which operations read and write."""
+"""The interface between a two-phase commit participant and the key-value data that it manages."""
 
 from __future__ import annotations
 
@@ -7,26 +7,35 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 
-class Unacceptable(Exception):
-    """The operation cannot be done on the present values, or at all: the participant votes no with this reason."""
+class OperationRejectedError(Exception):
+    """The operation is malformed or its precondition fails. The participant votes no with this message as the
+    reason.
+    """
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """What an operation would do to the present values."""
+class OperationPlan:
+    """The read set, write set and result of an operation, computed without changing the data."""
 
     reads: frozenset[str] = frozenset()
-    """Keys whose values the plan rests on, written ones or not.  They are locked with `writes`."""
+    """Keys that the plan depends on, which may include written keys. They are locked together with `writes`."""
     writes: Mapping[str, bytes | None] = field(default_factory=dict)
-    """New value by key; None deletes."""
+    """The new value of each written key, or None to delete the key."""
     result: bytes = b""
 
 
 class Resource(Protocol):
-    """Deterministic: the same operations on the same values give the same plans.  Only committed writes come in."""
+    """A key-value store that can plan an operation and later apply its writes if the transaction commits.
 
-    def plan(self, operation: bytes) -> Plan:
-        """Changes nothing.  Raises Unacceptable, and nothing else whatever the bytes."""
+    It must be deterministic: the same operation on the same data must produce the same plan.
+    """
+
+    def plan(self, operation: bytes) -> OperationPlan:
+        """Return the plan for `operation` without changing any data.
+
+        Raises:
+            OperationRejectedError: The operation cannot be executed. No other exception is allowed, whatever the input.
+        """
         ...
 
     def apply(self, writes: Mapping[str, bytes | None]) -> None: ...

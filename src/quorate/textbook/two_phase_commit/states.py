@@ -1,53 +1,63 @@
-"""What the records come to: the durable half of a coordinator and of a participant.
+"""The durable state of the two-phase commit coordinator and participants, built by applying log records.
 
-A running coordinator or participant changes this state by records and in no other way, so
-that recovery is nothing of its own: it is the same records again.  In a group every replica
-folds the records of the group's log, and whoever comes to lead begins with a copy.
+A running coordinator or participant changes this state only through records, so recovery simply replays the log. In a
+replicated group, every replica applies the records, and a new leader starts from a copy of its state.
 """
 
 from __future__ import annotations
 
 from quorate.textbook.two_phase_commit.messages import Address, TransactionId
-from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, Forgotten, Opened, Prepared, Resolved
+from quorate.textbook.two_phase_commit.records import (
+    AnyRecord,
+    Committed,
+    Forgotten,
+    IncarnationStarted,
+    Prepared,
+    Resolved,
+)
 from quorate.textbook.two_phase_commit.resource import Resource
 
 
-class Fence:
-    """Which life may write.
+class IncarnationFence:
+    """Filters log records so that only the latest incarnation of a coordinator or participant can write.
 
-    A life opens with the generation after the last one and names how many records it knows;
-    it is turned away where one was written meanwhile.  From then on records of earlier
-    lives are void.  So it does not matter when a deposed leader learns that it is one, nor
-    which order of records the log came to have, as long as it is one order.
+    A new incarnation takes the next incarnation number and states how many records it has seen. It is rejected if
+    another record was accepted in the meantime. Once it is accepted, records from earlier incarnations are ignored.
+    Safety therefore does not depend on when a deposed leader finds out, or on the order of the records, as long as all
+    replicas see the same order.
     """
 
     def __init__(self) -> None:
-        self.generation = 0
-        self.length = 0
-        """Records that were taken."""
+        self.incarnation = 0
+        self.record_count = 0
+        """The number of accepted records."""
 
-    def takes(self, record: AnyRecord) -> bool:
-        if isinstance(record, Opened):
-            if record.generation != self.generation + 1 or record.follows != self.length:
+    def admit(self, record: AnyRecord) -> bool:
+        """Return whether `record` is valid at this point in the log, and count it if so."""
+        if isinstance(record, IncarnationStarted):
+            if record.incarnation != self.incarnation + 1 or record.preceding_records != self.record_count:
                 return False
-            self.generation = record.generation
-        elif record.generation != self.generation:
+            self.incarnation = record.incarnation
+        elif record.incarnation != self.incarnation:
             return False
-        self.length += 1
+        self.record_count += 1
         return True
 
 
 class CoordinatorState:
-    """Commits that not everybody is known to have heard of.  Of aborted transactions there is nothing."""
+    """The coordinator's durable state: committed transactions that not all participants have acknowledged.
+
+    Aborted transactions leave no state (presumed abort).
+    """
 
     def __init__(self) -> None:
-        self.fence = Fence()
+        self.fence = IncarnationFence()
         self.committed: dict[int, tuple[Address, ...]] = {}
-        """Participants by the transaction's number."""
+        """The participants of each committed transaction, by transaction number."""
 
     def apply(self, record: AnyRecord) -> bool:
-        """Take the next record of the log; False where it is void."""
-        if not self.fence.takes(record):
+        """Apply the next log record. Return False if the fence rejects it."""
+        if not self.fence.admit(record):
             return False
         if isinstance(record, Committed):
             self.committed[record.number] = record.participants
@@ -57,38 +67,44 @@ class CoordinatorState:
 
 
 class ParticipantState:
-    """Promises, ends, and the resource with all that was committed.  It owns `resource`."""
+    """A participant's durable state: prepared transactions, recent decisions and the committed data.
+
+    It takes ownership of `resource`.
+    """
 
     def __init__(self, resource: Resource) -> None:
-        self.fence = Fence()
+        self.fence = IncarnationFence()
         self.resource = resource
         self.prepared: dict[TransactionId, Prepared] = {}
-        """Voted yes on, and not known how it ended."""
+        """In-doubt transactions: the participant voted yes and does not know the decision."""
         self.resolved: dict[TransactionId, bool] = {}
-        """Whether it was committed, of each that ended and that a late message may still name."""
+        """Whether each decided transaction committed, kept for as long as a delayed message may refer to it."""
         self.finished_below: dict[Address, int] = {}
-        """By coordinator: transactions with smaller numbers have left `resolved`."""
+        """For each coordinator, the number below which transactions have been removed from `resolved`."""
 
     def is_finished(self, transaction: TransactionId) -> bool:
-        """So long ended that nobody needs to know how.  If it was committed, this participant has acknowledged it."""
+        """Return whether the coordinator has declared the transaction finished, so its decision may be discarded.
+
+        If such a transaction committed, this participant has already acknowledged it.
+        """
         return transaction.number < self.finished_below.get(transaction.coordinator, 0)
 
     def apply(self, record: AnyRecord) -> bool:
-        """Take the next record of the log; False where it is void."""
-        if not self.fence.takes(record):
+        """Apply the next log record. Return False if the fence rejects it."""
+        if not self.fence.admit(record):
             return False
         if isinstance(record, Prepared):
             self.prepared[record.transaction] = record
-            self._forget(record.transaction.coordinator, record.finished_below)
+            self._discard_finished(record.transaction.coordinator, record.finished_below)
         elif isinstance(record, Resolved):
             prepared = self.prepared.pop(record.transaction, None)
             self.resolved[record.transaction] = record.committed
             if record.committed:
-                assert prepared is not None, f"{record.transaction} is committed and was never prepared"
+                assert prepared is not None, f"{record.transaction} committed without being prepared"
                 self.resource.apply(prepared.writes)
         return True
 
-    def _forget(self, coordinator: Address, finished_below: int) -> None:
+    def _discard_finished(self, coordinator: Address, finished_below: int) -> None:
         if finished_below <= self.finished_below.get(coordinator, 0):
             return
         self.finished_below[coordinator] = finished_below

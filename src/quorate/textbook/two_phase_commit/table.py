@@ -1,4 +1,4 @@
-"""A small resource in memory: whole numbers by key, and steps that read and change them."""
+"""An in-memory table of integers that serves as an example resource for two-phase commit."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.textbook.two_phase_commit.resource import Plan, Unacceptable
+from quorate.textbook.two_phase_commit.resource import OperationPlan, OperationRejectedError
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="Read"):
-    """Returns the value of `key`; one that does not exist is None."""
+    """A step that reads `key`. The result is None if the key does not exist."""
 
     key: str
 
 
 class Create(msgspec.Struct, frozen=True, array_like=True, tag="Create"):
-    """Unacceptable where `key` exists."""
+    """A step that creates `key`. It is rejected if the key already exists."""
 
     key: str
     value: int
 
 
 class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add"):
-    """Unacceptable where `key` does not exist, or would fall below `at_least`."""
+    """A step that adds `amount` to `key`. It is rejected if the key is missing or would fall below `at_least`."""
 
     key: str
     amount: int
@@ -32,7 +32,7 @@ class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add"):
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag="Delete"):
-    """Unacceptable where `key` does not exist."""
+    """A step that deletes `key`. It is rejected if the key does not exist."""
 
     key: str
 
@@ -43,36 +43,36 @@ Step: TypeAlias = Read | Create | Add | Delete
 _DECODER: Final = msgspec.msgpack.Decoder[tuple[Step, ...]](tuple[Step, ...])
 
 
-def operation(*steps: Step) -> bytes:
-    """Carried out one after the other, each seeing what those before it did."""
+def encode_operation(*steps: Step) -> bytes:
+    """Encode steps as one operation. They run in order, and each sees the effects of the previous ones."""
     return msgspec.msgpack.encode(steps)
 
 
 def decode_result(result: bytes) -> list[int | None]:
-    """What each step found at its key, before it did anything.  Raises msgspec.DecodeError."""
+    """Return the value that each step's key had before that step. Raise `msgspec.DecodeError` if malformed."""
     return msgspec.msgpack.decode(result, type=list[int | None])
 
 
 class Table:
-    """A `Resource`."""
+    """An in-memory `Resource` that maps string keys to integers."""
 
     def __init__(self, values: Mapping[str, int]) -> None:
         self.values = dict(values)
 
-    def plan(self, operation: bytes) -> Plan:
+    def plan(self, operation: bytes) -> OperationPlan:
         try:
             steps = _DECODER.decode(operation)
         except msgspec.DecodeError as error:
-            raise Unacceptable(f"the operation is not a list of steps on a table: {error}") from error
-        changed: dict[str, int | None] = {}
-        found: list[int | None] = []
+            raise OperationRejectedError(f"the operation is not a list of steps on a table: {error}") from error
+        new_values: dict[str, int | None] = {}
+        old_values: list[int | None] = []
         for step in steps:
-            value = changed[step.key] if step.key in changed else self.values.get(step.key)
-            found.append(value)
+            value = new_values[step.key] if step.key in new_values else self.values.get(step.key)
+            old_values.append(value)
             if not isinstance(step, Read):
-                changed[step.key] = _changed(step, value)
-        writes = {key: None if value is None else msgspec.msgpack.encode(value) for key, value in changed.items()}
-        return Plan(frozenset(step.key for step in steps), writes, msgspec.msgpack.encode(found))
+                new_values[step.key] = _apply_step(step, value)
+        writes = {key: None if value is None else msgspec.msgpack.encode(value) for key, value in new_values.items()}
+        return OperationPlan(frozenset(step.key for step in steps), writes, msgspec.msgpack.encode(old_values))
 
     def apply(self, writes: Mapping[str, bytes | None]) -> None:
         for key, data in writes.items():
@@ -85,19 +85,23 @@ class Table:
 _MAX_VALUE: Final = (1 << 63) - 1
 
 
-def _changed(step: Create | Add | Delete, value: int | None) -> int | None:
-    """The value that the step leaves.  Raises Unacceptable."""
+def _apply_step(step: Create | Add | Delete, value: int | None) -> int | None:
+    """Return the key's value after `step`, or None if deleted. Raise `OperationRejectedError` if the step is
+    invalid.
+    """
     if isinstance(step, Create):
         if value is not None:
-            raise Unacceptable(f"{step.key} exists already")
+            raise OperationRejectedError(f"{step.key} already exists")
         if abs(step.value) > _MAX_VALUE:
-            raise Unacceptable(f"{step.key} cannot be {step.value}: values are between {-_MAX_VALUE} and {_MAX_VALUE}")
+            raise OperationRejectedError(
+                f"{step.key} cannot be {step.value}: values are between {-_MAX_VALUE} and {_MAX_VALUE}"
+            )
         return step.value
     if value is None:
-        raise Unacceptable(f"{step.key} does not exist")
+        raise OperationRejectedError(f"{step.key} does not exist")
     if isinstance(step, Delete):
         return None
     if not max(step.at_least, -_MAX_VALUE) <= value + step.amount <= _MAX_VALUE:
         bounds = f"{step.at_least} to {_MAX_VALUE}"
-        raise Unacceptable(f"{step.key} is {value}, and {step.amount:+} would leave it outside of {bounds}")
+        raise OperationRejectedError(f"{step.key} is {value}, and {step.amount:+} would leave it outside of {bounds}")
     return value + step.amount

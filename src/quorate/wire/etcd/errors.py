@@ -1,6 +1,6 @@
-"""The errors of the etcd service, each with the code and the very words that etcd's clients compare.
+"""Errors of the etcd v3 API, each with its gRPC status code and the exact message that etcd clients match.
 
-Source: etcd's `api/v3rpc/rpctypes/error.go`; ANSWER_TOO_LARGE and TOO_MUCH_TO_COMPARE are our own.
+Source: etcd's `api/v3rpc/rpctypes/error.go`. `ANSWER_TOO_LARGE` and `TOO_MUCH_TO_COMPARE` are specific to Quorate.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from quorate.net.grpc.status import Code
 
 
 class EtcdError(enum.Enum):
-    """Why a request was not done, or not answered."""
+    """The reason why an etcd request failed, as a pair of gRPC status code and message."""
 
     MALFORMED = (Code.INTERNAL, "grpc: error unmarshalling request")
     EMPTY_KEY = (Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
@@ -70,7 +70,7 @@ class EtcdError(enum.Enum):
     PERMISSION_NOT_GRANTED = (Code.FAILED_PRECONDITION, "etcdserver: permission is not granted to the role")
     NO_ROOT_USER = (Code.FAILED_PRECONDITION, "etcdserver: root user does not exist")
     NO_ROOT_ROLE = (Code.FAILED_PRECONDITION, "etcdserver: root user does not have root role")
-    # etcd has no code for these.
+    # etcd assigns no status code to the next three errors, so gRPC reports them as UNKNOWN.
     USER_WITHOUT_PASSWORD = (
         Code.UNKNOWN,
         "auth: authentication failed, password was given for no password user",
@@ -97,13 +97,13 @@ class EtcdError(enum.Enum):
 
     @property
     def reason(self) -> str:
-        """As etcd gives it where an error is only told of: in the words of grpc-go."""
+        """The error as grpc-go formats it. etcd uses this form when it embeds an error in a successful response."""
         code = "".join(word.capitalize() for word in self.code.name.split("_"))
         return f"rpc error: code = {code} desc = {self.message}"
 
 
-class Refusal(Exception):
-    """A request cannot be done."""
+class EtcdRequestError(Exception):
+    """Raised to reject a request with an `EtcdError`."""
 
     def __init__(self, error: EtcdError) -> None:
         super().__init__(error.message)

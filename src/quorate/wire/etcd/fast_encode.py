@@ -1,81 +1,88 @@
-"""Protobuf's wire format by hand, for the few messages that the store writes, and the one that it reads most.
+"""Hand-written protobuf encoding and decoding for the hot paths of the etcd store.
 
-Only what these messages need: fields numbered 1 to 15 (tags of one byte), varints, and bytes with their length before
-them.  A field with its default value is left out, as proto3 has it.  Source: protobuf.dev, "Encoding".
+This module supports only the features that those messages need: field numbers 1 to 15 (one-byte tags), varints and
+length-delimited fields. As in proto3, an integer field with its default value is omitted.
+
+Source: protobuf.dev, "Encoding".
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-_SIXTY_FOUR_BITS: Final = (1 << 64) - 1
+_UINT64_MASK: Final = (1 << 64) - 1
 _ONE_BYTE: Final = tuple(bytes((number,)) for number in range(256))
-_LOW_BYTES: Final = tuple(bytes((low & 0x7F | 0x80, low >> 7 | 0x80)) for low in range(1 << 14))
-"""The first two bytes of numbers that take more: every answer has several revisions in it."""
+_VARINT_PREFIXES: Final = tuple(bytes((low & 0x7F | 0x80, low >> 7 | 0x80)) for low in range(1 << 14))
+"""The first two bytes of a varint of three or more bytes, indexed by the low 14 bits of its value. They are precomputed
+because every response contains several revisions.
+"""
 
 
-def varint(number: int) -> bytes:
-    """An int64 or uint64: seven bits to a byte, lowest first; a negative one takes ten bytes."""
-    if 0 <= number < 0x4000:
-        if number < 0x80:
-            return _ONE_BYTE[number]
-        return bytes((number & 0x7F | 0x80, number >> 7))
-    if 0 < number < 0x200000:
-        return _LOW_BYTES[number & 0x3FFF] + _ONE_BYTE[number >> 14]
-    if 0 < number < 0x10000000:
-        return _LOW_BYTES[number & 0x3FFF] + bytes((number >> 14 & 0x7F | 0x80, number >> 21))
-    number &= _SIXTY_FOUR_BITS
+def varint(value: int) -> bytes:
+    """Encode an int64 or uint64 with seven bits per byte, least significant first. A negative value takes ten bytes."""
+    if 0 <= value < 0x4000:
+        if value < 0x80:
+            return _ONE_BYTE[value]
+        return bytes((value & 0x7F | 0x80, value >> 7))
+    if 0 < value < 0x200000:
+        return _VARINT_PREFIXES[value & 0x3FFF] + _ONE_BYTE[value >> 14]
+    if 0 < value < 0x10000000:
+        return _VARINT_PREFIXES[value & 0x3FFF] + bytes((value >> 14 & 0x7F | 0x80, value >> 21))
+    value &= _UINT64_MASK
     encoded = bytearray()
-    while number >= 0x80:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
+    while value >= 0x80:
+        encoded.append(value & 0x7F | 0x80)
+        value >>= 7
+    encoded.append(value)
     return bytes(encoded)
 
 
-def varint_size(number: int) -> int:
-    """Return `len(varint(number))`."""
-    return 10 if number < 0 else (number.bit_length() + 6) // 7 or 1
+def varint_size(value: int) -> int:
+    """Return `len(varint(value))` without encoding the value."""
+    return 10 if value < 0 else (value.bit_length() + 6) // 7 or 1
 
 
-def integer_field(number: int, value: int) -> bytes:
-    """A field of an integer type or a bool; nothing for 0."""
-    return _ONE_BYTE[number << 3] + varint(value) if value else b""
+def integer_field(field_number: int, value: int) -> bytes:
+    """Encode an integer or boolean field. Return no bytes if the value is 0."""
+    return _ONE_BYTE[field_number << 3] + varint(value) if value else b""
 
 
-def bytes_field(number: int, value: bytes) -> bytes:
-    """A field of bytes or of an encoded message, also an empty one: of a message that means that it is there."""
-    return bytes_head(number, len(value)) + value
+def bytes_field(field_number: int, value: bytes) -> bytes:
+    """Encode a bytes or embedded message field. An empty value is encoded too, which marks a message as present."""
+    return bytes_field_prefix(field_number, len(value)) + value
 
 
-def bytes_head(number: int, size_bytes: int) -> bytes:
-    """What stands before the bytes of a `bytes_field`."""
-    return _ONE_BYTE[number << 3 | 2] + varint(size_bytes)
+def bytes_field_prefix(field_number: int, size_bytes: int) -> bytes:
+    """Return the tag and length that precede the content of a `bytes_field`."""
+    return _ONE_BYTE[field_number << 3 | 2] + varint(size_bytes)
 
 
 def read_two_fields(message: bytes, start: int) -> tuple[bytes, bytes] | None:
-    """Fields 1 and 2 of a message that begins at `start`, both of bytes, in this order, with nothing else in it.
+    """Return bytes fields 1 and 2 of the message at offset `start`, if it consists of exactly these two, in order.
 
-    None where it is made otherwise or is damaged, or where the first takes 128 bytes or more or the second 256 MiB:
-    then decode it properly, which copies large values once more.
+    This is the fast path for a plain PutRequest. Return None if the message has another layout or is malformed, if the
+    first field has 128 bytes or more, or if the second has 256 MiB or more. The caller must then use the full decoder,
+    which makes one more copy of a large value.
     """
     try:
         if message[start] != 0x0A or message[start + 1] >= 0x80:
             return None
-        first = start + 2
-        end = first + message[start + 1]
-        if message[end] != 0x12:
+        first_start = start + 2
+        first_end = first_start + message[start + 1]
+        if message[first_end] != 0x12:
             return None
-        size = message[end + 1]
-        second = end + 2
+        second_size = message[first_end + 1]
+        second_start = first_end + 2
         shift = 0
-        while size >> shift >= 0x80:
-            # The next seven bits take the place of the one that says that they follow.
+        while second_size >> shift >= 0x80:
+            # Subtracting 1 cancels the previous byte's continuation bit, which the next seven bits overlap.
             shift += 7
             if shift > 21:
                 return None
-            size += (message[second] - 1) << shift
-            second += 1
+            second_size += (message[second_start] - 1) << shift
+            second_start += 1
     except IndexError:
         return None
-    return (message[first:end], message[second:]) if second + size == len(message) else None
+    return (
+        (message[first_start:first_end], message[second_start:]) if second_start + second_size == len(message) else None
+    )

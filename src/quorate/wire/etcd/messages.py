@@ -1,6 +1,6 @@
-"""The messages of etcd's v3 API that clients need.  Names, numbers, defaults and enums are those of its `rpc.proto`.
+"""The etcd v3 API messages that clients use, with the names, field numbers and enums of etcd's `rpc.proto`.
 
-Enum values are plain numbers and attributes of the message that uses them, such as `Compare.EQUAL`.
+Enum values are plain integers, defined as attributes of the message that uses them, such as `Compare.EQUAL`.
 
 Source: etcd's documentation, "API reference" (etcd.io/docs/v3.5/dev-guide/api_reference_v3/).
 """
@@ -24,6 +24,8 @@ from quorate.wire.etcd.protobuf import (
 
 
 class ResponseHeader(Message):
+    """Identifies the cluster and member that sent a response, and gives their current revision and Raft term."""
+
     cluster_id: int = uint64(1)
     member_id: int = uint64(2)
     revision: int = int64(3)
@@ -31,6 +33,8 @@ class ResponseHeader(Message):
 
 
 class KeyValue(Message):
+    """A key with its value, revisions, version number and lease."""
+
     key: bytes = octets(1)
     create_revision: int = int64(2)
     mod_revision: int = int64(3)
@@ -40,6 +44,8 @@ class KeyValue(Message):
 
 
 class Event(Message):
+    """A put or deletion of one key, as reported by a watch."""
+
     PUT = 0
     DELETE = 1
 
@@ -52,6 +58,8 @@ class Event(Message):
 
 
 class RangeRequest(Message):
+    """Request to read a key or a range of keys."""
+
     NONE = 0
     ASCEND = 1
     DESCEND = 2
@@ -67,9 +75,9 @@ class RangeRequest(Message):
     limit: int = int64(3)
     revision: int = int64(4)
     sort_order: int = int64(5)
-    """NONE, ASCEND or DESCEND."""
+    """One of NONE, ASCEND and DESCEND."""
     sort_target: int = int64(6)
-    """KEY, VERSION, CREATE, MOD or VALUE."""
+    """One of KEY, VERSION, CREATE, MOD and VALUE."""
     serializable: bool = boolean(7)
     keys_only: bool = boolean(8)
     count_only: bool = boolean(9)
@@ -80,6 +88,8 @@ class RangeRequest(Message):
 
 
 class RangeResponse(Message):
+    """The key-value pairs that a `RangeRequest` matched, and the total number of keys in the range."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     kvs: list[KeyValue] = messages(2, KeyValue)
     more: bool = boolean(3)
@@ -87,6 +97,8 @@ class RangeResponse(Message):
 
 
 class PutRequest(Message):
+    """Request to set the value of a key."""
+
     key: bytes = octets(1)
     value: bytes = octets(2)
     lease: int = int64(3)
@@ -96,24 +108,30 @@ class PutRequest(Message):
 
 
 class PutResponse(Message):
+    """Response to a `PutRequest`, with the previous key-value pair if it was requested."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     prev_kv: KeyValue = message(2, KeyValue)
 
 
 class DeleteRangeRequest(Message):
+    """Request to delete a key or a range of keys."""
+
     key: bytes = octets(1)
     range_end: bytes = octets(2)
     prev_kv: bool = boolean(3)
 
 
 class DeleteRangeResponse(Message):
+    """The number of deleted keys, with their previous key-value pairs if they were requested."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     deleted: int = int64(2)
     prev_kvs: list[KeyValue] = messages(3, KeyValue)
 
 
 class RequestOp(Message):
-    """One of its fields is set."""
+    """One operation of a transaction. Exactly one field is set."""
 
     request_range: RangeRequest = message(1, RangeRequest)
     request_put: PutRequest = message(2, PutRequest)
@@ -122,7 +140,7 @@ class RequestOp(Message):
 
 
 class ResponseOp(Message):
-    """One of its fields is set: the answer to the RequestOp in the same place."""
+    """The response to the `RequestOp` at the same index of a transaction. Exactly one field is set."""
 
     response_range: RangeResponse = message(1, RangeResponse)
     response_put: PutResponse = message(2, PutResponse)
@@ -131,7 +149,10 @@ class ResponseOp(Message):
 
 
 class Compare(Message):
-    """`target` says which one of `version`, `create_revision`, `mod_revision`, `value` and `lease` is set."""
+    """A condition of a transaction, which compares an attribute of a key or range with a given value.
+
+    `target` selects which of `version`, `create_revision`, `mod_revision`, `value` and `lease` is set.
+    """
 
     EQUAL = 0
     GREATER = 1
@@ -145,9 +166,9 @@ class Compare(Message):
     LEASE = 4
 
     result: int = int64(1)
-    """EQUAL, GREATER, LESS or NOT_EQUAL."""
+    """One of EQUAL, GREATER, LESS and NOT_EQUAL."""
     target: int = int64(2)
-    """VERSION, CREATE, MOD, VALUE or LEASE."""
+    """One of VERSION, CREATE, MOD, VALUE and LEASE."""
     key: bytes = octets(3)
     version: int = int64(4, in_oneof=True)
     create_revision: int = int64(5, in_oneof=True)
@@ -158,23 +179,31 @@ class Compare(Message):
 
 
 class TxnRequest(Message):
+    """Request to atomically run the `success` operations if all compares hold, and the `failure` ones otherwise."""
+
     compare: list[Compare] = messages(1, Compare)
     success: list[RequestOp] = messages(2, RequestOp)
     failure: list[RequestOp] = messages(3, RequestOp)
 
 
 class TxnResponse(Message):
+    """Reports whether a transaction's compares held, with the responses of the operations that ran."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     succeeded: bool = boolean(2)
     responses: list[ResponseOp] = messages(3, ResponseOp)
 
 
 class CompactionRequest(Message):
+    """Request to discard the key history before a revision."""
+
     revision: int = int64(1)
     physical: bool = boolean(2)
 
 
 class CompactionResponse(Message):
+    """Response to a `CompactionRequest`."""
+
     header: ResponseHeader = message(1, ResponseHeader)
 
 
@@ -182,6 +211,8 @@ class CompactionResponse(Message):
 
 
 class WatchCreateRequest(Message):
+    """Request to start watching a key or a range of keys."""
+
     NOPUT = 0
     NODELETE = 1
 
@@ -190,22 +221,24 @@ class WatchCreateRequest(Message):
     start_revision: int = int64(3)
     progress_notify: bool = boolean(4)
     filters: list[int] = list_of_enums(5)
-    """NOPUT and NODELETE: which events are left out."""
+    """The event types to omit: NOPUT, NODELETE or both."""
     prev_kv: bool = boolean(6)
     watch_id: int = int64(7)
     fragment: bool = boolean(8)
 
 
 class WatchCancelRequest(Message):
+    """Request to cancel a watch."""
+
     watch_id: int = int64(1)
 
 
 class WatchProgressRequest(Message):
-    pass
+    """Request for a progress notification that reports the revision which a watch stream has reached."""
 
 
 class WatchRequest(Message):
-    """One of its fields is set."""
+    """A client message on a watch stream. Exactly one field is set."""
 
     create_request: WatchCreateRequest = message(1, WatchCreateRequest)
     cancel_request: WatchCancelRequest = message(2, WatchCancelRequest)
@@ -213,6 +246,8 @@ class WatchRequest(Message):
 
 
 class WatchResponse(Message):
+    """A server message on a watch stream: events, progress, or the creation or cancellation of a watch."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     watch_id: int = int64(2)
     created: bool = boolean(3)
@@ -227,11 +262,15 @@ class WatchResponse(Message):
 
 
 class LeaseGrantRequest(Message):
+    """Request to create a lease with a TTL in seconds. If `ID` is 0, the server chooses the ID."""
+
     TTL: int = int64(1)
     ID: int = int64(2)
 
 
 class LeaseGrantResponse(Message):
+    """The ID and TTL in seconds of a newly granted lease."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     ID: int = int64(2)
     TTL: int = int64(3)
@@ -239,29 +278,41 @@ class LeaseGrantResponse(Message):
 
 
 class LeaseRevokeRequest(Message):
+    """Request to revoke a lease and delete the keys attached to it."""
+
     ID: int = int64(1)
 
 
 class LeaseRevokeResponse(Message):
+    """Response to a `LeaseRevokeRequest`."""
+
     header: ResponseHeader = message(1, ResponseHeader)
 
 
 class LeaseKeepAliveRequest(Message):
+    """Request to renew a lease."""
+
     ID: int = int64(1)
 
 
 class LeaseKeepAliveResponse(Message):
+    """The new TTL of a renewed lease, in seconds. It is 0 if the lease no longer exists."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     ID: int = int64(2)
     TTL: int = int64(3)
 
 
 class LeaseTimeToLiveRequest(Message):
+    """Request for the remaining TTL of a lease and, optionally, its keys."""
+
     ID: int = int64(1)
     keys: bool = boolean(2)
 
 
 class LeaseTimeToLiveResponse(Message):
+    """The remaining and granted TTL of a lease in seconds, with its keys if they were requested."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     ID: int = int64(2)
     TTL: int = int64(3)
@@ -270,14 +321,18 @@ class LeaseTimeToLiveResponse(Message):
 
 
 class LeaseLeasesRequest(Message):
-    pass
+    """Request to list all leases."""
 
 
 class LeaseStatus(Message):
+    """One lease in a `LeaseLeasesResponse`."""
+
     ID: int = int64(1)
 
 
 class LeaseLeasesResponse(Message):
+    """The list of all leases."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     leases: list[LeaseStatus] = messages(2, LeaseStatus)
 
@@ -286,6 +341,8 @@ class LeaseLeasesResponse(Message):
 
 
 class Member(Message):
+    """A cluster member with its name and URLs."""
+
     ID: int = uint64(1)
     name: str = text(2)
     peerURLs: list[str] = list_of_text(3)
@@ -294,24 +351,32 @@ class Member(Message):
 
 
 class MemberListRequest(Message):
+    """Request to list the members of the cluster."""
+
     linearizable: bool = boolean(1)
 
 
 class MemberListResponse(Message):
+    """The list of cluster members."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     members: list[Member] = messages(2, Member)
 
 
 class StatusRequest(Message):
-    pass
+    """Request for the status of one member."""
 
 
 class DowngradeInfo(Message):
+    """Reports whether a cluster downgrade is in progress, and its target version."""
+
     enabled: bool = boolean(1)
     targetVersion: str = text(2)
 
 
 class StatusResponse(Message):
+    """The status of one member: its version, database size, leader and Raft progress."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     version: str = text(2)
     dbSize: int = int64(3)
@@ -328,11 +393,15 @@ class StatusResponse(Message):
 
 
 class AuthenticateRequest(Message):
+    """Request to exchange a user name and password for an auth token."""
+
     name: str = text(1)
     password: str = text(2)
 
 
 class AuthenticateResponse(Message):
+    """The auth token issued for an `AuthenticateRequest`."""
+
     header: ResponseHeader = message(1, ResponseHeader)
     token: str = text(2)
 

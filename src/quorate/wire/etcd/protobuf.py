@@ -1,16 +1,20 @@
-"""Messages in protobuf's wire format, without the protobuf package.
+"""A small protobuf encoder and decoder that does not depend on the `protobuf` package.
 
-An application may pin any version of protobuf, or have none: the client must run beside it.  A message is a class whose
-fields name their type and number, as a .proto file does:
+An application may pin any version of protobuf, or none, and the client must work in either case. A message is a class
+whose fields declare their type and number, as in a .proto file:
 
-    class KeyValue(Message):
-        key: bytes = octets(1)
-        mod_revision: int = int64(3)
+```python
+class KeyValue(Message):
+    key: bytes = octets(1)
+    mod_revision: int = int64(3)
+```
 
-A message keeps only the fields that were set.  All others read as proto3's defaults, from the class.
+An instance stores only the fields that were set. Reading any other field returns the proto3 default from the class.
 
-Source: protobuf.dev, "Encoding".  Not done: groups, maps, fixed-width numbers, `sint` numbers; none is in etcd's API.
-Unknown fields are skipped, of any type.
+Groups, maps, fixed-width numbers and `sint` numbers are not supported, because etcd's API does not use them. Unknown
+fields are skipped.
+
+Source: protobuf.dev, "Encoding".
 """
 
 from __future__ import annotations
@@ -22,83 +26,85 @@ from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, cast, dataclas
 
 M = TypeVar("M", bound="Message")
 
-_NUMBER: Final = 0
-_UNSIGNED: Final = 1
+_INT64: Final = 0
+_UINT64: Final = 1
 _BOOLEAN: Final = 2
-"""The last kind that is one number on the wire."""
+"""Field kinds up to and including this one are encoded as a single varint."""
 _BYTES: Final = 3
 _MESSAGE: Final = 4
 _TEXT: Final = 5
 _MESSAGES: Final = 6
 _LIST_OF_BYTES: Final = 7
 _LIST_OF_TEXT: Final = 8
-_PACKED_NUMBERS: Final = 9
+_PACKED_VARINTS: Final = 9
 
-_VARINT: Final = 0
-_DELIMITED: Final = 2
-_FIXED_BYTES: Final = MappingProxyType({1: 8, 5: 4})
-"""Wire types of a fixed width."""
+_WIRE_VARINT: Final = 0
+_WIRE_LENGTH_DELIMITED: Final = 2
+_FIXED_WIRE_SIZES: Final = MappingProxyType({1: 8, 5: 4})
+"""Size in bytes of each fixed-width wire type."""
 MAX_VARINT_BYTES: Final = 10
-_SIGN: Final = 1 << 63
-_ALL: Final = 1 << 64
+_SIGN_BIT: Final = 1 << 63
+_UINT64_MODULUS: Final = 1 << 64
 
-_Inner: TypeAlias = "type[Message] | Callable[[], type[Message]] | None"
-_Reader: TypeAlias = "tuple[str, int, type[Message]]"
-"""Name, kind, type of the message within (any type where there is none)."""
+_MessageTypeRef: TypeAlias = "type[Message] | Callable[[], type[Message]] | None"
+_FieldDecoder: TypeAlias = "tuple[str, int, type[Message]]"
+"""A field's name, kind and embedded message type. The type is a placeholder for fields that hold no message."""
 
 
 class MalformedMessage(ValueError):
-    """These bytes are no such message."""
+    """Raised when bytes cannot be decoded as the expected protobuf message."""
 
 
 class _Field:
-    """What a class says of a field."""
+    """The declaration of a message field: its number, kind, default value and encoded tag."""
 
-    __slots__ = ("default", "inner", "kind", "number", "tag", "tells_zero")
+    __slots__ = ("default", "has_presence", "kind", "message_type", "number", "tag")
 
-    def __init__(self, number: int, kind: int, default: object, inner: _Inner = None, tells_zero: bool = False) -> None:
+    def __init__(
+        self, number: int, kind: int, default: object, message_type: _MessageTypeRef = None, has_presence: bool = False
+    ) -> None:
         self.number = number
         self.kind = kind
         self.default = default
-        self.inner = inner
-        self.tag = _varint(number << 3 | (_VARINT if kind <= _BOOLEAN else _DELIMITED))
-        self.tells_zero = tells_zero
+        self.message_type = message_type
+        self.tag = _varint(number << 3 | (_WIRE_VARINT if kind <= _BOOLEAN else _WIRE_LENGTH_DELIMITED))
+        self.has_presence = has_presence
 
 
-# --- what fields are declared with -------------------------------------------------------------------
+# --- field declarations ----------------------------------------------------------------------------------------
 
 
 def octets(number: int, *, in_oneof: bool = False) -> Any:
-    """`bytes`."""
+    """Declare a `bytes` field. A member of a `oneof` is encoded even if it is empty."""
     return _Field(number, _BYTES, b"", None, in_oneof)
 
 
 def text(number: int) -> Any:
-    """`string`."""
+    """Declare a `string` field."""
     return _Field(number, _TEXT, "")
 
 
 def int64(number: int, *, in_oneof: bool = False) -> Any:
-    """`int64` and enums.  A field of a `oneof` is sent also where it is zero."""
-    return _Field(number, _NUMBER, 0, None, in_oneof)
+    """Declare an `int64` or enum field. A member of a `oneof` is encoded even if it is zero."""
+    return _Field(number, _INT64, 0, None, in_oneof)
 
 
 def uint64(number: int) -> Any:
-    return _Field(number, _UNSIGNED, 0)
+    return _Field(number, _UINT64, 0)
 
 
 def boolean(number: int) -> Any:
     return _Field(number, _BOOLEAN, False)
 
 
-def message(number: int, inner: type[Message] | Callable[[], type[Message]]) -> Any:
-    """A message within this one.  `inner` is its type, or a function that gives it where it is declared below."""
-    return _Field(number, _MESSAGE, None, inner)
+def message(number: int, message_type: type[Message] | Callable[[], type[Message]]) -> Any:
+    """Declare an embedded message field. For a type that is defined later, pass a function that returns it."""
+    return _Field(number, _MESSAGE, None, message_type)
 
 
-def messages(number: int, inner: type[Message]) -> Any:
-    """`repeated`, of messages."""
-    return _Field(number, _MESSAGES, None, inner)
+def messages(number: int, message_type: type[Message]) -> Any:
+    """Declare a `repeated` message field."""
+    return _Field(number, _MESSAGES, None, message_type)
 
 
 def list_of_octets(number: int) -> Any:
@@ -110,51 +116,54 @@ def list_of_text(number: int) -> Any:
 
 
 def list_of_enums(number: int) -> Any:
-    return _Field(number, _PACKED_NUMBERS, None)
+    return _Field(number, _PACKED_VARINTS, None)
 
 
 # --- messages ----------------------------------------------------------------------------------------
 
 
-class _Empty(Generic[M]):
-    """Reads a message that is absent: as an empty one, which does not become part of the message around it."""
+class _DefaultMessage(Generic[M]):
+    """Descriptor that returns an empty message for an unset message field, without setting the field."""
 
-    def __init__(self, inner: type[M] | Callable[[], type[M]]) -> None:
-        self._inner = inner
+    def __init__(self, message_type: type[M] | Callable[[], type[M]]) -> None:
+        self._message_type = message_type
 
-    def __get__(self, owner: object, kind: type | None = None) -> M:
-        made = self._inner()
-        return made if isinstance(made, Message) else made()
+    def __get__(self, instance: object, owner_type: type | None = None) -> M:
+        message_or_type = self._message_type()
+        return message_or_type if isinstance(message_or_type, Message) else message_or_type()
 
 
-class _NoItems:
-    """Reads a list that nobody has set: as an empty one, which may be added to."""
+class _DefaultList:
+    """Descriptor that sets an unset repeated field to an empty list on first access, so callers can append to it."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def __get__(self, owner: object, kind: type | None = None) -> list[object]:
-        made: list[object] = []
-        if owner is not None:
-            owner.__dict__[self._name] = made
-        return made
+    def __get__(self, instance: object, owner_type: type | None = None) -> list[object]:
+        items: list[object] = []
+        if instance is not None:
+            instance.__dict__[self._name] = items
+        return items
 
 
 @dataclass_transform(kw_only_default=True)
 class Message:
-    """Made of keyword arguments; equal to a message of the same type with the same bytes."""
+    """Base class of protobuf messages, which are constructed with one keyword argument per field.
+
+    Two messages are equal if they have the same type and the same encoding.
+    """
 
     _fields: Mapping[str, _Field] = MappingProxyType({})
-    _readers: Mapping[int, _Reader] | None = None
-    """By tag; made when the first one is read, because types may be declared below those that use them."""
+    _decoders: Mapping[int, _FieldDecoder] | None = None
+    """Field decoders by tag. They are built on first use, because a field may refer to a type that is defined later."""
 
     def __init_subclass__(cls) -> None:
         fields = {name: field for name, field in vars(cls).items() if isinstance(field, _Field)}
         for name, field in fields.items():
             if field.kind == _MESSAGE:
-                setattr(cls, name, _Empty(cast("type[Message]", field.inner)))
+                setattr(cls, name, _DefaultMessage(cast("type[Message]", field.message_type)))
             elif field.default is None:
-                setattr(cls, name, _NoItems(name))
+                setattr(cls, name, _DefaultList(name))
             else:
                 setattr(cls, name, field.default)
         cls._fields = fields
@@ -163,78 +172,81 @@ class Message:
         self.__dict__ = fields
 
     def SerializeToString(self) -> bytes:
-        """Fields in the order of their numbers, as all implementations write them.
+        """Encode the message. Fields are written in order of their numbers, as other implementations do.
 
-        Raises ValueError for a number that 64 bits do not hold, TypeError for a value of the wrong type and for a field
-        that the message has not.
+        Raises:
+            ValueError: An integer does not fit in 64 bits.
+            TypeError: A value has the wrong type, or the message has no such field.
         """
         parts: list[bytes] = []
         fields = self._fields
-        last = 0
+        last_number = 0
         for name, value in self.__dict__.items():
             field = fields.get(name)
             if field is None:
-                raise TypeError(f"{type(self).__name__} has no {name}")
-            if field.number < last:
+                raise TypeError(f"{type(self).__name__} has no field {name}")
+            if field.number < last_number:
                 self.__dict__ = {name: self.__dict__[name] for name in fields if name in self.__dict__}
                 return self.SerializeToString()
-            last = field.number
-            if value or (field.tells_zero and value is not None):
+            last_number = field.number
+            if value or (field.has_presence and value is not None):
                 kind = field.kind
                 if kind <= _BOOLEAN:
-                    parts += (field.tag, _SHORT[value] if 0 <= value < 0x80 else _varint(value))
+                    parts += (field.tag, _ONE_BYTE_VARINTS[value] if 0 <= value < 0x80 else _varint(value))
                     continue
                 if kind == _MESSAGE:
                     value = value.SerializeToString()
                 elif kind != _BYTES:
-                    _write_other(parts, field, value)
+                    _write_text_or_repeated(parts, field, value)
                     continue
                 size = len(value)
-                parts += (field.tag, _SHORT[size] if size < 0x80 else _varint(size), value)
+                parts += (field.tag, _ONE_BYTE_VARINTS[size] if size < 0x80 else _varint(size), value)
         return b"".join(parts)
 
     @classmethod
     def FromString(cls, data: bytes) -> Self:
-        """Raises MalformedMessage."""
+        """Decode a message of this type. Raise `MalformedMessage` if `data` is not a valid encoding."""
         try:
-            return _read(cls, data, 0, len(data))
+            return _read_message(cls, data, 0, len(data))
         except (IndexError, UnicodeDecodeError, RecursionError) as error:
-            raise MalformedMessage(f"{cls.__name__}: {len(data)} bytes that are none: {error}") from error
+            raise MalformedMessage(f"{cls.__name__}: cannot decode {len(data)} bytes: {error}") from error
 
     def HasField(self, name: str) -> bool:
-        """Whether a message, or a field of a `oneof`, is there."""
+        """Return whether an embedded message or a member of a `oneof` is set."""
         return self.__dict__.get(name) is not None
 
     def replaced(self, **changes: object) -> Self:
-        """A copy with other values; None leaves a field out.  Both share the messages and lists within."""
+        """Return a shallow copy with the given fields replaced. A value of None clears the field."""
         values = {**self.__dict__, **changes}
         return type(self)(**{name: value for name, value in values.items() if value is not None})
 
     def __eq__(self, other: object) -> bool:
         if type(other) is not type(self):
             return NotImplemented
-        # A default that was set, or came over the wire, is the same as none.
+        # A field that was explicitly set to its default equals an unset field.
         return self.__dict__ == other.__dict__ or self.SerializeToString() == other.SerializeToString()
 
-    __hash__ = None  # type: ignore[assignment]  # it can be changed
+    __hash__ = None  # type: ignore[assignment]  # messages are mutable
 
     def __repr__(self) -> str:
         values = self.__dict__
-        told = (f"{name}={values[name]!r}" for name in self._fields if values.get(name) or self._tells(name))
-        return f"{type(self).__name__}({', '.join(told)})"
+        formatted = (
+            f"{name}={values[name]!r}" for name in self._fields if values.get(name) or self._is_explicitly_set(name)
+        )
+        return f"{type(self).__name__}({', '.join(formatted)})"
 
-    def _tells(self, name: str) -> bool:
-        return self._fields[name].tells_zero and self.HasField(name)
+    def _is_explicitly_set(self, name: str) -> bool:
+        return self._fields[name].has_presence and self.HasField(name)
 
 
-# --- writing -----------------------------------------------------------------------------------------
+# --- encoding --------------------------------------------------------------------------------------------------
 
 
 def _varint(value: int) -> bytes:
-    """Raises ValueError."""
+    """Encode an integer as a varint. Raise ValueError if it does not fit in 64 bits."""
     if value < 0:
-        value += _ALL
-    if not 0 <= value < _ALL:
+        value += _UINT64_MODULUS
+    if not 0 <= value < _UINT64_MODULUS:
         raise ValueError(f"{value} does not fit into 64 bits")
     output = bytearray()
     while value >= 0x80:
@@ -244,10 +256,10 @@ def _varint(value: int) -> bytes:
     return bytes(output)
 
 
-_SHORT: Final = tuple(bytes([value]) for value in range(0x80))
+_ONE_BYTE_VARINTS: Final = tuple(bytes([value]) for value in range(0x80))
 
 
-def _write_other(parts: list[bytes], field: _Field, value: Any) -> None:
+def _write_text_or_repeated(parts: list[bytes], field: _Field, value: Any) -> None:
     kind = field.kind
     if kind == _MESSAGES:
         items = [item.SerializeToString() for item in value]
@@ -255,119 +267,135 @@ def _write_other(parts: list[bytes], field: _Field, value: Any) -> None:
         items = [value.encode()]
     elif kind == _LIST_OF_TEXT:
         items = [item.encode() for item in value]
-    elif kind == _PACKED_NUMBERS:
+    elif kind == _PACKED_VARINTS:
         items = [b"".join(map(_varint, value))]
     else:
         items = value
     for item in items:
         size = len(item)
-        parts += (field.tag, _SHORT[size] if size < 0x80 else _varint(size), item)
+        parts += (field.tag, _ONE_BYTE_VARINTS[size] if size < 0x80 else _varint(size), item)
 
 
-# --- reading -----------------------------------------------------------------------------------------
+# --- decoding --------------------------------------------------------------------------------------------------
 
 
-def _readers(cls: type[Message]) -> Mapping[int, _Reader]:
-    readers = {}
+def _build_decoders(cls: type[Message]) -> Mapping[int, _FieldDecoder]:
+    decoders = {}
     for name, field in cls._fields.items():
-        inner = field.inner if isinstance(field.inner, type) else field.inner() if field.inner else Message
-        readers[_read_varint(field.tag, 0)[0]] = (name, field.kind, inner)
-    cls._readers = readers
-    return readers
+        message_type = (
+            field.message_type
+            if isinstance(field.message_type, type)
+            else field.message_type()
+            if field.message_type
+            else Message
+        )
+        decoders[_read_varint(field.tag, 0)[0]] = (name, field.kind, message_type)
+    cls._decoders = decoders
+    return decoders
 
 
-def _read(cls: type[M], data: bytes, at: int, end: int) -> M:
-    """The message in `data[at:end]`.  Raises MalformedMessage and what `FromString` makes one of."""
-    readers = cls._readers or _readers(cls)
+def _read_message(cls: type[M], data: bytes, offset: int, end: int) -> M:
+    """Decode the message in `data[offset:end]`.
+
+    Invalid input raises `MalformedMessage`, or one of the exceptions that `FromString` converts to it.
+    """
+    decoders = cls._decoders or _build_decoders(cls)
     values: dict[str, Any] = {}
-    while at < end:
-        tag = data[at]
-        at += 1
+    while offset < end:
+        tag = data[offset]
+        offset += 1
         if tag >= 0x80:
-            tag, at = _read_varint(data, at - 1)
-        reader = readers.get(tag)
-        if reader is None:
-            at = _skip(data, at, tag)
+            tag, offset = _read_varint(data, offset - 1)
+        decoder = decoders.get(tag)
+        if decoder is None:
+            offset = _skip(data, offset, tag)
             continue
-        name, kind, inner = reader
-        value = data[at]
-        at += 1
+        name, kind, message_type = decoder
+        value = data[offset]
+        offset += 1
         if value >= 0x80:
-            value, at = _read_varint(data, at - 1)
+            value, offset = _read_varint(data, offset - 1)
         if kind <= _BOOLEAN:
             if kind == _BOOLEAN:
                 value = value != 0
-            elif value >= _SIGN and kind == _NUMBER:
-                value -= _ALL
+            elif value >= _SIGN_BIT and kind == _INT64:
+                value -= _UINT64_MODULUS
             values[name] = value
             continue
-        stop = at + value
-        if stop > end:
-            raise MalformedMessage(f"{cls.__name__}: {name} ends {stop - end} bytes behind the message")
+        field_end = offset + value
+        if field_end > end:
+            raise MalformedMessage(
+                f"{cls.__name__}: field {name} extends {field_end - end} bytes past the end of the message"
+            )
         if kind == _BYTES:
-            values[name] = data[at:stop]
+            values[name] = data[offset:field_end]
         elif kind == _MESSAGE:
-            values[name] = _read(inner, data, at, stop)
+            values[name] = _read_message(message_type, data, offset, field_end)
         elif kind == _TEXT:
-            values[name] = data[at:stop].decode()
+            values[name] = data[offset:field_end].decode()
         else:
             items = values.setdefault(name, [])
             if kind == _MESSAGES:
-                items.append(_read(inner, data, at, stop))
+                items.append(_read_message(message_type, data, offset, field_end))
             elif kind == _LIST_OF_BYTES:
-                items.append(data[at:stop])
+                items.append(data[offset:field_end])
             elif kind == _LIST_OF_TEXT:
-                items.append(data[at:stop].decode())
+                items.append(data[offset:field_end].decode())
             else:
-                while at < stop:
-                    value, at = _read_varint(data, at)
+                while offset < field_end:
+                    value, offset = _read_varint(data, offset)
                     items.append(value)
-        at = stop
-    if at != end:
-        raise MalformedMessage(f"{cls.__name__}: its last field ends {at - end} bytes behind the message")
-    made = cls.__new__(cls)
-    made.__dict__ = values
-    return made
+        offset = field_end
+    if offset != end:
+        raise MalformedMessage(
+            f"{cls.__name__}: the last field extends {offset - end} bytes past the end of the message"
+        )
+    decoded = cls.__new__(cls)
+    decoded.__dict__ = values
+    return decoded
 
 
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number that begins at `at`, and where it ends.  Raises IndexError where the data end before it does."""
-    first = data[at]
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the varint at `offset` and the offset after it. Raise IndexError if it is truncated."""
+    first = data[offset]
     if first < 0x80:
-        return first, at + 1
-    second = data[at + 1]
+        return first, offset + 1
+    second = data[offset + 1]
     if second < 0x80:
-        return first & 0x7F | second << 7, at + 2
-    third = data[at + 2]
+        return first & 0x7F | second << 7, offset + 2
+    third = data[offset + 2]
     if third < 0x80:
-        return first & 0x7F | (second & 0x7F) << 7 | third << 14, at + 3
-    value, size = _read_long_varint(data[at : at + MAX_VARINT_BYTES])
-    return value, at + size
+        return first & 0x7F | (second & 0x7F) << 7 | third << 14, offset + 3
+    value, size = _read_long_varint(data[offset : offset + MAX_VARINT_BYTES])
+    return value, offset + size
 
 
 @lru_cache(maxsize=64)
 def _read_long_varint(data: bytes) -> tuple[int, int]:
-    """The number with which `data` begins, and its size.  Every answer of a member names the same two large numbers:
-    those of the member and of the cluster."""
+    """Return the varint at the start of `data` and its size in bytes.
+
+    Results are cached because every response from a member contains the same two large integers: the cluster ID and the
+    member ID.
+    """
     value = shift = 0
     for byte in data:
         value |= (byte & 0x7F) << shift
         shift += 7
         if byte < 0x80:
-            return value & (_ALL - 1), shift // 7
+            return value & (_UINT64_MODULUS - 1), shift // 7
     if len(data) < MAX_VARINT_BYTES:
-        raise IndexError("the data end amid a number")
-    raise MalformedMessage("a number of more than ten bytes")
+        raise IndexError("truncated varint")
+    raise MalformedMessage("varint is longer than ten bytes")
 
 
-def _skip(data: bytes, at: int, tag: int) -> int:
-    """Where a field of unknown number ends."""
+def _skip(data: bytes, offset: int, tag: int) -> int:
+    """Skip an unknown field and return the offset after it."""
     wire_type = tag & 7
-    if wire_type == _VARINT:
-        return _read_varint(data, at)[1]
-    if wire_type == _DELIMITED:
-        size, at = _read_varint(data, at)
-        return at + size
-    if wire_type in _FIXED_BYTES and tag >> 3:
-        return at + _FIXED_BYTES[wire_type]
+    if wire_type == _WIRE_VARINT:
+        return _read_varint(data, offset)[1]
+    if wire_type == _WIRE_LENGTH_DELIMITED:
+        size, offset = _read_varint(data, offset)
+        return offset + size
+    if wire_type in _FIXED_WIRE_SIZES and tag >> 3:
+        return offset + _FIXED_WIRE_SIZES[wire_type]
     raise MalformedMessage(f"field {tag >> 3} has the unknown wire type {wire_type}")

@@ -9,7 +9,7 @@ from enum import IntEnum
 
 
 class ErrorCode(IntEnum):
-    """The `err` field of a reply header."""
+    """A ZooKeeper error code, as sent in the `err` field of a reply header."""
 
     OK = 0
     SYSTEM_ERROR = -1

@@ -1,15 +1,13 @@
-"""Jute, ZooKeeper's wire encoding: big-endian fixed-width integers and length-prefixed bytes.
+"""Reads and writes Jute, ZooKeeper's wire encoding of big-endian integers and length-prefixed bytes.
+
+- An int has 4 bytes, a long 8 and a boolean 1. Any nonzero boolean is true.
+- A buffer or ustring is an int length followed by that many bytes. A length of -1 means null.
+- A vector is an int count followed by that many items. A count of -1 means null.
+
+Strings remain UTF-8 `bytes` throughout this package, because paths are compared, split and stored far more often than
+they are displayed. As in ZooKeeper, trailing bytes after a record are ignored, because newer clients append fields.
 
 Source: zookeeper-jute (BinaryInputArchive, BinaryOutputArchive) of ZooKeeper 3.8.
-
-- int is 4 bytes, long 8, boolean 1 (anything but 0 is true);
-- buffer and ustring are an int length and so many bytes; length -1 is null;
-- vector is an int count and so many items; count -1 is null.
-
-Strings stay `bytes` (UTF-8) everywhere in this package: a path is compared, split and
-stored far more often than it is shown, and whoever shows it decodes it.
-
-Trailing bytes after a record are ignored, as in ZooKeeper: newer clients append fields.
 """
 
 from __future__ import annotations
@@ -23,111 +21,115 @@ _INT: Final = Struct(">i")
 _LONG: Final = Struct(">q")
 
 NULL: Final = b"\xff\xff\xff\xff"
-"""A null buffer, string or vector."""
+"""The encoding of a null buffer, string or vector."""
 
 
 class JuteError(ValueError):
-    """Bytes from outside that are not the jute record that was expected."""
+    """Raised when received bytes are not a valid encoding of the expected Jute record."""
 
 
 class Reader:
-    """Takes fields off the front of `data`, from offset `at`.  Every method raises JuteError where bytes are short."""
+    """Decodes Jute fields sequentially from a byte string, starting at `offset`.
 
-    __slots__ = ("at", "data")
+    The read methods raise `JuteError` if the data is truncated or invalid. Their `field` argument names the field in
+    the error message.
+    """
 
-    def __init__(self, data: bytes, at: int = 0) -> None:
+    __slots__ = ("data", "offset")
+
+    def __init__(self, data: bytes, offset: int = 0) -> None:
         self.data = data
-        self.at = at
+        self.offset = offset
 
-    def int32(self, what: str) -> int:
-        at = self.at
-        if at + 4 > len(self.data):
-            raise self._short(what, 4)
-        self.at = at + 4
-        value: int = _INT.unpack_from(self.data, at)[0]
+    def int32(self, field: str) -> int:
+        offset = self.offset
+        if offset + 4 > len(self.data):
+            raise self._truncated_error(field, 4)
+        self.offset = offset + 4
+        value: int = _INT.unpack_from(self.data, offset)[0]
         return value
 
-    def int64(self, what: str) -> int:
-        at = self.at
-        if at + 8 > len(self.data):
-            raise self._short(what, 8)
-        self.at = at + 8
-        value: int = _LONG.unpack_from(self.data, at)[0]
+    def int64(self, field: str) -> int:
+        offset = self.offset
+        if offset + 8 > len(self.data):
+            raise self._truncated_error(field, 8)
+        self.offset = offset + 8
+        value: int = _LONG.unpack_from(self.data, offset)[0]
         return value
 
-    def boolean(self, what: str) -> bool:
-        at = self.at
-        if at >= len(self.data):
-            raise self._short(what, 1)
-        self.at = at + 1
-        return self.data[at] != 0
+    def boolean(self, field: str) -> bool:
+        offset = self.offset
+        if offset >= len(self.data):
+            raise self._truncated_error(field, 1)
+        self.offset = offset + 1
+        return self.data[offset] != 0
 
-    def buffer(self, what: str) -> bytes | None:
-        """A buffer or a ustring that may be null."""
-        size = self.int32(f"length of {what}")
+    def buffer(self, field: str) -> bytes | None:
+        """Read a buffer or ustring. Return `None` if it is null."""
+        size = self.int32(f"length of {field}")
         if size == -1:
             return None
         if size < 0:
-            raise JuteError(f"length of {what}: expected -1 or more, found {size}")
-        at = self.at
-        if at + size > len(self.data):
-            raise self._short(what, size)
-        self.at = at + size
-        return self.data[at : at + size]
+            raise JuteError(f"length of {field}: expected -1 or more, found {size}")
+        offset = self.offset
+        if offset + size > len(self.data):
+            raise self._truncated_error(field, size)
+        self.offset = offset + size
+        return self.data[offset : offset + size]
 
-    def string(self, what: str) -> bytes:
-        """A ustring that must not be null, undecoded."""
-        value = self.buffer(what)
+    def string(self, field: str) -> bytes:
+        """Read a ustring that must not be null, and return its undecoded bytes."""
+        value = self.buffer(field)
         if value is None:
-            raise JuteError(f"{what}: expected a string, found null")
+            raise JuteError(f"{field}: expected a string, found null")
         return value
 
-    def count(self, what: str, item_bytes_least: int) -> int:
-        """The count of a vector; null counts as empty.
+    def count(self, field: str, min_item_bytes: int) -> int:
+        """Read the item count of a vector. A null vector counts as empty.
 
-        `item_bytes_least` (the fewest bytes an item can take) bounds the count by what
-        is there, so that a count from outside never sizes an allocation.
+        The count is checked against the remaining bytes, using `min_item_bytes` as the smallest size of an item, so
+        that an untrusted count cannot cause a large allocation.
         """
-        count = self.int32(f"count of {what}")
-        if count < -1 or count * item_bytes_least > len(self.data) - self.at:
-            left = len(self.data) - self.at
-            raise JuteError(f"count of {what}: expected what {left} bytes can hold, found {count}")
+        count = self.int32(f"count of {field}")
+        if count < -1 or count * min_item_bytes > len(self.data) - self.offset:
+            remaining = len(self.data) - self.offset
+            raise JuteError(f"count of {field}: expected a count that fits in {remaining} bytes, found {count}")
         return max(count, 0)
 
-    def strings(self, what: str) -> list[bytes]:
-        """A vector of strings; null is read as empty.  There may be hundreds of thousands."""
+    def strings(self, field: str) -> list[bytes]:
+        """Read a vector of strings, which may have hundreds of thousands of items. A null vector is read as empty."""
         values: list[bytes] = []
-        count, data, at = self.count(what, 4), self.data, self.at
+        count, data, offset = self.count(field, 4), self.data, self.offset
         try:
             for _ in range(count):
-                start = at + 4
-                at = start + _INT.unpack_from(data, at)[0]
-                if at < start:
-                    raise JuteError(f"{what}: expected a string, found null")
-                values.append(data[start:at])
+                start = offset + 4
+                offset = start + _INT.unpack_from(data, offset)[0]
+                if offset < start:
+                    raise JuteError(f"{field}: expected a string, found null")
+                values.append(data[start:offset])
         except struct_error:
-            at = len(data) + 1
-        if at > len(data):
-            raise self._short(what, at - self.at)
-        self.at = at
+            offset = len(data) + 1
+        if offset > len(data):
+            raise self._truncated_error(field, offset - self.offset)
+        self.offset = offset
         return values
 
-    def left(self) -> int:
-        """Bytes not yet taken."""
-        return len(self.data) - self.at
+    def remaining(self) -> int:
+        """Return the number of unread bytes."""
+        return len(self.data) - self.offset
 
-    def _short(self, what: str, size: int) -> JuteError:
-        left = len(self.data) - self.at
-        return JuteError(f"{what}: expected {size} bytes at offset {self.at}, found {left}")
+    def _truncated_error(self, field: str, size: int) -> JuteError:
+        remaining = len(self.data) - self.offset
+        return JuteError(f"{field}: expected {size} bytes at offset {self.offset}, found {remaining}")
 
 
 def pack_buffer(value: bytes | None) -> bytes:
-    """A buffer or ustring: length and bytes, or null."""
+    """Encode a buffer or ustring. `None` is encoded as null."""
     return NULL if value is None else _INT.pack(len(value)) + value
 
 
 def pack_strings(values: Iterable[bytes]) -> bytes:
-    """A vector of ustrings."""
+    """Encode a vector of ustrings."""
     parts = [b""]
     pack = _INT.pack
     for value in values:

@@ -1,11 +1,11 @@
-"""ZooKeeper's client protocol: operation codes, headers and records, as ZooKeeper 3.8 has them on the wire.
+"""The operation codes, headers and records of the ZooKeeper 3.8 client protocol.
 
-Every frame is an int length and so many bytes.  A connection opens with a ConnectRequest
-and its ConnectResponse, without headers; after that a request is a RequestHeader and its
-record, a reply a ReplyHeader and, unless `err` is set, its record.
+Every frame is an int length followed by that many bytes. A connection starts with a `ConnectRequest` and a
+`ConnectResponse`, which have no headers. After that, a request is a request header followed by a record. A reply is a
+reply header, followed by a record unless `err` is set.
 
-Records that both ends need have `encode` and a `decode` that takes a Reader and raises
-JuteError.  Hot paths may use `struct` directly.
+Records that both the client and the server need have an `encode` method and a `decode` method, which takes a `Reader`
+and raises `JuteError`. Hot paths may use `struct` directly.
 
 Source: zookeeper-jute/src/main/resources/zookeeper.jute, ZooDefs.java, MultiOperationRecord.java.
 """
@@ -23,7 +23,7 @@ from quorate.wire.zookeeper.jute import JuteError, Reader, pack_buffer, pack_str
 
 
 class Op(IntEnum):
-    """The `type` field of a request header."""
+    """A ZooKeeper operation code, as sent in the `type` field of a request header."""
 
     ERROR = -1
     CLOSE_SESSION = -11
@@ -61,7 +61,7 @@ class Op(IntEnum):
 
 
 class EventType(IntEnum):
-    """The `type` field of a watcher event."""
+    """The kind of change that triggered a watch, as sent in the `type` field of a watcher event."""
 
     NONE = -1
     CREATED = 1
@@ -70,14 +70,14 @@ class EventType(IntEnum):
     CHILDREN_CHANGED = 4
 
 
-# Special xids: a client numbers its requests from 1.
+# Reserved xids. A client numbers its ordinary requests from 1.
 NOTIFICATION_XID: Final = -1
 PING_XID: Final = -2
 AUTH_XID: Final = -4
 SET_WATCHES_XID: Final = -8
 
 STATE_SYNC_CONNECTED: Final = 3
-"""The only `state` a server puts into a watcher event."""
+"""The only `state` that a server sends in a watcher event."""
 
 PASSWORD_BYTES: Final = 16
 
@@ -86,7 +86,7 @@ REQUEST_HEADER: Final = Struct(">ii")
 REPLY_HEADER: Final = Struct(">iqi")
 """xid, zxid, error code."""
 MULTI_HEADER: Final = Struct(">i?i")
-"""operation, whether this is the end, error code."""
+"""operation, end-of-list flag, error code."""
 MULTI_END: Final = MULTI_HEADER.pack(-1, True, -1)
 STAT: Final = Struct(">qqqqiiiqiiq")
 """czxid, mzxid, ctime, mtime, version, cversion, aversion, ephemeralOwner, dataLength, numChildren, pzxid."""
@@ -97,7 +97,7 @@ _CONNECT_RESPONSE: Final = Struct(">iiq")
 
 
 class ConnectRequest(msgspec.Struct, frozen=True):
-    """A client's first frame.  Session id 0 asks for a new session.  Timeout in milliseconds."""
+    """The first frame that a client sends, to create a session (session id 0) or to resume an existing one."""
 
     last_zxid_seen: int
     timeout_ms: int
@@ -105,13 +105,13 @@ class ConnectRequest(msgspec.Struct, frozen=True):
     password: bytes
     read_only: bool = False
     has_read_only: bool = True
-    """Clients before 3.4 do not send the flag and do not expect it back."""
+    """Whether the `read_only` flag is present. Clients older than 3.4 neither send it nor expect it in the response."""
     protocol_version: int = 0
 
     def encode(self) -> bytes:
         flag = bytes([self.read_only]) if self.has_read_only else b""
-        head = _CONNECT_REQUEST.pack(self.protocol_version, self.last_zxid_seen, self.timeout_ms, self.session_id)
-        return head + pack_buffer(self.password) + flag
+        header = _CONNECT_REQUEST.pack(self.protocol_version, self.last_zxid_seen, self.timeout_ms, self.session_id)
+        return header + pack_buffer(self.password) + flag
 
     @classmethod
     def decode(cls, reader: Reader) -> ConnectRequest:
@@ -120,25 +120,25 @@ class ConnectRequest(msgspec.Struct, frozen=True):
         timeout_ms = reader.int32("timeOut")
         session_id = reader.int64("sessionId")
         password = reader.buffer("passwd") or b""
-        has_read_only = reader.left() > 0
+        has_read_only = reader.remaining() > 0
         read_only = has_read_only and reader.boolean("readOnly")
         return cls(last_zxid_seen, timeout_ms, session_id, password, read_only, has_read_only, version)
 
 
 class ConnectResponse(msgspec.Struct, frozen=True):
-    """A server's first frame.  Timeout 0 and session id 0 say that the session has expired."""
+    """The server's response to a connect request. A timeout and session id of 0 mean that the session has expired."""
 
     timeout_ms: int
     session_id: int
     password: bytes
     read_only: bool | None = False
-    """None leaves the flag out."""
+    """If `None`, the flag is omitted from the encoding."""
     protocol_version: int = 0
 
     def encode(self) -> bytes:
         flag = b"" if self.read_only is None else bytes([self.read_only])
-        head = _CONNECT_RESPONSE.pack(self.protocol_version, self.timeout_ms, self.session_id)
-        return head + pack_buffer(self.password) + flag
+        header = _CONNECT_RESPONSE.pack(self.protocol_version, self.timeout_ms, self.session_id)
+        return header + pack_buffer(self.password) + flag
 
     @classmethod
     def decode(cls, reader: Reader) -> ConnectResponse:
@@ -146,12 +146,12 @@ class ConnectResponse(msgspec.Struct, frozen=True):
         timeout_ms = reader.int32("timeOut")
         session_id = reader.int64("sessionId")
         password = reader.buffer("passwd") or b""
-        read_only = reader.boolean("readOnly") if reader.left() else None
+        read_only = reader.boolean("readOnly") if reader.remaining() else None
         return cls(timeout_ms, session_id, password, read_only, version)
 
 
 class WatcherEvent(msgspec.Struct, frozen=True):
-    """Sent under a reply header of xid -1, zxid -1, error 0."""
+    """A notification that a watch has fired. Its reply header has xid -1, zxid -1 and error 0."""
 
     event_type: int
     path: bytes
@@ -168,7 +168,10 @@ class WatcherEvent(msgspec.Struct, frozen=True):
 
 
 class Stat(msgspec.Struct, frozen=True):
-    """A znode's counters as a client sees them.  Times in Unix milliseconds, `data_length` in bytes."""
+    """The metadata of a znode: its zxids, timestamps, versions, ephemeral owner and sizes.
+
+    Times are in Unix milliseconds, and `data_length` is in bytes.
+    """
 
     czxid: int
     mzxid: int
@@ -187,15 +190,18 @@ class Stat(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, reader: Reader) -> Stat:
-        at = reader.at
-        if reader.left() < STAT.size:
-            raise JuteError(f"stat: expected {STAT.size} bytes at offset {at}, found {reader.left()}")
-        reader.at = at + STAT.size
-        return cls(*STAT.unpack_from(reader.data, at))
+        offset = reader.offset
+        if reader.remaining() < STAT.size:
+            raise JuteError(f"stat: expected {STAT.size} bytes at offset {offset}, found {reader.remaining()}")
+        reader.offset = offset + STAT.size
+        return cls(*STAT.unpack_from(reader.data, offset))
 
 
-class AccessRule(msgspec.Struct, frozen=True):
-    """One ACL entry: what (a mask of read 1, write 2, create 4, delete 8, admin 16) may be done by whom."""
+class AclEntry(msgspec.Struct, frozen=True):
+    """One entry of an access control list, which grants permissions to an identity.
+
+    `permissions` is a bit mask of read (1), write (2), create (4), delete (8) and admin (16).
+    """
 
     permissions: int
     scheme: bytes
@@ -205,36 +211,41 @@ class AccessRule(msgspec.Struct, frozen=True):
         return _INT.pack(self.permissions) + pack_buffer(self.scheme) + pack_buffer(self.identity)
 
     @classmethod
-    def decode(cls, reader: Reader) -> AccessRule:
+    def decode(cls, reader: Reader) -> AclEntry:
         permissions = reader.int32("perms")
         scheme = reader.string("scheme")
         return cls(permissions, scheme, reader.string("id"))
 
 
-ACL_RULES_MOST: Final = 100
-"""Every replica checks each of them when it applies the command."""
-ANYONE: Final = (AccessRule(31, b"world", b"anyone"),)
+MAX_ACL_ENTRIES: Final = 100
+"""The number is limited because every replica validates each entry when it applies the command."""
+OPEN_ACL_UNSAFE: Final = (AclEntry(31, b"world", b"anyone"),)
 
 
-def pack_acl(rules: tuple[AccessRule, ...]) -> bytes:
-    """A vector of ACL."""
-    return _INT.pack(len(rules)) + b"".join([rule.encode() for rule in rules])
+def pack_acl(entries: tuple[AclEntry, ...]) -> bytes:
+    """Encode a vector of ACL entries."""
+    return _INT.pack(len(entries)) + b"".join([entry.encode() for entry in entries])
 
 
-def read_acl(reader: Reader) -> tuple[AccessRule, ...]:
-    """A vector of ACL; null is read as empty.  Raises JuteError."""
+def read_acl(reader: Reader) -> tuple[AclEntry, ...]:
+    """Read a vector of ACL entries. A null vector is read as empty. Raise `JuteError` if it is malformed or too
+    long.
+    """
     count = reader.count("acl", 12)
-    if count > ACL_RULES_MOST:
-        raise JuteError(f"count of acl: expected at most {ACL_RULES_MOST}, found {count}")
-    return tuple([AccessRule.decode(reader) for _ in range(count)])
+    if count > MAX_ACL_ENTRIES:
+        raise JuteError(f"count of acl: expected at most {MAX_ACL_ENTRIES}, found {count}")
+    return tuple([AclEntry.decode(reader) for _ in range(count)])
 
 
 class Create(msgspec.Struct, frozen=True):
-    """create, create2 and createContainer; `flags` is 1 for ephemeral plus 2 for sequential, or 4 for a container."""
+    """The request record of the create, create2 and createContainer operations.
+
+    `flags` is the sum of 1 (ephemeral) and 2 (sequential), or 4 for a container.
+    """
 
     path: bytes
     data: bytes | None
-    acl: tuple[AccessRule, ...] = ANYONE
+    acl: tuple[AclEntry, ...] = OPEN_ACL_UNSAFE
     flags: int = 0
     op: Op = Op.CREATE
 
@@ -243,6 +254,8 @@ class Create(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
+    """A request to delete a znode if it has the given version. Version -1 matches any version."""
+
     path: bytes
     version: int = -1
     op: Op = Op.DELETE
@@ -252,6 +265,8 @@ class Delete(msgspec.Struct, frozen=True):
 
 
 class SetData(msgspec.Struct, frozen=True):
+    """A request to replace a znode's data if it has the given version. Version -1 matches any version."""
+
     path: bytes
     data: bytes | None
     version: int = -1
@@ -262,7 +277,7 @@ class SetData(msgspec.Struct, frozen=True):
 
 
 class Check(msgspec.Struct, frozen=True):
-    """Only inside a multi: fail unless the znode is there and has this version."""
+    """An operation in a multi that fails unless the znode exists and has the given version."""
 
     path: bytes
     version: int
@@ -273,8 +288,10 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class SetACL(msgspec.Struct, frozen=True):
+    """A request to replace a znode's ACL if it has the given ACL version. Version -1 matches any version."""
+
     path: bytes
-    acl: tuple[AccessRule, ...]
+    acl: tuple[AclEntry, ...]
     version: int = -1
     op: Op = Op.SET_ACL
 
@@ -283,7 +300,7 @@ class SetACL(msgspec.Struct, frozen=True):
 
 
 class PathAndWatch(msgspec.Struct, frozen=True):
-    """exists, getData, getChildren and getChildren2."""
+    """The request record of exists, getData, getChildren and getChildren2: a path and whether to set a watch."""
 
     path: bytes
     watch: bool
@@ -298,7 +315,9 @@ class PathAndWatch(msgspec.Struct, frozen=True):
 
 
 class SetWatches(msgspec.Struct, frozen=True):
-    """What a client watched before it reconnected; the persistent lists only in setWatches2."""
+    """A request to restore a client's watches after it has reconnected. Only setWatches2 includes persistent
+    watches.
+    """
 
     relative_zxid: int
     data: list[bytes]
@@ -327,6 +346,8 @@ class SetWatches(msgspec.Struct, frozen=True):
 
 
 class AuthPacket(msgspec.Struct, frozen=True):
+    """A request that adds credentials of an authentication scheme to the connection."""
+
     scheme: bytes
     auth: bytes
     auth_type: int = 0
@@ -342,7 +363,10 @@ class AuthPacket(msgspec.Struct, frozen=True):
 
 
 class PathAndMode(msgspec.Struct, frozen=True):
-    """addWatch (mode: 0 persistent, 1 recursive), checkWatches and removeWatches (mode: which kind of watch)."""
+    """The request record of addWatch, checkWatches and removeWatches: a path and a watch mode.
+
+    For addWatch, `mode` is 0 (persistent) or 1 (persistent and recursive). For the others, it is the kind of watch.
+    """
 
     path: bytes
     mode: int
@@ -360,7 +384,7 @@ MultiItem = Create | Delete | SetData | Check
 
 
 def pack_multi(items: tuple[MultiItem, ...]) -> bytes:
-    """The record of a multi request."""
+    """Encode the record of a multi request."""
     parts = []
     for item in items:
         parts.append(MULTI_HEADER.pack(item.op, False, -1))
@@ -370,7 +394,7 @@ def pack_multi(items: tuple[MultiItem, ...]) -> bytes:
 
 
 class MultiResult(msgspec.Struct, frozen=True):
-    """What one operation of a multi gave: `path` for creates, `stat` for create2 and setData."""
+    """The result of one operation in a multi. Creates set `path`, and create2 and setData set `stat`."""
 
     op: Op
     error: int = ErrorCode.OK
@@ -379,15 +403,15 @@ class MultiResult(msgspec.Struct, frozen=True):
 
 
 def read_multi_results(reader: Reader) -> list[MultiResult]:
-    """The record of a multi reply.  Raises JuteError."""
+    """Decode the record of a multi reply. Raise `JuteError` if it is malformed."""
     results: list[MultiResult] = []
     while True:
-        number = reader.int32("type")
+        op = reader.int32("type")
         done = reader.boolean("done")
         reader.int32("err")
         if done:
             return results
-        match number:
+        match op:
             case Op.CREATE:
                 results.append(MultiResult(Op.CREATE, path=reader.string("path")))
             case Op.CREATE2:
@@ -396,8 +420,8 @@ def read_multi_results(reader: Reader) -> list[MultiResult]:
             case Op.SET_DATA:
                 results.append(MultiResult(Op.SET_DATA, stat=Stat.decode(reader)))
             case Op.DELETE | Op.CHECK:
-                results.append(MultiResult(Op(number)))
+                results.append(MultiResult(Op(op)))
             case Op.ERROR:
                 results.append(MultiResult(Op.ERROR, reader.int32("err")))
             case _:
-                raise JuteError(f"type of a multi result: expected create, create2, ..., found {number}")
+                raise JuteError(f"type of a multi result: expected create, create2, ..., found {op}")

@@ -1,13 +1,13 @@
-"""Each promise of etcd's API: a history that keeps it passes, and the same history with one thing spoilt does not."""
+"""Tests for the checks of etcd's API guarantees: a valid history passes, and fails once one detail is corrupted."""
 
 from __future__ import annotations
 
 import pytest
 
-from quorate.checking.etcd.records import Use, Watch
+from quorate.checking.etcd.records import ResourceAccess, Watch
 from quorate.wire.etcd import messages
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.checking.etcd_history import Log
+from tests.support.checking.etcd_history import EtcdHistoryBuilder
 
 
 def put_op(request: messages.PutRequest) -> messages.RequestOp:
@@ -17,552 +17,555 @@ def put_op(request: messages.PutRequest) -> messages.RequestOp:
 # --- the order of writes -------------------------------------------------------------------------
 
 
-def test_two_writes_have_not_one_revision() -> None:
-    log = Log()
-    log.put(b"k")
-    second = log.put(b"k")
-    assert log.findings() == []
+def test_two_writes_cannot_share_a_revision() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    second = builder.put(b"k")
+    assert builder.violations() == []
     assert second.response is not None
     second.response.header.revision -= 1
-    assert "writes" in log.checks()
+    assert "writes" in builder.failed_checks()
 
 
-def test_a_write_that_nobody_was_told_of_is_a_hole() -> None:
-    log = Log()
-    log.put(b"k")
-    log.lost(log.putting(b"k"), done=True)
-    log.put(b"k")
-    assert log.findings() == []
-    log.everything.deliveries.pop(2)
-    assert "writes" in log.checks()
+def test_unobserved_revision_is_a_violation() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.lost_write(builder.put_request(b"k"), applied=True)
+    builder.put(b"k")
+    assert builder.violations() == []
+    builder.global_watch.deliveries.pop(2)
+    assert "writes" in builder.failed_checks()
 
 
-def test_a_write_that_failed_for_sure_was_not_done() -> None:
-    log = Log()
-    call = log.lost(log.putting(b"k", b"v"), done=True)
-    assert log.findings() == []
-    call.error, call.returned_at = EtcdError.NO_LEADER, log.at + 0.5
-    assert log.checks() == {"writes"}
+def test_rejected_write_must_not_be_applied() -> None:
+    builder = EtcdHistoryBuilder()
+    call = builder.lost_write(builder.put_request(b"k", b"v"), applied=True)
+    assert builder.violations() == []
+    call.error, call.returned_at = EtcdError.NO_LEADER, builder.now + 0.5
+    assert builder.failed_checks() == {"writes"}
 
 
-def test_a_write_of_unknown_outcome_is_done_once_at_most() -> None:
-    log = Log()
-    call = log.lost(log.putting(b"k", b"v"), done=True)
-    assert log.findings() == []
-    log.lost(call.request, done=True)
-    log.history.calls.pop()
-    assert log.checks() == {"writes"}
+def test_unknown_write_is_applied_at_most_once() -> None:
+    builder = EtcdHistoryBuilder()
+    call = builder.lost_write(builder.put_request(b"k", b"v"), applied=True)
+    assert builder.violations() == []
+    builder.lost_write(call.request, applied=True)
+    builder.history.calls.pop()
+    assert builder.failed_checks() == {"writes"}
 
 
-def test_a_value_that_is_kept_was_put_by_another() -> None:
-    log = Log()
-    log.lost(log.putting(b"k", b"v"), done=True)
-    keeper = log.lost(messages.PutRequest(key=b"k", lease=7, ignore_value=True), done=True)
-    assert log.findings() == []
-    log.history.calls.remove(keeper)
-    assert log.checks() == {"writes"}
+def test_repeated_value_requires_ignore_value_put() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.lost_write(builder.put_request(b"k", b"v"), applied=True)
+    ignore_value_put = builder.lost_write(messages.PutRequest(key=b"k", lease=7, ignore_value=True), applied=True)
+    assert builder.violations() == []
+    builder.history.calls.remove(ignore_value_put)
+    assert builder.failed_checks() == {"writes"}
 
 
-def test_as_many_deletions_as_there_were_deleters() -> None:
-    log = Log()
+def test_each_deletion_requires_its_own_request() -> None:
+    builder = EtcdHistoryBuilder()
     wide, narrow = messages.DeleteRangeRequest(key=b"k", range_end=b"l"), messages.DeleteRangeRequest(key=b"k")
-    log.put(b"k")
-    log.put(b"kk")
-    log.lost(narrow, done=True)
-    log.lost(wide, done=True)
-    log.put(b"k")
-    log.lost(wide, done=True)
-    assert log.findings() == []
-    log.history.calls.pop()
-    assert log.checks() == {"writes"}
+    builder.put(b"k")
+    builder.put(b"kk")
+    builder.lost_write(narrow, applied=True)
+    builder.lost_write(wide, applied=True)
+    builder.put(b"k")
+    builder.lost_write(wide, applied=True)
+    assert builder.violations() == []
+    builder.history.calls.pop()
+    assert builder.failed_checks() == {"writes"}
 
 
-def test_nothing_happens_before_it_is_asked_for() -> None:
-    log = Log()
-    log.put(b"a")
-    call = log.lost(log.putting(b"k", b"v"), done=True)
-    log.put(b"a")
-    assert log.findings() == []
-    call.invoked_at = log.at + 1
-    assert log.checks() == {"writes"}
+def test_write_cannot_be_applied_before_invocation() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"a")
+    call = builder.lost_write(builder.put_request(b"k", b"v"), applied=True)
+    builder.put(b"a")
+    assert builder.violations() == []
+    call.invoked_at = builder.now + 1
+    assert builder.failed_checks() == {"writes"}
 
 
 @pytest.mark.parametrize("field", ["create_revision", "mod_revision", "version", "value"])
-def test_the_previous_version_is_the_previous_version(field: str) -> None:
-    log = Log()
-    log.put(b"k", b"old")
-    response = log.put(b"k", b"new", prev_kv=True).response
-    assert log.findings() == []
+def test_prev_kv_must_match_previous_version(field: str) -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k", b"old")
+    response = builder.put(b"k", b"new", prev_kv=True).response
+    assert builder.violations() == []
     assert isinstance(response, messages.PutResponse)
     setattr(response.prev_kv, field, b"other" if field == "value" else 9)
-    assert log.checks() == {"writes"}
+    assert builder.failed_checks() == {"writes"}
 
 
-def test_a_transaction_takes_the_right_branch_and_reads_what_it_wrote() -> None:
-    log = Log()
-    log.put(b"k", b"old")
+def test_transaction_must_take_correct_branch_and_read_own_writes() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k", b"old")
     request = messages.TxnRequest(
         compare=[messages.Compare(key=b"k", target=messages.Compare.VALUE, value=b"old")],
-        success=[put_op(log.putting(b"k", b"new")), messages.RequestOp(request_range=messages.RangeRequest(key=b"k"))],
+        success=[
+            put_op(builder.put_request(b"k", b"new")),
+            messages.RequestOp(request_range=messages.RangeRequest(key=b"k")),
+        ],
         failure=[messages.RequestOp(request_range=messages.RangeRequest(key=b"k"))],
     )
-    done, refused = log.write(request).response, log.write(request).response
-    assert isinstance(done, messages.TxnResponse)
-    assert isinstance(refused, messages.TxnResponse)
-    assert (done.succeeded, refused.succeeded) == (True, False)
-    assert log.findings() == []
-    done.responses[1].response_range.kvs[0].value = b"old"
-    assert log.checks() == {"writes"}
-    done.responses[1].response_range.kvs[0].value = b"new"
-    refused.succeeded = True
-    assert log.checks() == {"writes"}
+    succeeded, failed = builder.write(request).response, builder.write(request).response
+    assert isinstance(succeeded, messages.TxnResponse)
+    assert isinstance(failed, messages.TxnResponse)
+    assert (succeeded.succeeded, failed.succeeded) == (True, False)
+    assert builder.violations() == []
+    succeeded.responses[1].response_range.kvs[0].value = b"old"
+    assert builder.failed_checks() == {"writes"}
+    succeeded.responses[1].response_range.kvs[0].value = b"new"
+    failed.succeeded = True
+    assert builder.failed_checks() == {"writes"}
 
 
-def test_a_deletion_that_deleted_takes_a_revision() -> None:
-    log = Log()
-    log.put(b"k")
-    deleted = log.write(messages.DeleteRangeRequest(key=b"k"))
-    nothing = log.write(messages.DeleteRangeRequest(key=b"k"))
-    assert (deleted.revision, nothing.revision) == (3, 3)
-    log.put(b"k")
-    assert log.findings() == []
+def test_effective_delete_must_increment_revision() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    deleted = builder.write(messages.DeleteRangeRequest(key=b"k"))
+    empty_delete = builder.write(messages.DeleteRangeRequest(key=b"k"))
+    assert (deleted.revision, empty_delete.revision) == (3, 3)
+    builder.put(b"k")
+    assert builder.violations() == []
     assert deleted.response is not None
     deleted.response.header.revision = 2
-    assert "writes" in log.checks()
+    assert "writes" in builder.failed_checks()
 
 
-def test_a_deletion_finds_what_is_there() -> None:
-    log = Log()
-    nothing = log.write(messages.DeleteRangeRequest(key=b"k"))
-    log.put(b"k")
-    later = log.write(messages.DeleteRangeRequest(key=b"x"))
-    assert log.findings() == []
+def test_delete_must_not_miss_existing_key() -> None:
+    builder = EtcdHistoryBuilder()
+    empty_delete = builder.write(messages.DeleteRangeRequest(key=b"k"))
+    builder.put(b"k")
+    later = builder.write(messages.DeleteRangeRequest(key=b"x"))
+    assert builder.violations() == []
     later.request = messages.DeleteRangeRequest(key=b"k")
-    assert log.checks() == {"writes"}
-    assert nothing.revision == 1
+    assert builder.failed_checks() == {"writes"}
+    assert empty_delete.revision == 1
 
 
 # --- reads ---------------------------------------------------------------------------------------
 
 
-def test_a_read_is_the_state_as_of_its_revision() -> None:
-    log = Log()
-    log.put(b"a")
-    log.put(b"b")
-    response = log.read(b"a", b"c").response
-    assert log.findings() == []
+def test_read_must_match_state_at_its_revision() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"a")
+    builder.put(b"b")
+    response = builder.read(b"a", b"c").response
+    assert builder.violations() == []
     assert isinstance(response, messages.RangeResponse)
     response.count = 1
-    assert log.checks() == {"reads"}
+    assert builder.failed_checks() == {"reads"}
     response.count = 2
     response.kvs.pop()
-    assert log.checks() == {"reads"}
+    assert builder.failed_checks() == {"reads"}
 
 
-def test_a_read_at_an_old_revision_sees_no_later_version() -> None:
-    log = Log()
-    log.put(b"k")
-    log.put(b"k")
-    old, new = log.read(b"k", revision=2), log.read(b"k")
-    assert log.findings() == []
+def test_historical_read_must_not_see_later_version() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.put(b"k")
+    old, new = builder.read(b"k", revision=2), builder.read(b"k")
+    assert builder.violations() == []
     assert isinstance(old.response, messages.RangeResponse)
     assert isinstance(new.response, messages.RangeResponse)
     old.response.kvs[0] = new.response.kvs[0]
-    assert log.checks() == {"reads"}
+    assert builder.failed_checks() == {"reads"}
 
 
-def test_a_read_is_not_older_than_what_was_shown_before_unless_it_may_be() -> None:
-    log = Log()
-    log.put(b"k")
-    old = log.read(b"k")
-    call = log.put(b"k")
-    old.invoked_at, old.returned_at = log.at + 1, log.at + 1.5
+def test_stale_read_is_allowed_only_if_serializable_and_monotonic() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    old = builder.read(b"k")
+    call = builder.put(b"k")
+    old.invoked_at, old.returned_at = builder.now + 1, builder.now + 1.5
     old.connection = 2
-    assert log.checks() == {"linearizable reads"}
+    assert builder.failed_checks() == {"linearizable reads"}
     assert isinstance(old.request, messages.RangeRequest)
     old.request.serializable = True
-    assert log.findings() == []
-    # But a member that has shown the newer state does not go back.
+    assert builder.violations() == []
+    # Even a serializable read must not go backwards on a connection that has returned a newer state.
     old.connection = call.connection
-    assert log.checks() == {"monotonic reads"}
+    assert builder.failed_checks() == {"monotonic reads"}
 
 
-def test_a_write_comes_behind_what_was_shown_before_it_was_sent() -> None:
-    log = Log()
-    first, second = log.put(b"k"), log.put(b"k")
-    assert log.findings() == []
-    first.invoked_at, first.returned_at = log.at + 1, log.at + 1.5
-    assert "linearizable writes" in log.checks()
+def test_write_must_follow_revisions_observed_before_invocation() -> None:
+    builder = EtcdHistoryBuilder()
+    first, second = builder.put(b"k"), builder.put(b"k")
+    assert builder.violations() == []
+    first.invoked_at, first.returned_at = builder.now + 1, builder.now + 1.5
+    assert "linearizable writes" in builder.failed_checks()
     assert second.revision == 3
 
 
-def test_a_missing_key_is_a_reason_only_while_it_is_missing() -> None:
-    log = Log()
+def test_key_not_found_error_requires_missing_key() -> None:
+    builder = EtcdHistoryBuilder()
     request = messages.PutRequest(key=b"k", ignore_value=True)
-    log.refused(request, EtcdError.KEY_NOT_FOUND)
-    log.put(b"k")
-    assert log.findings() == []
-    log.refused(request, EtcdError.KEY_NOT_FOUND)
-    assert log.checks() == {"answers"}
+    builder.reject(request, EtcdError.KEY_NOT_FOUND)
+    builder.put(b"k")
+    assert builder.violations() == []
+    builder.reject(request, EtcdError.KEY_NOT_FOUND)
+    assert builder.failed_checks() == {"answers"}
 
 
 # --- compaction ----------------------------------------------------------------------------------
 
 
-def test_only_what_was_compacted_is_refused_as_compacted() -> None:
-    log = Log()
-    log.put(b"k")
-    log.put(b"k")
+def test_compacted_error_requires_compacted_revision() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.put(b"k")
     old = messages.RangeRequest(key=b"k", revision=2)
-    log.read(b"k", revision=2)
-    compaction = log.compact(3)
-    log.refused(old, EtcdError.COMPACTED)
-    log.read(b"k", revision=3)
-    assert log.findings() == []
+    builder.read(b"k", revision=2)
+    compaction = builder.compact(3)
+    builder.reject(old, EtcdError.COMPACTED)
+    builder.read(b"k", revision=3)
+    assert builder.violations() == []
     compaction.request = messages.CompactionRequest(revision=2)
-    assert log.checks() == {"compaction"}
+    assert builder.failed_checks() == {"compaction"}
 
 
-def test_what_was_compacted_is_refused() -> None:
-    log = Log()
-    log.put(b"k")
-    log.put(b"k")
-    log.compact(3)
-    log.read(b"k", revision=2, serializable=True)
-    assert log.findings() == []
-    log.read(b"k", revision=2)
-    assert log.checks() == {"compaction"}
+def test_linearizable_read_of_compacted_revision_must_fail() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.put(b"k")
+    builder.compact(3)
+    builder.read(b"k", revision=2, serializable=True)
+    assert builder.violations() == []
+    builder.read(b"k", revision=2)
+    assert builder.failed_checks() == {"compaction"}
 
 
-def test_the_future_is_not_compacted_and_the_past_is_not_the_future() -> None:
-    log = Log()
-    log.put(b"k")
-    log.refused(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
-    assert log.findings() == []
-    log.put(b"k")
-    log.refused(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
-    assert log.checks() == {"answers"}
+def test_future_revision_error_requires_future_revision() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.reject(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
+    assert builder.violations() == []
+    builder.put(b"k")
+    builder.reject(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
+    assert builder.failed_checks() == {"answers"}
 
 
-def test_a_compaction_of_the_future_is_not_done() -> None:
-    log = Log()
-    log.put(b"k")
-    log.compact(2)
-    assert log.findings() == []
-    log.compact(3)
-    assert log.checks() == {"compaction"}
+def test_compaction_of_future_revision_must_fail() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.compact(2)
+    assert builder.violations() == []
+    builder.compact(3)
+    assert builder.failed_checks() == {"compaction"}
 
 
 # --- watches -------------------------------------------------------------------------------------
 
 
-def watched(log: Log) -> Watch:
-    """A watch of k from now on, told of three of its events."""
-    log.put(b"k")
-    watch = log.watch(b"k", prev_kv=True)
-    log.put(b"k")
-    log.tell(watch)
-    log.put(b"other")
-    log.write(messages.DeleteRangeRequest(key=b"k"))
-    log.tell(watch)
-    log.put(b"k")
-    log.tell(watch)
+def watch_with_three_events(builder: EtcdHistoryBuilder) -> Watch:
+    """Create a watch on `k` and deliver three events to it."""
+    builder.put(b"k")
+    watch = builder.watch(b"k", prev_kv=True)
+    builder.put(b"k")
+    builder.deliver_events(watch)
+    builder.put(b"other")
+    builder.write(messages.DeleteRangeRequest(key=b"k"))
+    builder.deliver_events(watch)
+    builder.put(b"k")
+    builder.deliver_events(watch)
     return watch
 
 
-def test_a_watch_is_told_of_every_event_once_and_in_order() -> None:
-    log = Log()
-    watch = watched(log)
-    assert log.findings() == []
+def test_watch_must_receive_every_event_once_and_in_order() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = watch_with_three_events(builder)
+    assert builder.violations() == []
     created, first, second, third = watch.deliveries
-    for wrong in (
+    for invalid_deliveries in (
         [created, first, third],
         [created, second, third],
         [created, first, first, second],
         [created, second, first],
     ):
-        watch.deliveries[:] = wrong
-        assert log.checks() == {"watches"}
-    # What it was not told in the end it may yet be told.
+        watch.deliveries[:] = invalid_deliveries
+        assert builder.failed_checks() == {"watches"}
+    # Events that are missing at the end may still be delivered later.
     watch.deliveries[:] = [created, first, second]
-    assert log.findings() == []
+    assert builder.violations() == []
 
 
-def test_a_watch_goes_on_where_it_was_after_a_connection_was_lost() -> None:
-    log = Log()
-    watch = watched(log)
-    again = log.deliver(watch, messages.WatchResponse(header=log.header(), created=True))
-    log.put(b"k")
-    log.tell(watch)
-    assert log.findings() == []
-    watch.deliveries.remove(again)
-    watch.deliveries.insert(1, again)
-    assert log.findings() == []
+def test_watch_must_resume_without_gaps_after_reconnect() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = watch_with_three_events(builder)
+    recreated = builder.deliver(watch, messages.WatchResponse(header=builder.header(), created=True))
+    builder.put(b"k")
+    builder.deliver_events(watch)
+    assert builder.violations() == []
+    watch.deliveries.remove(recreated)
+    watch.deliveries.insert(1, recreated)
+    assert builder.violations() == []
     watch.deliveries.pop(2)
-    assert log.checks() == {"watches"}
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_what_was_before_is_as_of_the_revision_before() -> None:
-    log = Log()
-    watch = watched(log)
+def test_event_prev_kv_must_match_previous_revision() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = watch_with_three_events(builder)
     events = watch.deliveries[1].response.events
     first = events[0]
     events[0] = first.replaced(prev_kv=first.prev_kv.replaced(value=b"other"))
-    assert log.checks() == {"watches"}
+    assert builder.failed_checks() == {"watches"}
     events[0] = first.replaced(prev_kv=None)
-    assert log.checks() == {"watches"}
-    # Unless it may have been compacted by then.
-    log.compact(3)
-    watch.deliveries[1].at = watch.deliveries[2].at = watch.deliveries[3].at = log.at + 1
-    assert log.findings() == []
+    assert builder.failed_checks() == {"watches"}
+    # `prev_kv` may be missing if its revision could have been compacted by the time of delivery.
+    builder.compact(3)
+    watch.deliveries[1].at = watch.deliveries[2].at = watch.deliveries[3].at = builder.now + 1
+    assert builder.violations() == []
     events[0] = first
-    assert log.findings() == []
+    assert builder.violations() == []
     watch.request.prev_kv = False
-    assert log.checks() == {"watches"}
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_the_events_of_one_revision_come_together() -> None:
-    log = Log()
-    watch = log.watch(b"a", b"z")
-    log.write(messages.TxnRequest(success=[put_op(log.putting(b"b")), put_op(log.putting(b"c"))]))
-    whole = log.tell(watch).response
-    assert log.findings() == []
-    rest = messages.WatchResponse(header=whole.header, events=[whole.events.pop()])
-    log.deliver(watch, rest)
-    assert log.checks() == {"watches"}
+def test_events_of_one_revision_must_arrive_together() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = builder.watch(b"a", b"z")
+    builder.write(messages.TxnRequest(success=[put_op(builder.put_request(b"b")), put_op(builder.put_request(b"c"))]))
+    response = builder.deliver_events(watch).response
+    assert builder.violations() == []
+    rest = messages.WatchResponse(header=response.header, events=[response.events.pop()])
+    builder.deliver(watch, rest)
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_filters_and_ranges() -> None:
-    log = Log()
-    watch = log.watch(b"a", b"c", filters=[messages.WatchCreateRequest.NODELETE])
-    log.put(b"a")
-    log.tell(watch)
-    log.write(messages.DeleteRangeRequest(key=b"a"))
-    log.put(b"c")
-    log.put(b"b")
-    log.tell(watch)
-    assert log.findings() == []
-    log.deliver(watch, messages.WatchResponse(header=log.header(), events=[log.past.changes(3)[0]]))
-    assert log.checks() == {"watches"}
+def test_watch_must_respect_filters_and_range() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = builder.watch(b"a", b"c", filters=[messages.WatchCreateRequest.NODELETE])
+    builder.put(b"a")
+    builder.deliver_events(watch)
+    builder.write(messages.DeleteRangeRequest(key=b"a"))
+    builder.put(b"c")
+    builder.put(b"b")
+    builder.deliver_events(watch)
+    assert builder.violations() == []
+    builder.deliver(watch, messages.WatchResponse(header=builder.header(), events=[builder.keyspace.changes(3)[0]]))
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_progress_promises_that_nothing_earlier_comes() -> None:
-    log = Log()
-    watch = log.watch(b"k")
-    log.put(b"other")
-    log.progress(watch)
-    log.put(b"k")
-    told = log.tell(watch)
-    log.progress(watch)
-    assert log.findings() == []
-    watch.deliveries.remove(told)
-    assert log.checks() == {"watches"}
+def test_progress_notification_must_follow_all_earlier_events() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = builder.watch(b"k")
+    builder.put(b"other")
+    builder.progress(watch)
+    builder.put(b"k")
+    delivery = builder.deliver_events(watch)
+    builder.progress(watch)
+    assert builder.violations() == []
+    watch.deliveries.remove(delivery)
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_a_watch_ends_as_compacted_only_where_it_was_overtaken() -> None:
-    log = Log()
+def test_watch_is_compacted_only_if_behind_compact_revision() -> None:
+    builder = EtcdHistoryBuilder()
     for _ in range(4):
-        log.put(b"k")
-    log.compact(4)
-    watch = log.watch(b"k", start=2)
-    end = log.deliver(watch, messages.WatchResponse(header=log.header(), canceled=True, compact_revision=4))
-    assert log.findings() == []
+        builder.put(b"k")
+    builder.compact(4)
+    watch = builder.watch(b"k", start=2)
+    end = builder.deliver(watch, messages.WatchResponse(header=builder.header(), canceled=True, compact_revision=4))
+    assert builder.violations() == []
     end.response.compact_revision = 3
-    assert log.checks() == {"watches"}
+    assert builder.failed_checks() == {"watches"}
     end.response.compact_revision = 4
     watch.request.start_revision = 3
-    assert log.findings() == []
-    # The compacted revision itself is still there.
+    assert builder.violations() == []
+    # The compact revision itself is still available.
     watch.request.start_revision = 4
-    assert log.checks() == {"watches"}
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_a_watch_that_begins_at_a_compacted_revision_is_told_of_deletions_at_it() -> None:
-    log = Log()
-    log.put(b"k")
-    log.write(messages.DeleteRangeRequest(key=b"k"))
-    log.compact(3)
-    log.at += 1
-    watch = log.watch(b"k", start=3)
-    log.put(b"k")
-    log.tell(watch)
-    assert log.checks() == {"watches"}
+def test_watch_from_compact_revision_must_receive_its_deletions() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    builder.write(messages.DeleteRangeRequest(key=b"k"))
+    builder.compact(3)
+    builder.now += 1
+    watch = builder.watch(b"k", start=3)
+    builder.put(b"k")
+    builder.deliver_events(watch)
+    assert builder.failed_checks() == {"watches"}
 
 
-def test_a_watch_that_nobody_cancelled_goes_on() -> None:
-    log = Log()
-    watch = log.watch(b"k")
-    log.deliver(watch, messages.WatchResponse(header=log.header(), canceled=True))
-    assert log.checks() == {"watches"}
+def test_watch_must_not_end_unless_cancelled() -> None:
+    builder = EtcdHistoryBuilder()
+    watch = builder.watch(b"k")
+    builder.deliver(watch, messages.WatchResponse(header=builder.header(), canceled=True))
+    assert builder.failed_checks() == {"watches"}
     watch.cancelled = True
-    assert log.findings() == []
+    assert builder.violations() == []
 
 
-def test_a_revision_that_was_shown_to_a_watch_is_there_for_all() -> None:
-    log = Log()
-    log.put(b"k")
-    old = log.read(b"k")
-    log.lost(log.putting(b"k"), done=True)
-    old.invoked_at, old.returned_at = log.at + 1, log.at + 1.5
-    assert log.checks() == {"linearizable reads"}
+def test_revision_seen_by_watch_must_be_visible_to_later_reads() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"k")
+    old = builder.read(b"k")
+    builder.lost_write(builder.put_request(b"k"), applied=True)
+    old.invoked_at, old.returned_at = builder.now + 1, builder.now + 1.5
+    assert builder.failed_checks() == {"linearizable reads"}
 
 
 # --- leases --------------------------------------------------------------------------------------
 
 
-def test_a_lease_takes_all_of_its_keys_and_no_others() -> None:
-    log = Log()
-    log.grant(7, 2)
+def test_lease_expiry_must_delete_exactly_its_keys() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.grant(7, 2)
     for key in (b"a", b"b", b"c"):
-        log.put(key, lease=7)
-    log.put(b"b")
-    log.expire(7)
-    log.put(b"d")
-    assert log.findings() == []
-    told = next(one for one in log.everything.deliveries if len(one.response.events) == 2)
-    gone = told.response.events.pop()
-    assert "leases" in log.checks()
-    told.response.events.append(gone)
-    told.response.events.append(
+        builder.put(key, lease=7)
+    builder.put(b"b")
+    builder.expire(7)
+    builder.put(b"d")
+    assert builder.violations() == []
+    delivery = next(item for item in builder.global_watch.deliveries if len(item.response.events) == 2)
+    removed_event = delivery.response.events.pop()
+    assert "leases" in builder.failed_checks()
+    delivery.response.events.append(removed_event)
+    delivery.response.events.append(
         messages.Event(type=messages.Event.DELETE, kv=messages.KeyValue(key=b"b", mod_revision=6))
     )
-    assert "leases" in log.checks()
+    assert "leases" in builder.failed_checks()
 
 
-def test_a_lease_that_was_vouched_for_lasts() -> None:
-    log = Log()
-    log.grant(7, 3)
-    log.put(b"k", lease=7)
-    keep_alive = log.keep_alive(7, 3)
-    log.at += 2
-    log.expire(7)
-    assert log.findings() == []
+def test_renewed_lease_must_not_expire_early() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.grant(7, 3)
+    builder.put(b"k", lease=7)
+    keep_alive = builder.keep_alive(7, 3)
+    builder.now += 2
+    builder.expire(7)
+    assert builder.violations() == []
     keep_alive.sent_at += 1
     keep_alive.returned_at += 1
-    assert log.checks() == {"leases"}
-    # Somebody may have revoked it.
-    log.lost(messages.LeaseRevokeRequest(ID=7), done=False).invoked_at = keep_alive.returned_at
-    assert log.findings() == []
+    assert builder.failed_checks() == {"leases"}
+    # A revoke with an unknown outcome explains the early end of the lease.
+    builder.lost_write(messages.LeaseRevokeRequest(ID=7), applied=False).invoked_at = keep_alive.returned_at
+    assert builder.violations() == []
 
 
-def test_a_lease_that_is_over_is_not_kept_alive() -> None:
-    log = Log()
-    log.grant(7, 2)
-    log.put(b"k", lease=7)
-    log.at += 3
-    log.expire(7)
-    log.keep_alive(7, 0)
-    assert log.findings() == []
-    log.keep_alive(7, 2)
-    assert log.checks() == {"leases"}
+def test_expired_lease_cannot_be_renewed() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.grant(7, 2)
+    builder.put(b"k", lease=7)
+    builder.now += 3
+    builder.expire(7)
+    builder.keep_alive(7, 0)
+    assert builder.violations() == []
+    builder.keep_alive(7, 2)
+    assert builder.failed_checks() == {"leases"}
 
 
-def test_a_live_lease_is_there() -> None:
-    log = Log()
-    log.grant(7, 60)
-    log.put(b"k", lease=7)
-    log.refused(log.putting(b"k", lease=8), EtcdError.LEASE_NOT_FOUND)
-    assert log.findings() == []
-    keep_alive = log.keep_alive(7, 0)
-    assert log.checks() == {"leases"}
-    log.history.keep_alives.remove(keep_alive)
-    call = log.refused(log.putting(b"k", lease=7), EtcdError.LEASE_NOT_FOUND)
-    assert log.checks() == {"leases"}
+def test_live_lease_must_not_be_reported_missing() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.grant(7, 60)
+    builder.put(b"k", lease=7)
+    builder.reject(builder.put_request(b"k", lease=8), EtcdError.LEASE_NOT_FOUND)
+    assert builder.violations() == []
+    keep_alive = builder.keep_alive(7, 0)
+    assert builder.failed_checks() == {"leases"}
+    builder.history.keep_alives.remove(keep_alive)
+    call = builder.reject(builder.put_request(b"k", lease=7), EtcdError.LEASE_NOT_FOUND)
+    assert builder.failed_checks() == {"leases"}
     call.invoked_at = call.returned_at = 1.0
-    assert log.findings() == []
+    assert builder.violations() == []
 
 
-def test_a_revoked_lease_leaves_nothing() -> None:
-    log = Log()
-    log.grant(7, 60)
-    log.put(b"k", lease=7)
-    revoke = log.revoke(7)
-    log.refused(log.putting(b"k", lease=7), EtcdError.LEASE_NOT_FOUND)
-    assert log.findings() == []
-    # The revision of a revocation that took keys is its own, also where no watch tells of it.
-    told = log.everything.deliveries.pop()
-    assert log.findings() == []
-    log.everything.deliveries.append(told)
-    log.put(b"x", lease=7)
-    assert log.checks() == {"leases"}
+def test_revoked_lease_must_leave_no_keys() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.grant(7, 60)
+    builder.put(b"k", lease=7)
+    revoke = builder.revoke(7)
+    builder.reject(builder.put_request(b"k", lease=7), EtcdError.LEASE_NOT_FOUND)
+    assert builder.violations() == []
+    # A revoke that deleted keys accounts for its revision, even if no watch reports it.
+    delivery = builder.global_watch.deliveries.pop()
+    assert builder.violations() == []
+    builder.global_watch.deliveries.append(delivery)
+    builder.put(b"x", lease=7)
+    assert builder.failed_checks() == {"leases"}
     assert revoke.response is not None
     revoke.response.header.revision = 2
-    assert log.checks() == {"leases"}
+    assert builder.failed_checks() == {"leases"}
 
 
-def test_what_is_told_of_a_lease() -> None:
-    log = Log()
-    log.grant(7, 60)
-    log.put(b"k", lease=7)
+def test_time_to_live_and_lease_list_must_match_state() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.grant(7, 60)
+    builder.put(b"k", lease=7)
     request = messages.LeaseTimeToLiveRequest(ID=7, keys=True)
-    answer = messages.LeaseTimeToLiveResponse(ID=7, TTL=59, grantedTTL=60, keys=[b"k"])
-    log._answer(log._begin(request), answer)
+    time_to_live = messages.LeaseTimeToLiveResponse(ID=7, TTL=59, grantedTTL=60, keys=[b"k"])
+    builder._respond(builder._invoke(request), time_to_live)
     leases = messages.LeaseLeasesResponse(leases=[messages.LeaseStatus(ID=7)])
-    log._answer(log._begin(messages.LeaseLeasesRequest()), leases)
-    assert log.findings() == []
-    answer.keys.append(b"x")
-    assert log.checks() == {"leases"}
-    answer.keys.pop()
-    answer.TTL = -1
-    assert log.checks() == {"leases"}
-    answer.TTL = 61
-    assert log.checks() == {"leases"}
-    answer.TTL = 1
+    builder._respond(builder._invoke(messages.LeaseLeasesRequest()), leases)
+    assert builder.violations() == []
+    time_to_live.keys.append(b"x")
+    assert builder.failed_checks() == {"leases"}
+    time_to_live.keys.pop()
+    time_to_live.TTL = -1
+    assert builder.failed_checks() == {"leases"}
+    time_to_live.TTL = 61
+    assert builder.failed_checks() == {"leases"}
+    time_to_live.TTL = 1
     leases.leases.append(messages.LeaseStatus(ID=9))
-    assert log.checks() == {"leases"}
+    assert builder.failed_checks() == {"leases"}
 
 
 # --- locks ---------------------------------------------------------------------------------------
 
 
-def fenced(log: Log, claim: bytes, token: int) -> messages.TxnRequest:
+def fenced_write(builder: EtcdHistoryBuilder, claim: bytes, token: int) -> messages.TxnRequest:
     return messages.TxnRequest(
         compare=[messages.Compare(key=claim, target=messages.Compare.CREATE, create_revision=token)],
-        success=[put_op(log.putting(b"guarded"))],
+        success=[put_op(builder.put_request(b"guarded"))],
     )
 
 
-def test_the_oldest_claim_holds() -> None:
-    log = Log()
-    log.put(b"lock/a")
-    log.put(b"lock/b")
-    hold = log.hold(b"lock/a")
-    write = log.write(fenced(log, b"lock/a", hold.token))
-    log.lost(fenced(log, b"lock/a", hold.token), done=True)
-    log.write(messages.DeleteRangeRequest(key=b"lock/a"))
-    other = log.hold(b"lock/b", "b")
-    log.write(fenced(log, b"lock/b", other.token), client="b")
-    refused = log.write(fenced(log, b"lock/a", hold.token))
-    assert not log.past.attached(1, log.revision)
-    assert refused.revision == log.revision
-    assert log.findings() == []
+def test_lock_holder_must_have_oldest_claim() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"lock/a")
+    builder.put(b"lock/b")
+    acquisition = builder.acquire(b"lock/a")
+    write = builder.write(fenced_write(builder, b"lock/a", acquisition.token))
+    builder.lost_write(fenced_write(builder, b"lock/a", acquisition.token), applied=True)
+    builder.write(messages.DeleteRangeRequest(key=b"lock/a"))
+    other = builder.acquire(b"lock/b", "b")
+    builder.write(fenced_write(builder, b"lock/b", other.token), client="b")
+    failed = builder.write(fenced_write(builder, b"lock/a", acquisition.token))
+    assert not builder.keyspace.lease_keys(1, builder.revision)
+    assert failed.revision == builder.revision
+    assert builder.violations() == []
     other.held_revision = write.revision
-    assert log.checks() == {"locks"}
+    assert builder.failed_checks() == {"locks"}
 
 
-def test_a_write_of_a_claim_that_is_not_the_oldest_is_found() -> None:
-    log = Log()
-    log.put(b"lock/a")
-    log.put(b"lock/b")
-    log.hold(b"lock/a")
-    hold = log.hold(b"lock/b", "b")
-    log.write(fenced(log, b"lock/b", hold.token), client="b")
-    assert [finding.check for finding in log.findings()] == ["locks", "locks"]
+def test_fenced_write_by_newer_claim_is_a_violation() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"lock/a")
+    builder.put(b"lock/b")
+    builder.acquire(b"lock/a")
+    acquisition = builder.acquire(b"lock/b", "b")
+    builder.write(fenced_write(builder, b"lock/b", acquisition.token), client="b")
+    assert [violation.check for violation in builder.violations()] == ["locks", "locks"]
 
 
-def test_what_the_lock_guards_takes_tokens_in_order() -> None:
-    log = Log()
-    log.put(b"lock/a")
-    first = log.hold(b"lock/a")
-    log.write(messages.DeleteRangeRequest(key=b"lock/a"))
-    log.put(b"lock/b")
-    second = log.hold(b"lock/b", "b")
-    use = Use(b"lock/", "b", second.token, 1.0, accepted=True)
-    late = Use(b"lock/", "a", first.token, 2.0, accepted=False)
-    log.history.uses += [use, late]
-    assert log.findings() == []
+def test_resource_must_accept_fencing_tokens_in_order() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.put(b"lock/a")
+    first = builder.acquire(b"lock/a")
+    builder.write(messages.DeleteRangeRequest(key=b"lock/a"))
+    builder.put(b"lock/b")
+    second = builder.acquire(b"lock/b", "b")
+    access = ResourceAccess(b"lock/", "b", second.token, 1.0, accepted=True)
+    late = ResourceAccess(b"lock/", "a", first.token, 2.0, accepted=False)
+    builder.history.accesses += [access, late]
+    assert builder.violations() == []
     late.accepted = True
-    assert log.checks() == {"locks"}
+    assert builder.failed_checks() == {"locks"}
     late.accepted = False
-    use.client = "a"
-    assert log.checks() == {"locks"}
+    access.client = "a"
+    assert builder.failed_checks() == {"locks"}

@@ -1,20 +1,21 @@
-"""Calls of etcd's clients as operations on one key at a time."""
+"""Tests for converting etcd calls into single-key operations for the linearizability checker."""
 
 from __future__ import annotations
 
-from quorate.checking.etcd.operations import operations
+from quorate.checking.etcd.operations import to_kv_operations
 from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
 from quorate.wire.etcd import messages
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.checking.etcd_history import Log
+from tests.support.checking.etcd_history import EtcdHistoryBuilder
 
 
-def told(log: Log) -> list[tuple[object, ...]]:
-    """(f, key, argument, result; whether that is known) of each operation."""
+def summarize(builder: EtcdHistoryBuilder) -> list[tuple[object, ...]]:
+    """Return (f, key, argument, result, whether the outcome is known) for each operation."""
     return [
-        (item.f, item.key, item.argument, item.result, item.returned_at is not None) for item in operations(log.history)
+        (item.f, item.key, item.argument, item.result, item.returned_at is not None)
+        for item in to_kv_operations(builder.history)
     ]
 
 
@@ -29,18 +30,22 @@ def if_value(value: bytes) -> messages.Compare:
 ABSENT = messages.Compare(key=b"k", target=messages.Compare.CREATE, create_revision=0)
 
 
-def test_what_each_call_is() -> None:
-    log = Log()
-    log.write(messages.TxnRequest(compare=[ABSENT], success=[put_op(b"a")]), process="p")
-    log.write(messages.TxnRequest(compare=[if_value(b"x")], success=[put_op(b"b"), put_op(b"b", b"o")]), process="p")
-    log.write(messages.TxnRequest(compare=[if_value(b"a")], success=[put_op(b"c"), put_op(b"c", b"o")]), process="p")
-    log.write(log.putting(b"k", b"d"), process="p")
-    log.read(b"k").process = "p"
-    log.write(messages.DeleteRangeRequest(key=b"k"), process="p")
-    log.write(messages.DeleteRangeRequest(key=b"k"), process="p")
-    log.read(b"k").process = "p"
-    log.put(b"not watched")
-    assert told(log) == [
+def test_calls_are_converted_to_kv_operations() -> None:
+    builder = EtcdHistoryBuilder()
+    builder.write(messages.TxnRequest(compare=[ABSENT], success=[put_op(b"a")]), process="p")
+    builder.write(
+        messages.TxnRequest(compare=[if_value(b"x")], success=[put_op(b"b"), put_op(b"b", b"o")]), process="p"
+    )
+    builder.write(
+        messages.TxnRequest(compare=[if_value(b"a")], success=[put_op(b"c"), put_op(b"c", b"o")]), process="p"
+    )
+    builder.write(builder.put_request(b"k", b"d"), process="p")
+    builder.read(b"k").process = "p"
+    builder.write(messages.DeleteRangeRequest(key=b"k"), process="p")
+    builder.write(messages.DeleteRangeRequest(key=b"k"), process="p")
+    builder.read(b"k").process = "p"
+    builder.put(b"not watched")
+    assert summarize(builder) == [
         ("cas", "k", [None, "a"], True, True),
         ("cas", "k", ["x", "b"], False, True),
         ("cas", "k", ["a", "c"], True, True),
@@ -51,32 +56,34 @@ def test_what_each_call_is() -> None:
         ("delete", "k", None, False, True),
         ("get", "k", None, None, True),
     ]
-    assert check(operations(log.history), KV).verdict is Verdict.VALID
+    assert check(to_kv_operations(builder.history), KV).verdict is Verdict.VALID
 
 
-def test_what_is_not_known_may_have_been_and_what_was_refused_was_not() -> None:
-    log = Log()
-    lost = log.lost(messages.TxnRequest(compare=[ABSENT], success=[put_op(b"a"), put_op(b"a", b"o")]), done=True)
-    refused = log.refused(messages.PutRequest(key=b"k", value=b"b"), EtcdError.NO_LEADER)
-    unread = Call("a", messages.RangeRequest(key=b"k"), log.at + 1)
-    log.history.calls.append(unread)
-    for number, call in enumerate((lost, refused, unread)):
+def test_unknown_writes_are_kept_and_rejected_writes_are_dropped() -> None:
+    builder = EtcdHistoryBuilder()
+    lost = builder.lost_write(
+        messages.TxnRequest(compare=[ABSENT], success=[put_op(b"a"), put_op(b"a", b"o")]), applied=True
+    )
+    rejected = builder.reject(messages.PutRequest(key=b"k", value=b"b"), EtcdError.NO_LEADER)
+    pending_read = Call("a", messages.RangeRequest(key=b"k"), builder.now + 1)
+    builder.history.calls.append(pending_read)
+    for number, call in enumerate((lost, rejected, pending_read)):
         call.process = f"p{number}"
-    log.read(b"k").process = "q"
-    assert told(log) == [
+    builder.read(b"k").process = "q"
+    assert summarize(builder) == [
         ("cas", "k", [None, "a"], False, False),
         ("put", "o", "a", None, False),
         ("get", "k", None, "a", True),
     ]
-    assert check(operations(log.history), KV).verdict is Verdict.VALID
+    assert check(to_kv_operations(builder.history), KV).verdict is Verdict.VALID
 
 
 def test_a_stale_read_is_found_without_revisions() -> None:
-    log = Log()
-    log.write(log.putting(b"k", b"a"), process="p")
-    log.write(log.putting(b"k", b"b"), process="p")
-    read = log.read(b"k")
+    builder = EtcdHistoryBuilder()
+    builder.write(builder.put_request(b"k", b"a"), process="p")
+    builder.write(builder.put_request(b"k", b"b"), process="p")
+    read = builder.read(b"k")
     read.process = "q"
     assert isinstance(read.response, messages.RangeResponse)
     read.response.kvs[0].value = b"a"
-    assert check(operations(log.history), KV).verdict is Verdict.INVALID
+    assert check(to_kv_operations(builder.history), KV).verdict is Verdict.INVALID

@@ -1,4 +1,4 @@
-"""`quorate check`: what it prints and how it exits."""
+"""Tests for the output and exit codes of `quorate check`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def check(*arguments: str | Path, stdin: str | bytes = "") -> Result:
     return CliRunner().invoke(main, ["check", *map(str, arguments)], input=stdin)
 
 
-def test_a_valid_history(tmp_path: Path) -> None:
+def test_valid_history_exits_with_0(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     file.write_text(VALID)
     result = check(file, "--model", "kv")
@@ -51,12 +51,12 @@ def test_a_valid_history(tmp_path: Path) -> None:
     assert result.output.startswith("valid: 3 operations of a kv, ")
 
 
-def test_an_invalid_history_shows_what_cannot_be_ordered() -> None:
+def test_invalid_history_prints_counterexample() -> None:
     result = check("-", "--model", "kv", stdin=INVALID)
     assert result.exit_code == 1
     lines = result.output.splitlines()
     assert lines[0].startswith("invalid: 4 operations of a kv, ")
-    assert lines[2] == 'These 4 operations on key "x" cannot be put in an order, whatever else happened:'
+    assert lines[2] == 'These 4 operations on key "x" cannot be linearized, regardless of the other operations:'
     assert lines[4:9] == [
         "line  process  operation                time",
         "   1        0  put 1                    |-----|",
@@ -73,105 +73,111 @@ def test_an_invalid_history_shows_what_cannot_be_ordered() -> None:
     ]
 
 
-def test_an_undecided_history() -> None:
+def test_step_limit_leaves_history_undecided() -> None:
     result = check("-", "--model", "kv", "--max-steps", "1000", stdin=HARD)
     assert result.exit_code == 3
     assert result.output.startswith("undecided: 11 operations of a kv, ")
-    assert 'The steps ran out on key "x".' in result.output
+    assert 'The search reached the step limit on key "x".' in result.output
 
 
-def test_a_history_of_jepsen() -> None:
+def test_jepsen_edn_history_is_accepted() -> None:
     assert check("-", "--model", "register", stdin=EDN).exit_code == 0
     assert check("-", "--model", "kv", "--independent", stdin=EDN.replace(":write", ":put")).exit_code == 0
     assert check("-", "--model", "register", "--format", "edn", stdin=f"[{EDN}]").exit_code == 0
-    assert "line 1: not JSON" in check("-", "--model", "register", "--format", "jsonl", stdin=EDN).output
+    assert "line 1: invalid JSON" in check("-", "--model", "register", "--format", "jsonl", stdin=EDN).output
 
 
 @pytest.mark.parametrize(
     ("stdin", "options", "message"),
     [
-        (VALID + "{", ["--model", "kv"], "Error: standard input: line 6: not JSON"),
-        (VALID, ["--model", "register"], 'Error: standard input: line 1: "put" is no operation of a register'),
+        (VALID + "{", ["--model", "kv"], "Error: standard input: line 6: invalid JSON"),
+        (
+            VALID,
+            ["--model", "register"],
+            'Error: standard input: line 1: "put" is not an operation of the register model',
+        ),
         ("", ["--model", "kv"], "Error: standard input: line 1: no events"),
         (b"\n\xff", ["--model", "kv"], "Error: standard input: line 2: not UTF-8"),
         ("[", ["--model", "kv"], "Error: standard input: line 1: [ is never closed"),
         (
             VALID,
             ["--model", "kv", "--independent"],
-            '--independent is for EDN; in JSON lines the key is in the field "key"',
+            '--independent only applies to EDN; in JSON Lines, use the field "key"',
         ),
-        ('[ {"type": "invoke"},\n{}]', ["--model", "kv"], "one object a line, with no array around them"),
-        (VALID.replace("2", "[" * 985 + "]" * 985), ["--model", "kv"], "line 3: nested more than 100 deep"),
+        ('[ {"type": "invoke"},\n{}]', ["--model", "kv"], "one object per line, without an enclosing array"),
+        (VALID.replace("2", "[" * 985 + "]" * 985), ["--model", "kv"], "line 3: nested more than 100 levels deep"),
         (
             VALID + '{"type": "invoke", "process": 9, "f": "got", "key": "x"}\n{"type": "fail", "process": 9}',
             ["--model", "kv"],
-            'line 6: "got" is no operation of a kv',
+            'line 6: "got" is not an operation of the kv model',
         ),
         (
             EDN + "{:process 9, :type :invoke, :f :get} {:process 9, :type :fail, :f :get}",
             ["--model", "register"],
-            'line 3: "get" is no operation of a register',
+            'line 3: "get" is not an operation of the register model',
         ),
         (VALID, ["--model", "tree"], "Invalid value for '--model'"),
         (VALID, [], "Missing option '--model'"),
     ],
 )
-def test_what_cannot_be_read_says_why(stdin: str | bytes, options: list[str], message: str) -> None:
+def test_malformed_input_is_reported_with_reason(stdin: str | bytes, options: list[str], message: str) -> None:
     result = check("-", *options, stdin=stdin)
     assert result.exit_code == 2
     assert message in result.output
 
 
-def test_a_bug_is_not_taken_for_an_invalid_history(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_is_not_reported_as_invalid_history(monkeypatch: pytest.MonkeyPatch) -> None:
     def check_history(*_: object) -> None:
         raise RecursionError("too deep")
 
     monkeypatch.setattr("quorate.cli.lab.check.check_history", check_history)
     result = check("-", "--model", "kv", stdin=VALID)
     assert result.exit_code == 2
-    assert "Error: standard input: quorate has a bug with this history: RecursionError('too deep')" in result.output
+    assert (
+        "Error: standard input: internal error while checking this history: RecursionError('too deep')" in result.output
+    )
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     missing = check(tmp_path / "missing", "--model", "kv")
     assert (missing.exit_code, missing.output) == (
         2,
         f"Error: cannot read {tmp_path / 'missing'}: No such file or directory\n",
     )
-    folder = check(tmp_path, "--model", "kv")
-    assert (folder.exit_code, folder.output) == (2, f"Error: cannot read {tmp_path}: Is a directory\n")
+    directory = check(tmp_path, "--model", "kv")
+    assert (directory.exit_code, directory.output) == (2, f"Error: cannot read {tmp_path}: Is a directory\n")
 
 
-def test_the_history_in_the_help_is_one() -> None:
+def test_example_history_in_help_is_valid() -> None:
     events = "".join(f"{line}\n" for line in EPILOG.splitlines() if line.startswith('  {"'))
     assert check("-", "--model", "kv", stdin=events).output.startswith("valid: 2 operations of a kv")
 
 
-def test_progress_on_a_terminal_and_an_interrupt() -> None:
+def test_progress_is_shown_on_terminal_and_ctrl_c_exits_with_130() -> None:
     """Ctrl-C must not look like an invalid history, which exits with 1."""
-    ours, theirs = pty.openpty()
+    master_fd, slave_fd = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-m", "quorate", "check", "-", "--model", "kv", "--max-steps", "1000000000"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        stderr=theirs,
+        stderr=slave_fd,
     )
     try:
-        os.close(theirs)
+        os.close(slave_fd)
         assert process.stdin is not None
         process.stdin.write(HARD.encode())
         process.stdin.close()
-        shown = b""
-        while b"steps" not in shown:
-            shown += os.read(ours, 1000)
-        assert b"0 of 11 operations checked, " in shown
+        output = b""
+        while b"steps" not in output:
+            output += os.read(master_fd, 1000)
+        assert b"0 of 11 operations checked, " in output
         process.send_signal(signal.SIGINT)
-        while b"Interrupted: nothing is decided." not in shown:
-            shown += os.read(ours, 1000)
+        while b"Interrupted before reaching a verdict." not in output:
+            output += os.read(master_fd, 1000)
         assert process.wait() == 130
     finally:
         process.kill()
         process.wait()
         assert process.stdout is not None
         process.stdout.close()
-        os.close(ours)
+        os.close(master_fd)

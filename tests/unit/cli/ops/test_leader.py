@@ -1,4 +1,4 @@
-"""`quorate leader` against admin listeners that hand over when they are asked."""
+"""Tests for `quorate leader` against fake admin servers that transfer leadership on request."""
 
 from __future__ import annotations
 
@@ -10,69 +10,75 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from tests.support.cli.fake_admin_servers import cluster, group_of, http, status_of
+from tests.support.cli.fake_admin_servers import fake_cluster, http_response, make_group_status, make_node_status
 
 
 def leader(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["leader", *arguments])
 
 
-class Groups:
-    """Three nodes; zookeeper is led by node 0, the cluster's group by node 1, until they hand over."""
+class FakeGroups:
+    """The state of three fake nodes. Initially, node 0 leads the zookeeper group and node 1 leads the cluster group."""
 
     def __init__(self) -> None:
         self.leaders: dict[str, int | None] = {"zookeeper": 0, "cluster": 1}
-        self.generations = {"zookeeper": 3, "cluster": 5}
-        self.asked: list[tuple[int, Any]] = []
-        self.obeys = True
+        self.terms = {"zookeeper": 3, "cluster": 5}
+        self.requests: list[tuple[int, Any]] = []
+        self.completes_transfer = True
         self.admins: list[str] = []
-        self.unled: dict[str, int] = {}
-        """Of services that are not led: how many more times a node says so."""
-        self.unled_next: dict[str, int] = {}
-        """These lose their leader with the first transfer."""
-        self.points_to: dict[int, int] = {}
-        """Nodes that say that they do not lead, and who does."""
+        self.leaderless_responses: dict[str, int] = {}
+        """For each service, the number of remaining responses that report no leader."""
+        self.leaderless_after_transfer: dict[str, int] = {}
+        """Counts that are copied to `leaderless_responses` when a transfer completes."""
+        self.redirects: dict[int, int] = {}
+        """Maps each node that denies being the leader to the node that it names as leader."""
 
     def status(self, node: int, admins: list[str]) -> Any:
         self.admins = admins
         voters = list(range(len(admins)))
-        leaders = {name: None if self._is_unled(name) else leader for name, leader in self.leaders.items()}
+        leaders = {
+            name: None if self._consume_leaderless_response(name) else leader for name, leader in self.leaders.items()
+        }
         groups = [
-            group_of(number, name, node, voters, leaders[name], self.generations[name])
+            make_group_status(number, name, node, voters, leaders[name], self.terms[name])
             for number, name in ((1, "zookeeper"), (0, "cluster"))
         ]
-        return status_of(node, admins, groups=groups)
+        return make_node_status(node, admins, groups=groups)
 
-    def _is_unled(self, service: str) -> bool:
-        left = self.unled.get(service, 0)
-        self.unled[service] = left - 1
-        return left > 0
+    def _consume_leaderless_response(self, service: str) -> bool:
+        remaining = self.leaderless_responses.get(service, 0)
+        self.leaderless_responses[service] = remaining - 1
+        return remaining > 0
 
     def post(self, node: int, path: str, body: Any) -> bytes:
         assert path == "/transfer"
-        self.asked.append((node, body))
-        if self._is_unled(body["service"]):
-            content: dict[str, object] = {"problem": "this node does not lead", "leader": None, "leader_admin": ""}
-            return http(json.dumps(content).encode(), "409 Conflict")
-        if node in self.points_to:
-            to = self.points_to[node]
-            content = {"problem": f"node {node} does not lead", "leader": to, "leader_admin": self.admins[to]}
-            return http(json.dumps(content).encode(), "409 Conflict")
-        if not body["dry_run"] and self.obeys:
+        self.requests.append((node, body))
+        if self._consume_leaderless_response(body["service"]):
+            content: dict[str, object] = {"problem": "this node is not the leader", "leader": None, "leader_admin": ""}
+            return http_response(json.dumps(content).encode(), "409 Conflict")
+        if node in self.redirects:
+            target = self.redirects[node]
+            content = {
+                "problem": f"node {node} is not the leader",
+                "leader": target,
+                "leader_admin": self.admins[target],
+            }
+            return http_response(json.dumps(content).encode(), "409 Conflict")
+        if not body["dry_run"] and self.completes_transfer:
             self.leaders[body["service"]] = 2 if body["node"] is None else body["node"]
-            self.generations[body["service"]] += 1
-            self.unled |= self.unled_next
-        answer = {"done": not body["dry_run"], "version": 1, "lines": ["node 2 holds everything"]}
-        return http(json.dumps({**answer, "problem": None, "danger": None}).encode())
+            self.terms[body["service"]] += 1
+            self.leaderless_responses |= self.leaderless_after_transfer
+        response = {"done": not body["dry_run"], "version": 1, "lines": ["node 2 is up to date"]}
+        return http_response(json.dumps({**response, "problem": None, "danger": None}).encode())
 
 
 @pytest.fixture
-def groups() -> Groups:
-    return Groups()
+def groups() -> FakeGroups:
+    return FakeGroups()
 
 
-def test_list(groups: Groups) -> None:
-    with cluster(groups.status) as admins:
+def test_list_shows_leader_of_every_group(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status) as admins:
         result = leader("list", "--endpoint", admins[2])
     assert result.exit_code == 0, result.output
     assert [line.split() for line in result.output.splitlines()] == [
@@ -82,126 +88,128 @@ def test_list(groups: Groups) -> None:
     ]
 
 
-def test_list_of_a_group_without_leader(groups: Groups) -> None:
+def test_list_fails_if_group_has_no_leader(groups: FakeGroups) -> None:
     groups.leaders["cluster"] = None
-    with cluster(groups.status) as admins:
+    with fake_cluster(groups.status) as admins:
         result = leader("list", "--endpoint", admins[2])
     assert result.exit_code == 1
     assert re.search(r"^cluster +none ", result.output, re.MULTILINE)
 
 
-def test_transfer_of_every_group(groups: Groups) -> None:
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_defaults_to_every_group(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--endpoint", admins[2])
     assert result.exit_code == 0, result.output
-    assert groups.asked == [
+    assert groups.requests == [
         (0, {"service": "zookeeper", "node": None, "dry_run": False}),
         (1, {"service": "cluster", "node": None, "dry_run": False}),
     ]
-    said = re.sub(r"[0-9]\.[0-9]{2} s", "T s", result.output).splitlines()
-    assert said == [
-        "node 2 holds everything",
-        "zookeeper: node 0 led, node 2 leads now (term 4), after T s",
-        "node 2 holds everything",
-        "cluster: node 1 led, node 2 leads now (term 6), after T s",
+    lines = re.sub(r"[0-9]\.[0-9]{2} s", "T s", result.output).splitlines()
+    assert lines == [
+        "node 2 is up to date",
+        "zookeeper: transferred leadership from node 0 to node 2 (term 4) in T s",
+        "node 2 is up to date",
+        "cluster: transferred leadership from node 1 to node 2 (term 6) in T s",
     ]
 
 
-def test_transfer_of_one_service_to_one_node(groups: Groups) -> None:
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_of_one_service_to_one_node(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--to", "1", "--service", "zookeeper", "--endpoint", admins[2])
     assert result.exit_code == 0, result.output
-    assert groups.asked == [(0, {"service": "zookeeper", "node": 1, "dry_run": False})]
+    assert groups.requests == [(0, {"service": "zookeeper", "node": 1, "dry_run": False})]
 
 
-@pytest.mark.parametrize("answers_without_leader", range(1, 12))
-def test_a_leader_that_was_lost_just_now_is_waited_for(groups: Groups, answers_without_leader: int) -> None:
-    """Whether that is seen in the nodes' status, or only when the leader of a moment ago is asked."""
-    groups.unled["zookeeper"] = answers_without_leader
-    with cluster(groups.status, post=groups.post) as admins:
+@pytest.mark.parametrize("leaderless_count", range(1, 12))
+def test_transfer_waits_for_election_in_progress(groups: FakeGroups, leaderless_count: int) -> None:
+    """The command may notice the missing leader in a status response, or only when the former leader rejects the
+    request.
+    """
+    groups.leaderless_responses["zookeeper"] = leaderless_count
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
-    assert "zookeeper: node 0 led, node 2 leads now" in result.output
+    assert "zookeeper: transferred leadership from node 0 to node 2" in result.output
 
 
-def test_a_leader_that_is_lost_with_the_transfer_before_is_waited_for(groups: Groups) -> None:
-    groups.unled_next["cluster"] = 7
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_waits_for_leader_lost_during_previous_transfer(groups: FakeGroups) -> None:
+    groups.leaderless_after_transfer["cluster"] = 7
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
-    assert "cluster: node 1 led, node 2 leads now" in result.output
+    assert "cluster: transferred leadership from node 1 to node 2" in result.output
 
 
-def test_a_service_without_leader(groups: Groups) -> None:
+def test_transfer_times_out_without_leader(groups: FakeGroups) -> None:
     groups.leaders["zookeeper"] = None
-    with cluster(groups.status, post=groups.post) as admins:
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--timeout", "0.1", "--endpoint", admins[0])
     assert result.exit_code == 1
-    assert "zookeeper has no leader, also after 0.1 s" in result.output
-    assert groups.asked == []
+    assert "zookeeper still has no leader after 0.1 s" in result.output
+    assert groups.requests == []
 
 
-def test_who_leads_already_is_left_alone(groups: Groups) -> None:
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_to_current_leader_is_noop(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--to", "0", "--service", "zookeeper", "--endpoint", admins[2])
     assert result.exit_code == 0
-    assert result.output == "zookeeper: node 0 leads already\n"
-    assert not groups.asked
+    assert result.output == "zookeeper: node 0 is already the leader\n"
+    assert not groups.requests
 
 
-def test_the_leader_has_changed_meanwhile(groups: Groups) -> None:
-    groups.points_to = {0: 1}
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_follows_redirect_to_new_leader(groups: FakeGroups) -> None:
+    groups.redirects = {0: 1}
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
-    assert [node for node, _ in groups.asked] == [0, 1]
+    assert [node for node, _ in groups.requests] == [0, 1]
 
 
-def test_nodes_that_point_at_one_another(groups: Groups) -> None:
-    groups.points_to = {0: 1, 1: 0}
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_fails_on_redirect_loop(groups: FakeGroups) -> None:
+    groups.redirects = {0: 1, 1: 0}
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--endpoint", admins[0])
     assert result.exit_code == 1
-    assert "do not agree on who leads zookeeper" in result.output
+    assert "disagree about the leader of zookeeper" in result.output
 
 
-def test_a_dry_run(groups: Groups) -> None:
-    with cluster(groups.status, post=groups.post) as admins:
+def test_dry_run_does_not_transfer(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--dry-run", "--endpoint", admins[0])
     assert result.exit_code == 0
-    assert result.output == ("node 2 holds everything\ndry run: nothing was changed\nzookeeper: node 0 leads\n")
+    assert result.output == ("node 2 is up to date\ndry run: nothing was changed\nzookeeper: node 0 is the leader\n")
     assert groups.leaders["zookeeper"] == 0
 
 
-def test_a_leader_that_leads_on(groups: Groups) -> None:
-    groups.obeys = False
-    with cluster(groups.status, post=groups.post) as admins:
+def test_transfer_fails_if_leader_does_not_change(groups: FakeGroups) -> None:
+    groups.completes_transfer = False
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--timeout", "0", "--endpoint", admins[0])
     assert result.exit_code == 1
-    assert "Error: zookeeper: node 0 leads after 0 s. Nothing is lost" in result.output
+    assert "Error: zookeeper: node 0 is the leader after 0 s. No data was lost" in result.output
 
 
-def test_a_refusal(groups: Groups) -> None:
+def test_rejected_transfer_prints_reason(groups: FakeGroups) -> None:
     def post(node: int, path: str, body: Any) -> bytes:
-        return http(
+        return http_response(
             b'{"done": false, "version": 1, "lines": [], "problem": "node 7 is not another voter of the group"}'
         )
 
-    with cluster(groups.status, post=post) as admins:
+    with fake_cluster(groups.status, post=post) as admins:
         result = leader("transfer", "--to", "7", "--endpoint", admins[0])
     assert result.exit_code == 1
     assert "Error: node 7 is not another voter of the group. Nothing was changed." in result.output
 
 
-def test_an_unknown_service(groups: Groups) -> None:
-    with cluster(groups.status, post=groups.post) as admins:
+def test_unknown_service_is_usage_error(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "etcd", "--endpoint", admins[0])
     assert result.exit_code == 2
-    assert "there are zookeeper, cluster" in result.output
+    assert "expected one of: zookeeper, cluster" in result.output
 
 
-def test_an_unknown_outcome(groups: Groups) -> None:
-    with cluster(groups.status, post=lambda node, path, body: b"") as admins:
+def test_unknown_outcome_exits_with_3(groups: FakeGroups) -> None:
+    with fake_cluster(groups.status, post=lambda node, path, body: b"") as admins:
         result = leader("transfer", "--endpoint", admins[0])
     assert result.exit_code == 3
-    assert "look with `quorate leader list" in result.output
+    assert "Check `quorate leader list" in result.output

@@ -1,4 +1,4 @@
-"""`quorate log inspect` on real logs: sound, damaged, torn, held and missing."""
+"""Tests for `quorate log inspect` on real WALs that are intact, corrupt, in use or missing."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from click.testing import CliRunner, Result
 from quorate.cli.main import main
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
 from quorate.storage.datadir.metadata import Identity
-from quorate.storage.disk.posix import RealDisk
-from quorate.storage.wal.log import Log
+from quorate.storage.disk.posix import PosixDisk
+from quorate.storage.wal.log import WriteAheadLog
 
 PAYLOADS = (b"first command", b"second command", b"third command")
 
@@ -21,118 +21,121 @@ def inspect(*arguments: str | Path) -> Result:
 
 
 @pytest.fixture
-def data(tmp_path: Path) -> Path:
-    """The data folder of a node that wrote a state and three entries, and stopped in an orderly way."""
-    folder = tmp_path / "node-0" / "data"
-    disk = RealDisk(folder)
-    log, _ = Log.open(disk, segment_bytes=1 << 16)
+def data_dir(tmp_path: Path) -> Path:
+    """The data directory of a node that wrote its hard state and three entries, and then shut down cleanly."""
+    directory = tmp_path / "node-0" / "data"
+    disk = PosixDisk(directory)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=1 << 16)
     log.append(1, [SaveState(b"state")])
     log.commit()
-    for position, payload in enumerate(PAYLOADS, 1):
-        log.append(1, [SaveEntry(Entry(position, 7, payload))])
+    for index, payload in enumerate(PAYLOADS, 1):
+        log.append(1, [SaveEntry(Entry(index, 7, payload))])
         log.commit()
     log.close()
     disk.close()
-    return folder
+    return directory
 
 
-def damage(data: Path, payload: bytes) -> Path:
-    """Flip a bit of a payload; returns the segment's file."""
-    for segment in sorted((data / "log").iterdir()):
+def corrupt_payload(data_dir: Path, payload: bytes) -> Path:
+    """Flip one bit of `payload` in the WAL and return the path of the affected segment."""
+    for segment in sorted((data_dir / "log").iterdir()):
         content = bytearray(segment.read_bytes())
-        at = content.find(payload)
-        if at >= 0:
-            content[at] ^= 1
+        offset = content.find(payload)
+        if offset >= 0:
+            content[offset] ^= 1
             segment.write_bytes(content)
             return segment
-    raise AssertionError("no such payload in the log")
+    raise AssertionError("payload not found in the WAL")
 
 
-def test_records_are_printed_and_found_sound(data: Path) -> None:
-    result = inspect(data)
+def test_intact_wal_prints_records_and_valid_checksums(data_dir: Path) -> None:
+    result = inspect(data_dir)
     assert result.exit_code == 0, result.output
     entries = [line.split()[1:] for line in result.output.splitlines() if " entry " in line]
-    assert entries == [["1", "entry", str(at), "7", str(len(word))] for at, word in enumerate(PAYLOADS, 1)]
-    assert result.output.splitlines()[-1].endswith("all checksums are right")
+    assert entries == [["1", "entry", str(at), "7", str(len(payload))] for at, payload in enumerate(PAYLOADS, 1)]
+    assert result.output.splitlines()[-1].endswith("all checksums are valid")
 
 
 @pytest.mark.parametrize(
-    ("protocol", "generation", "shown"),
+    ("protocol", "term", "expected"),
     [("raft", 7, "7"), ("cluster=paxos,zookeeper=zab", 7, "7"), ("cluster=raft,zookeeper=paxos", 7_000_000_002, "7.2")],
 )
-def test_generations_are_written_as_the_groups_protocol_writes_them(
-    data: Path, protocol: str, generation: int, shown: str
+def test_terms_are_formatted_according_to_group_protocol(
+    data_dir: Path, protocol: str, term: int, expected: str
 ) -> None:
-    disk = RealDisk(data)
+    disk = PosixDisk(data_dir)
     Identity.create(disk, "lab", 0, "0" * 32, protocol)
-    log, _ = Log.open(disk, segment_bytes=1 << 16)
-    # Out of order, as Paxos may accept them; and a snapshot behind a void entry.
+    log, _ = WriteAheadLog.open(disk, segment_bytes=1 << 16)
+    # Paxos may accept entries out of order. The compaction record refers to an entry without a term.
     records: list[Record] = [
-        SaveEntry(Entry(5, generation, b"")),
-        SaveEntry(Entry(4, generation, b"")),
+        SaveEntry(Entry(5, term, b"")),
+        SaveEntry(Entry(4, term, b"")),
         CompactedThrough(3, 0),
     ]
     log.append(1, records)
     log.close()
     disk.close()
-    lines = [line.split()[1:5] for line in inspect(data).output.splitlines()]
-    at = lines.index(["1", "entry", "5", shown])
-    assert lines[at + 1 : at + 3] == [["1", "entry", "4", shown], ["1", "compacted", "3", "-"]]
+    lines = [line.split()[1:5] for line in inspect(data_dir).output.splitlines()]
+    at = lines.index(["1", "entry", "5", expected])
+    assert lines[at + 1 : at + 3] == [["1", "entry", "4", expected], ["1", "compacted", "3", "-"]]
 
 
-def test_the_folders_of_up_and_of_the_log_will_do(data: Path) -> None:
-    whole = inspect(data)
-    assert inspect(data.parent).output == whole.output
-    assert inspect(data / "log").output == whole.output
+def test_node_directory_and_wal_directory_are_accepted(data_dir: Path) -> None:
+    expected = inspect(data_dir)
+    assert inspect(data_dir.parent).output == expected.output
+    assert inspect(data_dir / "log").output == expected.output
 
 
-def test_verify_only_prints_a_summary(data: Path) -> None:
-    result = inspect(data, "--verify-only")
+def test_verify_only_prints_a_summary(data_dir: Path) -> None:
+    result = inspect(data_dir, "--verify-only")
     assert result.exit_code == 0
     assert len(result.output.splitlines()) == 1
 
 
-def test_damage_is_named_with_file_and_offset(data: Path) -> None:
-    segment = damage(data, PAYLOADS[0])
-    result = inspect(data, "--verify-only")
+def test_corruption_is_reported_with_file_and_offset(data_dir: Path) -> None:
+    segment = corrupt_payload(data_dir, PAYLOADS[0])
+    result = inspect(data_dir, "--verify-only")
     assert result.exit_code == 1
-    assert f"DAMAGED: {segment} at offset " in result.stderr
-    assert "1 damaged place" in result.stdout
-    assert " entry " in inspect(data).stdout, "what lies behind the damage is shown too"
+    assert f"CORRUPT: {segment} at offset " in result.stderr
+    assert "1 corrupt region" in result.stdout
+    assert " entry " in inspect(data_dir).stdout, "records after the corruption must still be printed"
 
 
-def test_a_running_node_is_left_alone(data: Path) -> None:
-    disk = RealDisk(data)
+def test_directory_of_running_node_is_rejected(data_dir: Path) -> None:
+    disk = PosixDisk(data_dir)
     try:
-        result = inspect(data)
+        result = inspect(data_dir)
     finally:
         disk.close()
     assert result.exit_code == 1
-    assert result.output == (f"Error: a running node holds {data}. Stop it first: its log changes while it is read.\n")
+    assert result.output == (
+        f"Error: {data_dir} is in use by a running node. Stop the node first, so that its log does not change while "
+        "it is read.\n"
+    )
 
 
-def test_a_whole_clusters_folder_is_answered_with_advice(data: Path) -> None:
-    result = inspect(data.parent.parent)
+def test_cluster_directory_is_rejected_with_hint(data_dir: Path) -> None:
+    result = inspect(data_dir.parent.parent)
     assert result.exit_code == 1
-    assert "Name one node's" in result.output
+    assert "Specify one node" in result.output
 
 
-def test_a_folder_without_a_log(tmp_path: Path) -> None:
-    for folder in (tmp_path, tmp_path / "nowhere"):
-        result = inspect(folder)
+def test_directory_without_wal_is_rejected(tmp_path: Path) -> None:
+    for directory in (tmp_path, tmp_path / "nowhere"):
+        result = inspect(directory)
         assert result.exit_code == 1
-        assert "holds no log" in result.output
-    assert list(tmp_path.iterdir()) == [], "looking leaves nothing behind"
+        assert "contains no log" in result.output
+    assert list(tmp_path.iterdir()) == [], "inspecting must not create files"
 
 
-def test_a_log_of_a_later_format(data: Path) -> None:
+def test_newer_wal_format_fails_without_traceback(data_dir: Path) -> None:
     from google_crc32c import value
 
-    segment = sorted((data / "log").iterdir())[0]
+    segment = sorted((data_dir / "log").iterdir())[0]
     content = bytearray(segment.read_bytes())
     content[8] = 9
     content[60:64] = value(bytes(content[:60])).to_bytes(4, "little")
     segment.write_bytes(content)
-    result = inspect(data)
+    result = inspect(data_dir)
     assert result.exit_code == 1
     assert "Traceback" not in result.output

@@ -1,4 +1,4 @@
-"""`quorate member` against admin listeners that say what a test wants: words, exit codes, and what is asked of whom."""
+"""Tests for the output, exit codes and requests of `quorate member`, against fake admin servers."""
 
 from __future__ import annotations
 
@@ -17,81 +17,94 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 from quorate.node.config.config import make_config
-from tests.support.cli.fake_admin_servers import CLUSTER_ID, cluster, http, listener, member_of, status_of
+from tests.support.cli.fake_admin_servers import (
+    CLUSTER_ID,
+    fake_cluster,
+    fake_listener,
+    http_response,
+    make_member_status,
+    make_node_status,
+)
 
 
 def member(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["member", *arguments])
 
 
-def verdict(status: str = "200 OK", **content: Any) -> bytes:
-    full = {"done": False, "version": 1, "lines": [], "problem": None, "danger": None, **content}
-    return http(json.dumps(full).encode(), status)
+def change_response(status: str = "200 OK", **content: Any) -> bytes:
+    body = {"done": False, "version": 1, "lines": [], "problem": None, "danger": None, **content}
+    return http_response(json.dumps(body).encode(), status)
 
 
-class Lab:
-    """Three nodes whose members follow a script: each look at them is one step further."""
+class ScriptedCluster:
+    """Three fake nodes whose membership advances one scripted step per status request after a change is submitted."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[int, str, Any]] = []
-        """(node, path, body) of every POST."""
-        self.answer = verdict(done=True, version=2, lines=["voters 3 -> 3, majority 2"])
+        self.requests: list[tuple[int, str, Any]] = []
+        """The node, path and body of every POST request."""
+        self.response = change_response(done=True, version=2, lines=["voters 3 -> 3, majority 2"])
         self.steps: list[dict[str, Any]] = [{}]
-        """What each next status differs in; the last one stays."""
+        """Overrides for successive status responses. The last step repeats."""
         self.dead: set[int] = set()
         self._lock = threading.Lock()
-        self._decided = False
+        self._committed = False
 
     def status(self, node: int, admins: list[str]) -> Any:
         if node in self.dead:
             return None
         with self._lock:
             step = {}
-            if self._decided:
+            if self._committed:
                 step = self.steps.pop(0) if len(self.steps) > 1 else self.steps[0]
         step = dict(step)
         members = step.pop("members", {})
-        status = status_of(node, admins, **step)
+        status = make_node_status(node, admins, **step)
         by_node = {m["node"]: m for m in status["members"]} | {
-            number: member_of(number, "", **about) for number, about in members.items() if about is not None
+            number: make_member_status(number, "", **overrides)
+            for number, overrides in members.items()
+            if overrides is not None
         }
         status["members"] = [m for number, m in sorted(by_node.items()) if members.get(number, m) is not None]
         return status
 
     def post(self, node: int, path: str, body: Any) -> bytes:
-        self.asked.append((node, path, body))
-        self._decided = True
-        return self.answer
+        self.requests.append((node, path, body))
+        self._committed = True
+        return self.response
 
     @contextmanager
     def running(self) -> Iterator[list[str]]:
-        with cluster(self.status, post=self.post) as admins:
+        with fake_cluster(self.status, post=self.post) as admins:
             yield admins
 
 
 @pytest.fixture
-def lab() -> Lab:
-    return Lab()
+def scripted() -> ScriptedCluster:
+    return ScriptedCluster()
 
 
-NEW = {"peer": "10.0.0.4:3181", "voter": False, "connected": False, "incarnation": ""}
-CAME = {**NEW, "connected": True, "incarnation": "c" * 32}
+NOT_JOINED = {"peer": "10.0.0.4:3181", "voter": False, "connected": False, "incarnation": ""}
+JOINED = {**NOT_JOINED, "connected": True, "incarnation": "c" * 32}
 
 
 # --- list ------------------------------------------------------------------------------------
 
 
-def test_list(lab: Lab) -> None:
-    lab._decided = True
-    lab.steps = [
+def test_list_shows_roles_and_pending_groups(scripted: ScriptedCluster) -> None:
+    scripted._committed = True
+    scripted.steps = [
         {
             "version": 4,
             "pending_groups": {"1": 3},
-            "members": {1: {"resyncing": True, "voter": False}, 2: {"leaving": True, "connected": False}, 3: NEW},
+            "members": {
+                1: {"resyncing": True, "voter": False},
+                2: {"leaving": True, "connected": False},
+                3: NOT_JOINED,
+            },
             "voters": [0, 1],
         }
     ]
-    with lab.running() as admins:
+    with scripted.running() as admins:
         result = member("list", "--endpoint", admins[0])
         as_json = member("list", "--endpoint", admins[0], "--json")
     assert result.exit_code == 0, result.output
@@ -100,8 +113,8 @@ def test_list(lab: Lab) -> None:
     assert lines[2].split() == ["node", "role", "address", "admin", "connected", "incarnation", "lag"]
     assert lines[3].split() == ["0", "voter", "127.0.0.1:3181", admins[0], "yes", "00000000", "0"]
     assert [line.split()[1] for line in lines[4:7]] == ["resyncing", "leaving", "learner"]
-    assert lines[6].split() == ["3", "learner", "10.0.0.4:3181", "?", "no", "not", "come", "yet", "-"]
-    assert "under way: group zookeeper is at version 3 of 4" in lines
+    assert lines[6].split() == ["3", "learner", "10.0.0.4:3181", "?", "no", "not", "joined", "yet", "-"]
+    assert "in progress: group zookeeper is at version 3 of 4" in lines
     data = json.loads(as_json.output)
     assert (data["cluster_id"], data["version"], data["pending_groups"]) == (CLUSTER_ID, 4, {"1": 3})
     assert [m["role"] for m in data["members"]] == ["voter", "resyncing", "leaving", "learner"]
@@ -109,17 +122,17 @@ def test_list(lab: Lab) -> None:
     assert data["members"][3]["incarnation"] is None
 
 
-def test_list_shows_how_far_each_is_behind() -> None:
-    with cluster(status_of) as admins:
+def test_list_shows_lag_of_each_member() -> None:
+    with fake_cluster(make_node_status) as admins:
         data = json.loads(member("list", "--endpoint", admins[2], "--json").output)
     assert [m["lag"] for m in data["members"]] == [0, 2, 4]
 
 
-def test_list_of_a_cluster_that_is_forming() -> None:
+def test_list_shows_what_forming_cluster_waits_for() -> None:
     def status(node: int, admins: list[str]) -> Any:
         if node:
             return None
-        return status_of(
+        return make_node_status(
             *(node, admins),
             state="forming",
             waiting_for="node 2 (x:1) missing",
@@ -128,92 +141,94 @@ def test_list_of_a_cluster_that_is_forming() -> None:
             membership={"version": 0, "pending_groups": {}, "cluster_id": None},
         )
 
-    with cluster(status) as admins:
+    with fake_cluster(status) as admins:
         result = member("list", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
     assert result.output.startswith("cluster lab (not formed yet)")
     assert "node 0 is forming: node 2 (x:1) missing" in result.output
 
 
-class Refilled:
-    """Four nodes; node 0 lost its folder, and knows of the members no more than its settings say: `known`."""
+class ResyncingCluster:
+    """Four fake nodes, of which node 0 has lost its data directory and only knows the members in its configuration."""
 
-    def __init__(self, known: list[int], **about: Any) -> None:
-        self.known = known
-        self.about = {"membership": {"version": 0, "pending_groups": {}, "cluster_id": None}, **about}
-        self.silent: set[int] = set()
+    def __init__(self, known_members: list[int], **overrides: Any) -> None:
+        self.known_members = known_members
+        self.overrides = {"membership": {"version": 0, "pending_groups": {}, "cluster_id": None}, **overrides}
+        self.unresponsive: set[int] = set()
 
     def status(self, node: int, admins: list[str]) -> Any:
-        if node in self.silent:
+        if node in self.unresponsive:
             return None
         if node:
-            return status_of(node, admins, version=7)
-        status = status_of(node, admins, leader=None, groups=[], **self.about)
-        status["members"] = [m for m in status["members"] if m["node"] in self.known]
+            return make_node_status(node, admins, version=7)
+        status = make_node_status(node, admins, leader=None, groups=[], **self.overrides)
+        status["members"] = [m for m in status["members"] if m["node"] in self.known_members]
         return status
 
 
-JOINING = {"state": "joining", "waiting_for": "no member has let it in", "cluster_id": None}
+JOINING = {"state": "joining", "waiting_for": "no member has admitted it", "cluster_id": None}
 
 
-@pytest.mark.parametrize("about", [{}, JOINING, {**JOINING, "membership": {"version": 9}}])
-@pytest.mark.parametrize(("known", "endpoints"), [([0, 1], [0]), ([0], [0, 2]), ([], [0, 3, 2]), ([0, 1], [2, 0])])
-def test_list_is_not_what_a_node_says_that_is_being_refilled(
-    known: list[int], endpoints: list[int], about: dict[str, Any]
+@pytest.mark.parametrize("overrides", [{}, JOINING, {**JOINING, "membership": {"version": 9}}])
+@pytest.mark.parametrize(
+    ("known_members", "endpoints"), [([0, 1], [0]), ([0], [0, 2]), ([], [0, 3, 2]), ([0, 1], [2, 0])]
+)
+def test_list_ignores_membership_reported_by_resyncing_node(
+    known_members: list[int], endpoints: list[int], overrides: dict[str, Any]
 ) -> None:
-    with cluster(Refilled(known, **about).status, nodes=4) as admins:
+    with fake_cluster(ResyncingCluster(known_members, **overrides).status, nodes=4) as admins:
         options = [text for endpoint in endpoints for text in ("--endpoint", admins[endpoint])]
         data = json.loads(member("list", "--json", *options).output)
     assert (data["version"], data["cluster_id"]) == (7, CLUSTER_ID)
     assert [(m["node"], m["lag"]) for m in data["members"]] == [(0, None), (1, 1), (2, 3), (3, 5)]
 
 
-def test_list_is_what_a_node_says_that_is_being_refilled_where_nobody_else_answers() -> None:
-    refilled = Refilled([0, 1], **JOINING)
-    refilled.silent = {1, 2, 3}
-    with cluster(refilled.status, nodes=4) as admins:
+def test_list_uses_resyncing_node_if_no_other_responds() -> None:
+    resyncing = ResyncingCluster([0, 1], **JOINING)
+    resyncing.unresponsive = {1, 2, 3}
+    with fake_cluster(resyncing.status, nodes=4) as admins:
         result = member("list", "--endpoint", admins[0], "--endpoint", admins[2])
     assert result.exit_code == 0, result.output
-    assert "node 0 is joining: no member has let it in" in result.output
+    assert "node 0 is joining: no member has admitted it" in result.output
 
 
-def test_list_is_what_the_node_says_that_knows_most() -> None:
-    """Node 0 has not heard yet that node 1 was removed, nor that node 3 came."""
+def test_list_uses_newest_membership_version() -> None:
+    """Node 0 has not yet learned that node 1 was removed and node 3 was added."""
 
     def status(node: int, admins: list[str]) -> Any:
-        status = status_of(node, admins, version=1 if node == 0 else 3)
+        status = make_node_status(node, admins, version=1 if node == 0 else 3)
         status["members"] = [m for m in status["members"] if m["node"] != (3 if node == 0 else 1)]
         return None if node == 1 else status
 
-    with cluster(status, nodes=4) as admins:
+    with fake_cluster(status, nodes=4) as admins:
         data = json.loads(member("list", "--json", "--endpoint", admins[0]).output)
-        shown = CliRunner().invoke(main, ["status", "--endpoint", admins[0]])
+        status_result = CliRunner().invoke(main, ["status", "--endpoint", admins[0]])
     assert data["version"] == 3
     assert [(m["node"], m["lag"] is None) for m in data["members"]] == [(0, False), (2, False), (3, False)]
-    assert "node 1" not in shown.output
+    assert "node 1" not in status_result.output
 
 
 @pytest.mark.parametrize("other", [{"cluster": "other"}, {"cluster_id": "cd" * 16}])
-def test_a_node_of_another_cluster_is_not_believed(other: dict[str, Any]) -> None:
+def test_list_ignores_node_of_another_cluster(other: dict[str, Any]) -> None:
     with (
-        cluster(lambda node, admins: status_of(node, admins, version=9, **other), nodes=4) as others,
-        cluster(status_of) as admins,
+        fake_cluster(lambda node, admins: make_node_status(node, admins, version=9, **other), nodes=4) as others,
+        fake_cluster(make_node_status) as admins,
     ):
         data = json.loads(member("list", "--json", "--endpoint", admins[0], "--endpoint", others[3]).output)
     assert (data["version"], data["cluster"], len(data["members"])) == (1, "lab", 3)
 
 
-def test_list_shows_whom_a_learner_replaces(lab: Lab) -> None:
-    lab._decided = True
-    lab.steps = [
-        {"version": 2, "members": {0: {"replaces": 2}, 3: {**CAME, "replaces": 1}, 4: {**CAME, "replaces": None}}}
+def test_list_shows_which_node_a_learner_replaces(scripted: ScriptedCluster) -> None:
+    scripted._committed = True
+    scripted.steps = [
+        {"version": 2, "members": {0: {"replaces": 2}, 3: {**JOINED, "replaces": 1}, 4: {**JOINED, "replaces": None}}}
     ]
-    with lab.running() as admins:
+    with scripted.running() as admins:
         lines = member("list", "--endpoint", admins[1]).output.splitlines()
         data = json.loads(member("list", "--endpoint", admins[1], "--json").output)
     assert re.match(r"\s*3\s+learner, replaces 1\s", lines[6]), lines
     assert re.match(r"\s*4\s+learner\s", lines[7]), lines
-    assert re.match(r"\s*0\s+voter\s", lines[3]), "whoever votes has replaced already"
+    assert re.match(r"\s*0\s+voter\s", lines[3]), "a voter has already completed its replacement"
     assert [(m["role"], m["replaces"]) for m in data["members"][2:]] == [
         ("voter", None),
         ("learner", 1),
@@ -224,18 +239,18 @@ def test_list_shows_whom_a_learner_replaces(lab: Lab) -> None:
 # --- changes ---------------------------------------------------------------------------------
 
 
-def test_add_says_how_to_start_the_node(lab: Lab) -> None:
-    lab.steps = [
-        {"version": 2, "pending_groups": {"0": 1, "1": 1}, "members": {3: NEW}},
-        {"version": 2, "members": {3: NEW}},
+def test_add_prints_configuration_for_new_node(scripted: ScriptedCluster) -> None:
+    scripted.steps = [
+        {"version": 2, "pending_groups": {"0": 1, "1": 1}, "members": {3: NOT_JOINED}},
+        {"version": 2, "members": {3: NOT_JOINED}},
     ]
-    with lab.running() as admins:
+    with scripted.running() as admins:
         result = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[1])
     assert result.exit_code == 0, result.output
-    asked = {"change": "add", "node": 3, "address": "10.0.0.4:3181", "dry_run": False, "force": False, "expected": 0}
-    assert lab.asked == [(1, "/members", asked)]
+    expected = {"change": "add", "node": 3, "address": "10.0.0.4:3181", "dry_run": False, "force": False, "expected": 0}
+    assert scripted.requests == [(1, "/members", expected)]
     assert result.output.startswith("voters 3 -> 3, majority 2\n")
-    assert "group zookeeper: settled at version 2\ngroup cluster: settled at version 2\n" in result.output
+    assert "group zookeeper: applied version 2\ngroup cluster: applied version 2\n" in result.output
     assert f"quorate member promote 3 --endpoint {admins[1]}" in result.output
     settings = re.search(r"  cluster = .*?\n\n", result.output, re.DOTALL)
     assert settings is not None
@@ -248,231 +263,236 @@ def test_add_says_how_to_start_the_node(lab: Lab) -> None:
 @pytest.mark.parametrize(
     ("settings", "advice"), [(None, "a copy of node 0's configuration file"), ({"services": []}, "`Replicated`")]
 )
-def test_add_prints_no_configuration_if_it_cannot_print_a_complete_one(lab: Lab, settings: Any, advice: str) -> None:
-    lab.steps = [{"settings": settings}, {"version": 2, "members": {3: NEW}}]
-    lab._decided = True
-    with lab.running() as admins:
+def test_add_prints_no_configuration_if_it_cannot_print_a_complete_one(
+    scripted: ScriptedCluster, settings: Any, advice: str
+) -> None:
+    scripted.steps = [{"settings": settings}, {"version": 2, "members": {3: NOT_JOINED}}]
+    scripted._committed = True
+    with scripted.running() as admins:
         result = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[0])
     assert advice in result.output
     assert "cluster = " not in result.output
 
 
-def test_add_of_a_node_that_waits_already(lab: Lab) -> None:
-    lab.steps = [{"version": 3, "members": {3: CAME}}]
-    with lab.running() as admins:
+def test_add_of_running_node_suggests_promotion(scripted: ScriptedCluster) -> None:
+    scripted.steps = [{"version": 3, "members": {3: JOINED}}]
+    with scripted.running() as admins:
         result = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
-    assert "group zookeeper: settled at version 3" in result.output
+    assert "group zookeeper: applied version 3" in result.output
     assert result.output.endswith(
-        f"node 3 is a learner. When it has caught up, let it vote:  quorate member promote 3 --endpoint {admins[0]}\n"
+        f"node 3 is a learner. When it has caught up, promote it:  quorate member promote 3 --endpoint {admins[0]}\n"
     )
 
 
-@pytest.mark.parametrize("came", [True, False])
-def test_add_to_a_lone_node_reminds_of_its_settings(lab: Lab, came: bool) -> None:
+@pytest.mark.parametrize("has_joined", [True, False])
+def test_add_to_single_voter_recommends_join_setting(scripted: ScriptedCluster, has_joined: bool) -> None:
     others = {0: {"voter": False}, 2: None}
-    lab.steps = [{"version": 2, "voters": [1], "members": {**others, 3: CAME if came else NEW}}]
-    with lab.running() as admins:
-        lone = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[1])
-        lab.steps[0]["members"][0] = {}
-        several = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[1])
-    assert lone.exit_code == several.exit_code == 0, lone.output
-    assert "\nNode 1 is the only voter. Put `join = true` into its settings too" in lone.output
-    assert "only voter" not in several.output
+    scripted.steps = [{"version": 2, "voters": [1], "members": {**others, 3: JOINED if has_joined else NOT_JOINED}}]
+    with scripted.running() as admins:
+        single_voter = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[1])
+        scripted.steps[0]["members"][0] = {}
+        several_voters = member("add", "3", "10.0.0.4:3181", "--endpoint", admins[1])
+    assert single_voter.exit_code == several_voters.exit_code == 0, single_voter.output
+    assert "\nNode 1 is the only voter. Set `join = true` in its configuration too" in single_voter.output
+    assert "only voter" not in several_voters.output
 
 
-def test_promote(lab: Lab) -> None:
-    lab.steps = [
-        {"version": 1},  # a node that has not heard of it yet
-        {"version": 2, "pending_groups": {"1": 1}, "members": {3: {**CAME, "voter": True}}},
-        {"version": 2, "members": {3: {**CAME, "voter": True}}},
+def test_promote_waits_for_every_group(scripted: ScriptedCluster) -> None:
+    scripted.steps = [
+        {"version": 1},  # This node has not seen the change yet.
+        {"version": 2, "pending_groups": {"1": 1}, "members": {3: {**JOINED, "voter": True}}},
+        {"version": 2, "members": {3: {**JOINED, "voter": True}}},
     ]
-    with lab.running() as admins:
+    with scripted.running() as admins:
         result = member("promote", "3", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
     assert result.output.splitlines()[1:] == [
-        "group cluster: settled at version 2",
-        "group zookeeper: settled at version 2",
-        "node 3 votes",
+        "group cluster: applied version 2",
+        "group zookeeper: applied version 2",
+        "node 3 is now a voter",
     ]
 
 
-def test_remove_goes_on_with_the_others_when_the_node_that_was_asked_ends(lab: Lab) -> None:
-    lab.steps = [{"version": 2, "members": {2: None}}]
+def test_remove_polls_other_nodes_after_contacted_node_exits(scripted: ScriptedCluster) -> None:
+    scripted.steps = [{"version": 2, "members": {2: None}}]
 
     def post(node: int, path: str, body: Any) -> bytes:
-        lab.dead.add(2)
-        return lab.post(node, path, body)
+        scripted.dead.add(2)
+        return scripted.post(node, path, body)
 
-    with cluster(lab.status, post=post) as admins:
+    with fake_cluster(scripted.status, post=post) as admins:
         result = member("remove", "2", "--endpoint", admins[2])
-    assert lab.asked[0][0] == 2
+    assert scripted.requests[0][0] == 2
     assert result.exit_code == 0, result.output
-    assert result.output.endswith("node 2 is no member any more; its process ends by itself\n")
+    assert result.output.endswith("node 2 was removed; its process exits automatically\n")
 
 
-def test_replace_waits_until_the_new_one_votes(lab: Lab) -> None:
-    lab.steps = [
-        {"version": 2, "members": {3: NEW}},
-        {"version": 2, "members": {3: NEW}},
-        {"version": 3, "members": {3: CAME}},
-        {"version": 4, "pending_groups": {"1": 3}, "members": {1: None, 3: {**CAME, "voter": True}}},
-        {"version": 4, "members": {1: None, 3: {**CAME, "voter": True}}},
+def test_replace_waits_until_new_node_is_voter(scripted: ScriptedCluster) -> None:
+    scripted.steps = [
+        {"version": 2, "members": {3: NOT_JOINED}},
+        {"version": 2, "members": {3: NOT_JOINED}},
+        {"version": 3, "members": {3: JOINED}},
+        {"version": 4, "pending_groups": {"1": 3}, "members": {1: None, 3: {**JOINED, "voter": True}}},
+        {"version": 4, "members": {1: None, 3: {**JOINED, "voter": True}}},
     ]
-    with lab.running() as admins:
+    with scripted.running() as admins:
         result = member("replace", "1", "3", "10.0.0.4:3181", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
-    body = lab.asked[0][2]
+    body = scripted.requests[0][2]
     assert (body["change"], body["node"], body["new_node"], body["address"]) == ("replace", 1, 3, "10.0.0.4:3181")
     assert 'services = ["zookeeper"]\n  join = true\n' in result.output
-    assert result.output.endswith("node 3 votes in the place of node 1, whose process ends by itself\n")
+    assert result.output.endswith("node 3 is now a voter in place of node 1, whose process exits automatically\n")
 
 
 @pytest.mark.parametrize(
     "command", [("add", "3", "h:1"), ("promote", "1"), ("remove", "1"), ("replace", "1", "3", "h:1")]
 )
-def test_a_dry_run_changes_nothing(lab: Lab, command: tuple[str, ...]) -> None:
-    lab.answer = verdict(lines=["voters 3 -> 4, majority 2 -> 3"])
-    with lab.running() as admins:
+def test_a_dry_run_changes_nothing(scripted: ScriptedCluster, command: tuple[str, ...]) -> None:
+    scripted.response = change_response(lines=["voters 3 -> 4, majority 2 -> 3"])
+    with scripted.running() as admins:
         result = member(*command, "--dry-run", "--endpoint", admins[0])
     assert result.exit_code == 0, result.output
     assert result.output == "voters 3 -> 4, majority 2 -> 3\ndry run: nothing was changed\n"
-    assert [body["dry_run"] for _, _, body in lab.asked] == [True]
+    assert [body["dry_run"] for _, _, body in scripted.requests] == [True]
 
 
-def test_a_problem_is_said_with_what_to_do(lab: Lab) -> None:
-    lab.answer = verdict(problem="node 1 is a member already, at 127.0.0.1:3182")
-    with lab.running() as admins:
+def test_rejected_change_prints_reason_and_hint(scripted: ScriptedCluster) -> None:
+    scripted.response = change_response(problem="node 1 is already a member, at 127.0.0.1:3182")
+    with scripted.running() as admins:
         result = member("add", "1", "127.0.0.1:9999", "--endpoint", admins[0])
     assert result.exit_code == 1
     assert result.output == (
-        "Error: node 1 is a member already, at 127.0.0.1:3182. Nothing was changed. "
-        f"`quorate member list --endpoint {admins[0]}` shows how things are.\n"
+        "Error: node 1 is already a member, at 127.0.0.1:3182. Nothing was changed. See `quorate member list "
+        f"--endpoint {admins[0]}` for the current state.\n"
     )
 
 
-def test_a_danger_needs_force(lab: Lab) -> None:
-    danger = "only 1 of the remaining 2 voters is connected: nothing could be decided"
-    lab.answer = verdict(lines=["voters 3 -> 2"], danger=danger)
-    with lab.running() as admins:
+def test_dangerous_change_requires_force(scripted: ScriptedCluster) -> None:
+    danger = "only 1 of the remaining 2 voters is connected: nothing could be committed"
+    scripted.response = change_response(lines=["voters 3 -> 2"], danger=danger)
+    with scripted.running() as admins:
         result = member("remove", "1", "--endpoint", admins[0])
-        rehearsed = member("remove", "1", "--dry-run", "--endpoint", admins[0])
-        lab.answer = verdict(lines=["voters 3 -> 2"], danger=danger, done=True, version=2)
+        dry_run = member("remove", "1", "--dry-run", "--endpoint", admins[0])
+        scripted.response = change_response(lines=["voters 3 -> 2"], danger=danger, done=True, version=2)
         forced = member("remove", "1", "--force", "--no-wait", "--endpoint", admins[0])
     assert result.exit_code == 1
-    assert f"Error: {danger}. Nothing was changed. If you want that, run it again with --force.\n" in result.output
-    assert rehearsed.exit_code == 1
+    assert f"Error: {danger}. Nothing was changed. To proceed anyway, use --force.\n" in result.output
+    assert dry_run.exit_code == 1
     assert forced.exit_code == 0
-    assert f"by force: {danger}\n" in forced.output
-    assert [body["force"] for _, _, body in lab.asked] == [False, False, True]
+    assert f"forced: {danger}\n" in forced.output
+    assert [body["force"] for _, _, body in scripted.requests] == [False, False, True]
 
 
-def test_no_wait_returns_when_it_is_decided(lab: Lab) -> None:
-    lab.steps = [{"version": 2, "pending_groups": {"1": 1}}]
-    with lab.running() as admins:
+def test_no_wait_returns_after_commit(scripted: ScriptedCluster) -> None:
+    scripted.steps = [{"version": 2, "pending_groups": {"1": 1}}]
+    with scripted.running() as admins:
         result = member("promote", "2", "--no-wait", "--endpoint", admins[0])
     assert result.exit_code == 0
-    assert "decided: version 2. The groups follow by themselves" in result.output
+    assert "committed as version 2. The groups apply it in the background" in result.output
 
 
-def test_what_is_not_done_in_time_says_what_it_waits_for(lab: Lab) -> None:
-    lab.steps = [{"version": 2, "pending_groups": {"1": 1}, "members": {3: {**CAME, "connected": False}}}]
-    with lab.running() as admins:
+def test_timeout_reports_what_is_still_pending(scripted: ScriptedCluster) -> None:
+    scripted.steps = [{"version": 2, "pending_groups": {"1": 1}, "members": {3: {**JOINED, "connected": False}}}]
+    with scripted.running() as admins:
         result = member("promote", "3", "--timeout", "0", "--endpoint", admins[0])
     assert result.exit_code == 1
     assert (
-        "Error: decided (version 2), but not done after 0 s: group zookeeper is at version 1 of 2; "
-        "node 3 is not connected. It goes on by itself" in result.output
+        "Error: the change was committed (version 2) but has not finished after 0 s: group zookeeper is at version 1 "
+        "of 2; node 3 is not connected. The change continues in the background" in result.output
     )
-    assert f"take it back with `quorate member remove 3 --endpoint {admins[0]}`" in result.output
+    assert f"undo it with `quorate member remove 3 --endpoint {admins[0]}`" in result.output
 
 
 @pytest.mark.parametrize(
-    ("command", "back"),
+    ("command", "undo_hint"),
     [
-        (("promote", "2"), ", or take it back with `quorate member remove 2 --endpoint {}`."),
-        (("replace", "1", "3", "h:1"), ", or take it back with `quorate member remove 3 --endpoint {}`."),
+        (("promote", "2"), ", or undo it with `quorate member remove 2 --endpoint {}`."),
+        (("replace", "1", "3", "h:1"), ", or undo it with `quorate member remove 3 --endpoint {}`."),
         (("remove", "1"), "."),
     ],
 )
-def test_ctrl_c_after_the_decision_says_that_it_goes_on(lab: Lab, command: tuple[str, ...], back: str) -> None:
-    lab.steps = [{"version": 2, "pending_groups": {"1": 1}}]
-    looks = 0
+def test_ctrl_c_after_commit_reports_that_change_continues(
+    scripted: ScriptedCluster, command: tuple[str, ...], undo_hint: str
+) -> None:
+    scripted.steps = [{"version": 2, "pending_groups": {"1": 1}}]
+    status_requests = 0
 
     def status(node: int, admins: list[str]) -> Any:
-        nonlocal looks
-        looks += 1 if lab.asked else 0
-        if looks == 4:
+        nonlocal status_requests
+        status_requests += 1 if scripted.requests else 0
+        if status_requests == 4:
             os.kill(os.getpid(), signal.SIGINT)
-        return lab.status(node, admins)
+        return scripted.status(node, admins)
 
-    with cluster(status, post=lab.post) as admins:
+    with fake_cluster(status, post=scripted.post) as admins:
         result = member(*command, "--endpoint", admins[0])
     assert result.exit_code == 130, result.output
     assert result.output.endswith(
-        "Error: interrupted, but decided (version 2); not done yet: group zookeeper is at version 1 of 2. "
-        f"It goes on by itself: watch it with `quorate member list --endpoint {admins[0]}`{back.format(admins[0])}\n"
+        "Error: interrupted after the change was committed (version 2) but before it finished: group zookeeper is at "
+        "version 1 of 2. The change continues in the background: follow it with `quorate member list --endpoint "
+        f"{admins[0]}`{undo_hint.format(admins[0])}\n"
     )
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
-def test_ctrl_c_before_the_answer_is_an_unknown_outcome(lab: Lab, dry_run: bool) -> None:
-    given_up = threading.Event()
+def test_ctrl_c_before_response_is_unknown_outcome(scripted: ScriptedCluster, dry_run: bool) -> None:
+    command_exited = threading.Event()
 
     def post(node: int, path: str, body: Any) -> bytes:
         os.kill(os.getpid(), signal.SIGINT)
-        given_up.wait(10)
+        command_exited.wait(10)
         return b""
 
-    with cluster(lab.status, post=post) as admins:
+    with fake_cluster(scripted.status, post=post) as admins:
         result = member("remove", "1", "--endpoint", admins[0], *(["--dry-run"] if dry_run else []))
-        given_up.set()
-    words = f"Look with `quorate member list --endpoint {admins[0]}` before you try again"
-    assert (result.exit_code, words in result.output) == (130, not dry_run), result.output
+        command_exited.set()
+    message = f"Check `quorate member list --endpoint {admins[0]}` before you retry"
+    assert (result.exit_code, message in result.output) == (130, not dry_run), result.output
 
 
 @pytest.mark.parametrize(
-    ("answer", "words"),
+    ("response", "message"),
     [
-        (verdict("503 Service Unavailable", problem="no leader decided within 10 s"), "no leader decided within 10 s"),
-        (b"", "it does not speak HTTP"),
-        (http(b"oops", "500 Internal Server Error"), "it answers HTTP status 500"),
-        (http(b"oops"), "not like a Quorate node"),
+        (change_response("503 Service Unavailable", problem="not committed within 10 s"), "not committed within 10 s"),
+        (b"", "the server did not send a valid HTTP response"),
+        (http_response(b"oops", "500 Internal Server Error"), "unexpected HTTP status 500"),
+        (http_response(b"oops"), "not from a Quorate admin listener"),
     ],
 )
-def test_an_unknown_outcome_has_its_own_exit_code(lab: Lab, answer: bytes, words: str) -> None:
-    lab.answer = answer
-    with lab.running() as admins:
+def test_an_unknown_outcome_has_its_own_exit_code(scripted: ScriptedCluster, response: bytes, message: str) -> None:
+    scripted.response = response
+    with scripted.running() as admins:
         result = member("remove", "1", "--endpoint", admins[0])
-        rehearsed = member("remove", "1", "--dry-run", "--endpoint", admins[0])
+        dry_run = member("remove", "1", "--dry-run", "--endpoint", admins[0])
     assert result.exit_code == 3
     assert "Error: the outcome is unknown: " in result.output
-    assert words in result.output
-    assert f"look with `quorate member list --endpoint {admins[0]}` before you try again" in result.output
-    assert rehearsed.exit_code == 1, "a dry run changes nothing, whatever comes of it"
-    assert "Nothing was changed" in rehearsed.output
+    assert message in result.output
+    assert f"Check `quorate member list --endpoint {admins[0]}` before you retry" in result.output
+    assert dry_run.exit_code == 1, "a dry run changes nothing, so its outcome is never unknown"
+    assert "Nothing was changed" in dry_run.output
 
 
-def test_a_node_without_these_pages_is_not_an_unknown_outcome(lab: Lab) -> None:
-    lab.answer = http(b"", "404 Not Found")
-    with lab.running() as admins:
+def test_http_404_is_not_an_unknown_outcome(scripted: ScriptedCluster) -> None:
+    scripted.response = http_response(b"", "404 Not Found")
+    with scripted.running() as admins:
         result = member("remove", "1", "--endpoint", admins[0])
     assert result.exit_code == 1
     assert "Nothing was changed" in result.output
 
 
-def test_nobody_answers() -> None:
-    with listener(lambda _: b"") as port:
+def test_unreachable_cluster_exits_with_1() -> None:
+    with fake_listener(lambda _: b"") as port:
         pass
     for command in (("list",), ("remove", "1")):
         result = member(*command, "--endpoint", f"127.0.0.1:{port}")
         assert result.exit_code == 1
-        assert "Error: no node answers (127.0.0.1:" in result.output
+        assert "Error: no node responded (127.0.0.1:" in result.output
 
 
 @pytest.mark.parametrize("address", ["nowhere", "10.0.0.1:0", "0.0.0.0:3181", "node3..example:3181"])
-def test_a_bad_address_is_refused_before_anything_is_asked(lab: Lab, address: str) -> None:
-    with lab.running() as admins:
+def test_invalid_address_is_rejected_before_any_request(scripted: ScriptedCluster, address: str) -> None:
+    with scripted.running() as admins:
         result = member("add", "3", address, "--endpoint", admins[0])
     assert result.exit_code == 2
-    assert not lab.asked
+    assert not scripted.requests

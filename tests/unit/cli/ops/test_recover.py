@@ -1,4 +1,4 @@
-"""`quorate recover`: what it says before it does anything, and what it refuses."""
+"""Tests for `quorate recover`: its confirmation prompt, its result and the input it rejects."""
 
 from __future__ import annotations
 
@@ -13,100 +13,104 @@ from click.testing import CliRunner, Result
 from quorate.cli.main import main
 from quorate.node.config.config import make_config
 from quorate.storage.datadir.metadata import Identity
-from quorate.storage.datadir.quarantine import set_aside
-from quorate.storage.disk.posix import RealDisk
-from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, backup, leave
+from quorate.storage.datadir.quarantine import quarantine
+from quorate.storage.disk.posix import PosixDisk
+from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, make_backup, write_data_dir
 from tests.unit.node.test_disaster_recovery import zookeeper_state
 
 
-def recover(*arguments: str | Path, answer: str | None = None) -> Result:
-    return CliRunner().invoke(main, ["recover", *map(str, arguments)], input=answer)
+def recover(*arguments: str | Path, stdin: str | None = None) -> Result:
+    return CliRunner().invoke(main, ["recover", *map(str, arguments)], input=stdin)
 
 
 @pytest.fixture
-def data(tmp_path: Path) -> Path:
-    """The folder of node 1 of three, stopped."""
-    with closing(RealDisk(tmp_path / "data")) as disk:
-        leave(disk)
+def data_dir(tmp_path: Path) -> Path:
+    """The data directory of node 1 in a stopped three-node cluster."""
+    with closing(PosixDisk(tmp_path / "data")) as disk:
+        write_data_dir(disk)
     return tmp_path / "data"
 
 
-def files(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def read_files(directory: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def identity_of(folder: Path) -> Identity:
-    with closing(RealDisk(folder)) as disk:
+def load_identity(directory: Path) -> Identity:
+    with closing(PosixDisk(directory)) as disk:
         identity = Identity.load(disk)
     assert identity is not None
     return identity
 
 
-def damage(folder: Path) -> None:
-    (segment, *_) = sorted((folder / "log").iterdir())
+def corrupt_wal(directory: Path) -> None:
+    (segment, *_) = sorted((directory / "log").iterdir())
     content = bytearray(segment.read_bytes())
     content[content.index(b"10.0.0.1") + 1] ^= 1
     segment.write_bytes(content)
 
 
-def test_it_says_what_was_found_and_what_it_means(data: Path) -> None:
-    before = files(data)
-    result = recover("--data", data, answer="n\n")
+def test_prompt_shows_found_state_and_consequences(data_dir: Path) -> None:
+    before = read_files(data_dir)
+    result = recover("--data", data_dir, stdin="n\n")
     assert result.exit_code == 1
-    assert files(data) == before, "a person said no"
+    assert read_files(data_dir) == before, "declining the prompt must not change any file"
     lines = result.output.splitlines()
-    assert lines[0] == f"{data}: node 1 of cluster lab (id {CLUSTER_ID}), members at version 4"
+    assert lines[0] == f"{data_dir}: node 1 of cluster lab (id {CLUSTER_ID}), members at version 4"
     assert lines[3].split() == ["zookeeper", "4", "term", "2", "term", "3", "0", "0,", "1,", "2"]
     assert lines[4].split() == ["cluster", "3", "term", "2", "term", "2", "0", "0,", "1,", "2"]
-    assert "Voters beside it: 0, 2." in lines
-    assert any(line.startswith("Mind: group 1: the last entry is of term 2") for line in lines)
-    assert "- writes that only the lost members had are gone, acknowledged or not;" in lines
-    assert "- no former member can ever join it again with its data" in result.output
+    assert "Other voters: 0, 2." in lines
+    assert any(line.startswith("Warning: group 1: the last entry is from term 2") for line in lines)
+    assert "- writes that only the lost members had are lost, even if they were acknowledged;" in lines
+    assert "- former members cannot join it with their data" in result.output
 
 
-def test_recover(data: Path) -> None:
-    result = recover("--data", data, answer="y\n")
+def test_recover_creates_new_single_node_cluster(data_dir: Path) -> None:
+    result = recover("--data", data_dir, stdin="y\n")
     assert result.exit_code == 0, result.output
-    identity = identity_of(data)
+    identity = load_identity(data_dir)
     assert identity.recovered_from == CLUSTER_ID
     assert identity.cluster_id not in ("", CLUSTER_ID)
     assert identity.incarnation != INCARNATIONS[1]
-    assert f"what was there before is in {data}/before-recovery-1" in result.output
-    assert (data / "before-recovery-1" / "identity.json").exists()
+    assert f"its previous contents are in {data_dir}/before-recovery-1" in result.output
+    assert (data_dir / "before-recovery-1" / "identity.json").exists()
     assert identity.cluster_id in result.output
     assert '  1 = "10.0.0.2:3181"\n' in result.output
     settings = re.search(r"  cluster = .*?\n\n", result.output, re.DOTALL)
     assert settings is not None
-    assert make_config(tomllib.loads(settings[0])).join, "should the folder be lost, no new cluster is formed"
+    assert make_config(tomllib.loads(settings[0])).join, (
+        "the node must not form a new cluster if it loses its data directory"
+    )
     assert "quorate member add ID HOST:PORT" in result.output
 
 
-def test_an_interrupted_recovery_is_finished_by_the_same_command(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_recovery_is_finished_by_the_same_command(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("quorate.storage.rebuild.carry_out", lambda *_: 1 / 0)
-        assert isinstance(recover("--data", data, "--yes").exception, ZeroDivisionError)
-    result = recover("--data", data)
+        patch.setattr("quorate.storage.rebuild.execute_plan", lambda *_: 1 / 0)
+        assert isinstance(recover("--data", data_dir, "--yes").exception, ZeroDivisionError)
+    result = recover("--data", data_dir)
     assert result.exit_code == 0, result.output
-    assert result.output.startswith(f"finished what was interrupted in {data} (a new cluster was made by")
-    assert f"cluster lab has a new id, {identity_of(data).cluster_id}, and one member: node 1." in result.output
+    assert result.output.startswith(f"finished an interrupted recovery in {data_dir} (a new cluster was made by")
+    assert f"cluster lab has a new id, {load_identity(data_dir).cluster_id}, and one member: node 1." in result.output
     assert '  1 = "10.0.0.2:3181"\n' in result.output
 
 
-def test_yes_asks_nothing(data: Path) -> None:
-    assert recover("--data", data, "--yes").exit_code == 0
-    assert identity_of(data).recovered_from == CLUSTER_ID
+def test_yes_skips_confirmation(data_dir: Path) -> None:
+    assert recover("--data", data_dir, "--yes").exit_code == 0
+    assert load_identity(data_dir).recovered_from == CLUSTER_ID
 
 
-def test_recover_bumps_the_zxid_and_expires_sessions(data: Path) -> None:
-    result = recover("--data", data, "--yes")
+def test_recover_bumps_the_zxid_and_expires_sessions(data_dir: Path) -> None:
+    result = recover("--data", data_dir, "--yes")
     assert "Revisions were advanced by 1,000,000,000" in result.output
     assert "--bump-revision 2000000000" in result.output
-    with closing(RealDisk(data)) as disk:
+    with closing(PosixDisk(data_dir)) as disk:
         store = zookeeper_state(disk)
     assert store.zxid > 1_000_000_002 and not store.sessions
 
 
-def test_the_settings_say_where_the_folder_is(data: Path, tmp_path: Path) -> None:
+def test_data_directory_is_taken_from_config_file(data_dir: Path, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('cluster = "lab"\nnode = 1\ndata = "data"\n[members]\n0 = "h:1"\n1 = "127.0.0.1:9"\n')
     result = recover("--config", file, "--yes")
@@ -115,79 +119,79 @@ def test_the_settings_say_where_the_folder_is(data: Path, tmp_path: Path) -> Non
     assert recover("--config", tmp_path / "none", "--yes").exit_code == 78
 
 
-def test_the_folder_of_up(data: Path, tmp_path: Path) -> None:
+def test_node_directory_of_quorate_up_is_accepted(data_dir: Path, tmp_path: Path) -> None:
     assert recover("--data", tmp_path, "--yes").exit_code == 0
-    assert identity_of(data).recovered_from == CLUSTER_ID
+    assert load_identity(data_dir).recovered_from == CLUSTER_ID
 
 
-def test_a_running_node_keeps_its_folder(data: Path) -> None:
-    with closing(RealDisk(data)):
-        before = files(data)
-        result = recover("--data", data, "--yes")
-        assert files(data) == before
+def test_directory_of_running_node_is_not_modified(data_dir: Path) -> None:
+    with closing(PosixDisk(data_dir)):
+        before = read_files(data_dir)
+        result = recover("--data", data_dir, "--yes")
+        assert read_files(data_dir) == before
     assert result.exit_code == 1
-    assert "a running node holds" in result.output
+    assert "is in use by a running node" in result.output
     assert "nothing was changed" in result.output
 
 
-def test_another_id(data: Path) -> None:
-    before = files(data)
-    result = recover("--data", data, "--node", "2", "--yes")
+def test_different_node_id_is_rejected(data_dir: Path) -> None:
+    before = read_files(data_dir)
+    result = recover("--data", data_dir, "--node", "2", "--yes")
     assert result.exit_code == 1
-    assert "that of node 1, not of node 2" in result.output
-    assert files(data) == before
+    assert "belongs to node 1, not to node 2" in result.output
+    assert read_files(data_dir) == before
 
 
-def test_what_was_set_aside_can_be_recovered(data: Path) -> None:
-    with closing(RealDisk(data)) as disk:
-        assert set_aside(disk, "a snapshot was damaged") == "damaged-1"
-    advice = recover("--data", data, "--yes")
-    assert advice.exit_code == 1
-    assert f"quorate recover --data {data}/damaged-1" in advice.output
-    with closing(RealDisk(data)):
-        held = recover("--data", data / "damaged-1", "--yes")
-    assert held.exit_code == 1
-    assert "a running node holds" in held.output
-    result = recover("--data", data / "damaged-1", "--yes")
+def test_quarantined_data_can_be_recovered(data_dir: Path) -> None:
+    with closing(PosixDisk(data_dir)) as disk:
+        assert quarantine(disk, "a snapshot was corrupt") == "damaged-1"
+    hint = recover("--data", data_dir, "--yes")
+    assert hint.exit_code == 1
+    assert f"quorate recover --data {data_dir}/damaged-1" in hint.output
+    with closing(PosixDisk(data_dir)):
+        in_use = recover("--data", data_dir / "damaged-1", "--yes")
+    assert in_use.exit_code == 1
+    assert "is in use by a running node" in in_use.output
+    result = recover("--data", data_dir / "damaged-1", "--yes")
     assert result.exit_code == 0, result.output
-    assert f'  data = "{data}/damaged-1"' in result.output
-    assert identity_of(data / "damaged-1").recovered_from == CLUSTER_ID
+    assert f'  data = "{data_dir}/damaged-1"' in result.output
+    assert load_identity(data_dir / "damaged-1").recovered_from == CLUSTER_ID
 
 
-def test_what_cannot_be_read_is_refused_with_advice(data: Path) -> None:
-    with closing(RealDisk(data)) as disk:
-        set_aside(disk, "a flipped bit")
-    damage(data / "damaged-1")
-    before = files(data / "damaged-1")
-    result = recover("--data", data / "damaged-1", "--yes")
+def test_corrupt_data_is_rejected_with_hint(data_dir: Path) -> None:
+    with closing(PosixDisk(data_dir)) as disk:
+        quarantine(disk, "a flipped bit")
+    corrupt_wal(data_dir / "damaged-1")
+    before = read_files(data_dir / "damaged-1")
+    result = recover("--data", data_dir / "damaged-1", "--yes")
     assert result.exit_code == 1
     assert "cannot be recovered: log/" in result.output
-    assert "Take the folder of another survivor, or a backup: quorate recover --from-backup" in result.output
-    after = files(data / "damaged-1")
+    assert "Use another survivor's data directory, or a backup: quorate recover --from-backup" in result.output
+    after = read_files(data_dir / "damaged-1")
     assert {name: after[name] for name in before} == before
 
 
 @pytest.mark.parametrize("arguments", [(), ("--from-backup", "b")])
-def test_something_is_missing(arguments: tuple[str, ...], tmp_path: Path) -> None:
+def test_missing_options_are_usage_errors(arguments: tuple[str, ...], tmp_path: Path) -> None:
     assert recover(*arguments).exit_code == 2
     assert recover("--from-backup", "b", "--data", tmp_path, "--node", "1").exit_code == 2
 
 
-def test_a_folder_of_something_else(tmp_path: Path) -> None:
+def test_unrelated_directory_is_rejected(tmp_path: Path) -> None:
     result = recover("--data", tmp_path, "--yes")
     assert result.exit_code == 1
-    assert "is not the data folder of a node" in result.output
+    assert "is not a node's data directory" in result.output
 
 
-def test_from_a_backup(tmp_path: Path) -> None:
+def test_recover_from_backup_requires_confirmation(tmp_path: Path) -> None:
     file = tmp_path / "lab.quorate"
-    with closing(RealDisk(tmp_path / "served")) as disk:
-        file.write_bytes(backup(disk))
+    with closing(PosixDisk(tmp_path / "served")) as disk:
+        file.write_bytes(make_backup(disk))
     arguments = ("--from-backup", file, "--data", tmp_path / "new", "--node", "0", "--peer", "127.0.0.1:9")
-    refused = recover(*arguments, answer="n\n")
-    assert refused.exit_code == 1
-    assert "- writes that were made after this backup are gone" in refused.output
+    declined = recover(*arguments, stdin="n\n")
+    assert declined.exit_code == 1
+    assert "- writes made after this backup are lost" in declined.output
     assert not (tmp_path / "new").exists()
     result = recover(*arguments, "--yes")
     assert result.exit_code == 0, result.output
-    assert identity_of(tmp_path / "new").recovered_from == CLUSTER_ID
+    assert load_identity(tmp_path / "new").recovered_from == CLUSTER_ID

@@ -1,4 +1,4 @@
-"""`quorate snapshot`: backups that come whole, cut off, damaged or not at all."""
+"""Tests for `quorate snapshot` with complete, truncated, corrupt and missing backups."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 from quorate.storage.backup import inspect
-from quorate.storage.datadir.metadata import Identity, UnfinishedRecovery
-from quorate.storage.disk.posix import RealDisk
-from tests.support.cli.fake_admin_servers import http, listener, status_of
-from tests.support.node.data_dirs import CLUSTER_ID, backup, leave
-from tests.unit.node.test_disaster_recovery import files, zookeeper_state
+from quorate.storage.datadir.metadata import Identity, UnfinishedRecoveryError
+from quorate.storage.disk.posix import PosixDisk
+from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
+from tests.support.node.data_dirs import CLUSTER_ID, make_backup, write_data_dir
+from tests.unit.node.test_disaster_recovery import read_files, zookeeper_state
 
 
 def snapshot(*arguments: str | Path) -> Result:
@@ -30,52 +30,52 @@ def snapshot(*arguments: str | Path) -> Result:
 
 @pytest.fixture
 def content(tmp_path: Path) -> bytes:
-    with closing(RealDisk(tmp_path / "served")) as disk:
-        return backup(disk)
+    with closing(PosixDisk(tmp_path / "served")) as disk:
+        return make_backup(disk)
 
 
 @contextmanager
-def serving(answer: bytes) -> Iterator[str]:
-    """A node that answers `GET /backup` with these bytes; yields its address."""
+def serve_backup(response: bytes) -> Iterator[str]:
+    """Start a fake node that responds to `GET /backup` with `response`, and yield its address."""
     admins: list[str] = []
 
     def respond(request: bytes) -> bytes:
         if request.startswith(b"GET /backup "):
-            return answer
-        return http(json.dumps(status_of(0, admins)).encode())
+            return response
+        return http_response(json.dumps(make_node_status(0, admins)).encode())
 
-    with listener(respond) as port:
+    with fake_listener(respond) as port:
         admins.append(f"127.0.0.1:{port}")
         yield admins[0]
 
 
-def streamed(content: bytes) -> bytes:
-    """As a node sends it: nobody knows the length beforehand, so the end of the connection is the end."""
+def streamed_response(content: bytes) -> bytes:
+    """Return a response like a real node's, which has no Content-Length and ends when the connection closes."""
     return b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + content
 
 
-def names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir() if path.name != "served")
+def file_names(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir() if path.name != "served")
 
 
 # --- save ------------------------------------------------------------------------------------
 
 
-def test_save(tmp_path: Path, content: bytes) -> None:
+def test_save_writes_backup_and_prints_summary(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
-    with serving(streamed(content)) as admin:
+    with serve_backup(streamed_response(content)) as admin:
         result = snapshot("save", file, "--endpoint", admin)
     assert result.exit_code == 0, result.output
     assert file.read_bytes() == content
-    assert names(tmp_path) == ["lab.quorate"]
+    assert file_names(tmp_path) == ["lab.quorate"]
     assert f"saved {file}: " in result.output
     assert f"cluster lab (id {CLUSTER_ID}, raft), saved 2023-11-14 22:13:20 UTC by Quorate 0.1.0" in result.output
 
 
-def test_save_in_chunks(tmp_path: Path, content: bytes) -> None:
-    pieces = [content[at : at + 100] for at in range(0, len(content), 100)]
-    chunked = b"".join(b"%x\r\n%s\r\n" % (len(piece), piece) for piece in pieces) + b"0\r\n\r\n"
-    with serving(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + chunked) as admin:
+def test_save_accepts_chunked_encoding(tmp_path: Path, content: bytes) -> None:
+    chunks = [content[offset : offset + 100] for offset in range(0, len(content), 100)]
+    chunked = b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in chunks) + b"0\r\n\r\n"
+    with serve_backup(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + chunked) as admin:
         result = snapshot("save", tmp_path / "lab.quorate", "--endpoint", admin)
     assert result.exit_code == 0, result.output
     assert (tmp_path / "lab.quorate").read_bytes() == content
@@ -84,50 +84,50 @@ def test_save_in_chunks(tmp_path: Path, content: bytes) -> None:
 def test_nothing_is_overwritten_without_force(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
     file.write_bytes(b"the only backup of last year")
-    with serving(streamed(content)) as admin:
-        refused = snapshot("save", file, "--endpoint", admin)
+    with serve_backup(streamed_response(content)) as admin:
+        rejected = snapshot("save", file, "--endpoint", admin)
         assert file.read_bytes() == b"the only backup of last year"
         forced = snapshot("save", file, "--force", "--endpoint", admin)
-    assert refused.exit_code == 1
-    assert "is there already" in refused.output
+    assert rejected.exit_code == 1
+    assert "already exists" in rejected.output
     assert forced.exit_code == 0, forced.output
     assert file.read_bytes() == content
-    assert names(tmp_path) == ["lab.quorate"]
+    assert file_names(tmp_path) == ["lab.quorate"]
 
 
 @pytest.mark.parametrize("force", [False, True])
-@pytest.mark.parametrize("wrong", ["cut", "flipped", "cut chunks", "refused", "nothing"])
-def test_a_save_that_fails_leaves_nothing(tmp_path: Path, content: bytes, wrong: str, force: bool) -> None:
+@pytest.mark.parametrize("failure", ["cut", "flipped", "cut chunks", "refused", "nothing"])
+def test_failed_save_leaves_no_partial_file(tmp_path: Path, content: bytes, failure: str, force: bool) -> None:
     file = tmp_path / "lab.quorate"
     if force:
         file.write_bytes(b"old")
-    answers = {
-        "cut": streamed(content[:-1]),
-        "flipped": streamed(content[:300] + bytes([content[300] ^ 1]) + content[301:]),
+    responses = {
+        "cut": streamed_response(content[:-1]),
+        "flipped": streamed_response(content[:300] + bytes([content[300] ^ 1]) + content[301:]),
         "cut chunks": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n64\r\n" + content[:90],
-        "refused": http(b"another backup is under way", "503 Service Unavailable"),
+        "refused": http_response(b"another backup is in progress", "503 Service Unavailable"),
         "nothing": b"",
     }
-    with serving(answers[wrong]) as admin:
+    with serve_backup(responses[failure]) as admin:
         result = snapshot("save", file, "--endpoint", admin, *(["--force"] if force else []))
     assert result.exit_code == 1
-    assert "nothing was kept" in result.output
-    assert names(tmp_path) == (["lab.quorate"] if force else [])
+    assert "nothing was saved" in result.output
+    assert file_names(tmp_path) == (["lab.quorate"] if force else [])
     if force:
         assert file.read_bytes() == b"old"
-    if wrong == "refused":
-        assert "another backup is under way" in result.output
+    if failure == "refused":
+        assert "another backup is in progress" in result.output
 
 
-def test_a_folder_that_is_not_there(tmp_path: Path, content: bytes) -> None:
-    with serving(streamed(content)) as admin:
+def test_save_to_missing_directory_fails(tmp_path: Path, content: bytes) -> None:
+    with serve_backup(streamed_response(content)) as admin:
         result = snapshot("save", tmp_path / "nowhere" / "lab.quorate", "--endpoint", admin)
     assert result.exit_code == 1
     assert "Error: cannot write " in result.output
 
 
-def test_ctrl_c_leaves_nothing(tmp_path: Path, content: bytes) -> None:
-    """A node sends half of a backup and then nothing more; the person gives up."""
+def test_ctrl_c_during_save_leaves_no_partial_file(tmp_path: Path, content: bytes) -> None:
+    """The node stalls after sending half of the backup, and the user presses Ctrl-C."""
 
     async def run() -> int:
         half_sent = asyncio.Event()
@@ -136,10 +136,10 @@ def test_ctrl_c_leaves_nothing(tmp_path: Path, content: bytes) -> None:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             request = await reader.readuntil(b"\r\n\r\n")
             if request.startswith(b"GET /status "):
-                writer.write(http(json.dumps(status_of(0, admins)).encode()))
+                writer.write(http_response(json.dumps(make_node_status(0, admins)).encode()))
                 writer.close()
                 return
-            writer.write(streamed(content[: len(content) // 2]))
+            writer.write(streamed_response(content[: len(content) // 2]))
             half_sent.set()
             await reader.read()
             writer.close()
@@ -160,18 +160,18 @@ def test_ctrl_c_leaves_nothing(tmp_path: Path, content: bytes) -> None:
         return process.returncode
 
     assert asyncio.run(run()) == 130
-    assert names(tmp_path) == []
+    assert file_names(tmp_path) == []
 
 
 # --- inspect ---------------------------------------------------------------------------------
 
 
-def test_inspect(tmp_path: Path, content: bytes) -> None:
+def test_inspect_prints_cluster_and_groups(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
     file.write_bytes(content)
     result = snapshot("inspect", file)
     assert result.exit_code == 0, result.output
-    assert result.output.startswith(f"{file}: all checksums are right\n")
+    assert result.output.startswith(f"{file}: all checksums are valid\n")
     rows = [line.split() for line in result.output.splitlines()[-2:]]
     assert [row[:3] for row in rows] == [["zookeeper", "400", "6"], ["cluster", "30", "5"]]
     data = json.loads(snapshot("inspect", file, "--json").output)
@@ -179,10 +179,10 @@ def test_inspect(tmp_path: Path, content: bytes) -> None:
     assert [group["index"] for group in data["groups"]] == [400, 30]
 
 
-def test_inspect_of_a_damaged_backup(tmp_path: Path, content: bytes) -> None:
+def test_inspect_rejects_corrupt_or_missing_backup(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
-    for damaged in (content[:-3], content[:200] + b"?" + content[201:], b"", b"something else entirely"):
-        file.write_bytes(damaged)
+    for corrupt in (content[:-3], content[:200] + b"?" + content[201:], b"", b"something else entirely"):
+        file.write_bytes(corrupt)
         result = snapshot("inspect", file)
         assert result.exit_code == 1
         assert f"Error: {file} at offset " in result.output
@@ -195,16 +195,16 @@ def test_inspect_of_a_damaged_backup(tmp_path: Path, content: bytes) -> None:
 # --- restore ---------------------------------------------------------------------------------
 
 
-def restore(file: Path, data: Path, *more: str) -> Result:
-    return snapshot("restore", file, "--data", data, "--node", "7", "--peer", "10.0.0.7:3181", *more)
+def restore(file: Path, data: Path, *options: str) -> Result:
+    return snapshot("restore", file, "--data", data, "--node", "7", "--peer", "10.0.0.7:3181", *options)
 
 
-def test_restore(tmp_path: Path, content: bytes) -> None:
+def test_restore_creates_cluster_with_new_id(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
     file.write_bytes(content)
     result = restore(file, tmp_path / "data")
     assert result.exit_code == 0, result.output
-    with closing(RealDisk(tmp_path / "data")) as disk:
+    with closing(PosixDisk(tmp_path / "data")) as disk:
         identity = Identity.load(disk)
     assert identity is not None
     assert (identity.cluster, identity.node, identity.recovered_from) == ("lab", 7, CLUSTER_ID)
@@ -213,13 +213,13 @@ def test_restore(tmp_path: Path, content: bytes) -> None:
     assert '  7 = "10.0.0.7:3181"\n' in result.output
     assert "quorate member add ID HOST:PORT" in result.output
     assert file.read_bytes() == content
-    again = restore(file, tmp_path / "other", "--cluster", "rehearsal")
-    assert "cluster rehearsal has a new id, " in again.output
-    assert identity.cluster_id not in again.output
+    renamed = restore(file, tmp_path / "other", "--cluster", "rehearsal")
+    assert "cluster rehearsal has a new id, " in renamed.output
+    assert identity.cluster_id not in renamed.output
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can write for others")
-def test_what_root_restores_belongs_to_the_user_of_the_node(tmp_path: Path, content: bytes) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change the owner of files")
+def test_restore_as_root_keeps_owner_of_data_directory(tmp_path: Path, content: bytes) -> None:
     file, data = tmp_path / "lab.quorate", tmp_path / "data"
     file.write_bytes(content)
     data.mkdir()
@@ -234,30 +234,30 @@ def test_an_interrupted_restore_is_finished_by_the_same_command(
     file, data = tmp_path / "lab.quorate", tmp_path / "data"
     file.write_bytes(content)
 
-    def cut_off(*_: object) -> None:
+    def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
     for step in (
-        "quorate.storage.rebuild.begin",
-        "quorate.storage.rebuild.carry_out",
-        "quorate.storage.datadir.atomic_rename._move_all",
+        "quorate.storage.rebuild.save_plan",
+        "quorate.storage.rebuild.execute_plan",
+        "quorate.storage.datadir.atomic_rename._rename_all",
     ):
         with monkeypatch.context() as patch:
-            patch.setattr(step, cut_off)
+            patch.setattr(step, interrupt)
             assert restore(file, data).exit_code == 130
-    with closing(RealDisk(data)) as disk, pytest.raises(UnfinishedRecovery, match="restore` again, which finishes it"):
+    with closing(PosixDisk(data)) as disk, pytest.raises(UnfinishedRecoveryError, match="restore` again to finish it"):
         Identity.load(disk)
     result = restore(file, data)
     assert result.exit_code == 0, result.output
-    assert result.output.startswith(f"finished what was interrupted in {data} (restored from lab.quorate)")
-    with closing(RealDisk(data)) as disk:
+    assert result.output.startswith(f"finished an interrupted recovery in {data} (restored from lab.quorate)")
+    with closing(PosixDisk(data)) as disk:
         identity = Identity.load(disk)
     assert identity is not None and identity.recovered_from == CLUSTER_ID
     assert f"cluster lab has a new id, {identity.cluster_id}, and one member: node 7." in result.output
     assert '  7 = "10.0.0.7:3181"\n' in result.output
 
 
-def test_restore_of_a_damaged_backup_makes_nothing(tmp_path: Path, content: bytes) -> None:
+def test_restore_of_corrupt_backup_creates_no_files(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
     file.write_bytes(content[:200] + b"?" + content[201:])
     result = restore(file, tmp_path / "data")
@@ -266,14 +266,14 @@ def test_restore_of_a_damaged_backup_makes_nothing(tmp_path: Path, content: byte
     assert not (tmp_path / "data").exists()
 
 
-def test_intact_backup_that_does_not_load_is_refused_before_anything_is_written(tmp_path: Path) -> None:
+def test_intact_backup_that_does_not_load_is_rejected_before_any_write(tmp_path: Path) -> None:
     file = tmp_path / "lab.quorate"
-    with closing(RealDisk(tmp_path / "served")) as disk:
-        file.write_bytes(backup(disk, znodes=[b"\x93\x01\x02\x03"]))
+    with closing(PosixDisk(tmp_path / "served")) as disk:
+        file.write_bytes(make_backup(disk, znodes=[b"\x93\x01\x02\x03"]))
     for result in (restore(file, tmp_path / "data"), snapshot("inspect", file)):
         assert result.exit_code == 1
         assert f"the snapshot of zookeeper in {file} has valid checksums, but" in result.output
-    assert names(tmp_path) == ["lab.quorate"]
+    assert file_names(tmp_path) == ["lab.quorate"]
 
 
 @pytest.mark.parametrize(
@@ -288,9 +288,9 @@ def test_restore_bumps_the_revision(tmp_path: Path, content: bytes, options: tup
     for data in (tmp_path / "one", tmp_path / "other"):
         result = restore(file, data, *options)
         assert result.exit_code == 0, result.output
-        with closing(RealDisk(data)) as disk:
+        with closing(PosixDisk(data)) as disk:
             assert zookeeper_state(disk).zxid == zxid
-        snapshots.append(files(data / "snapshots"))
+        snapshots.append(read_files(data / "snapshots"))
     assert snapshots[0] == snapshots[1], "every restore of one backup gives the same state"
 
 
@@ -298,16 +298,16 @@ def test_mark_compacted_needs_a_bump(tmp_path: Path) -> None:
     assert restore(tmp_path / "none", tmp_path / "data", "--bump-revision", "0", "--mark-compacted").exit_code == 2
 
 
-def test_restore_into_a_folder_that_is_not_empty(tmp_path: Path, content: bytes) -> None:
+def test_restore_rejects_non_empty_directory(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "lab.quorate"
     file.write_bytes(content)
-    with closing(RealDisk(tmp_path / "data")) as disk:
-        leave(disk)
+    with closing(PosixDisk(tmp_path / "data")) as disk:
+        write_data_dir(disk)
         before = sorted((tmp_path / "data").rglob("*"))
-        held = restore(file, tmp_path / "data")
+        in_use = restore(file, tmp_path / "data")
     result = restore(file, tmp_path / "data")
-    assert (held.exit_code, result.exit_code) == (1, 1)
-    assert "a running node holds" in held.output
-    assert "Choose a new or empty folder" in result.output
+    assert (in_use.exit_code, result.exit_code) == (1, 1)
+    assert "is in use by a running node" in in_use.output
+    assert "Choose a new or empty directory" in result.output
     assert sorted((tmp_path / "data").rglob("*")) == before
     assert inspect(file).header.cluster == "lab"

@@ -1,4 +1,4 @@
-"""The file that takes a node's output, while a process has it open."""
+"""Tests for reading and trimming a node's log file while the node has it open."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.run.node_log import shorten, tail
+from quorate.cli.run.node_log import tail, trim_log
 
 
-def test_tail(tmp_path: Path) -> None:
+def test_tail_returns_last_lines_and_replaces_invalid_utf8(tmp_path: Path) -> None:
     file = tmp_path / "log"
     file.write_bytes(b"".join(b"line %d \xff\n" % number for number in range(1000)))
     assert tail(file, 2) == ["line 998 \ufffd", "line 999 \ufffd"]
@@ -17,19 +17,21 @@ def test_tail(tmp_path: Path) -> None:
     assert tail(file, 2) == []
 
 
-def test_a_long_log_is_shortened_under_the_hands_of_its_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.run.node_log.LIMIT_BYTES", 20)
-    monkeypatch.setattr("quorate.cli.run.node_log.KEPT_BYTES", 10)
+def test_long_log_is_trimmed_while_writer_has_it_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cli.run.node_log.MAX_LOG_BYTES", 20)
+    monkeypatch.setattr("quorate.cli.run.node_log.RETAINED_BYTES", 10)
     log = tmp_path / "node.log"
     with log.open("ab", buffering=0) as node:
         node.write(b"first\nsecond\nthird.\n")
-        shorten(log)
-        assert log.read_bytes() == b"first\nsecond\nthird.\n", "not too long yet"
+        trim_log(log)
+        assert log.read_bytes() == b"first\nsecond\nthird.\n", "a log within the limit must not be trimmed"
         node.write(b"4\n")
-        shorten(log)
+        trim_log(log)
         node.write(b"fifth\n")
-        assert log.read_bytes() == b"third.\n4\nfifth\n", "whole lines, and the writer goes on at the end"
+        assert log.read_bytes() == b"third.\n4\nfifth\n", (
+            "trimming must keep whole lines, and the writer must continue at the end"
+        )
         node.write(b"one line that is longer than all that is kept")
-        shorten(log)
+        trim_log(log)
         assert log.read_bytes() == b"at is kept"
     assert list(tmp_path.iterdir()) == [log]

@@ -1,4 +1,4 @@
-"""`quorate serve`: what it says before anything starts."""
+"""Tests for the checks that `quorate serve` runs before it starts any node."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 import quorate
-from quorate.cli.common.cluster_dir import node_folder
+from quorate.cli.common.cluster_dir import node_directory
 from quorate.cli.common.errors import CommandError
 from quorate.cli.main import main
-from quorate.cli.run.serve import _check_fields
-from quorate.objects.model.loader import Code
-from quorate.objects.model.schema import offer_of
+from quorate.cli.run.serve import _check_schema_compatibility
+from quorate.objects.model.loader import UserCode
+from quorate.objects.model.schema import schema_of
 
 
 @pytest.fixture
@@ -32,24 +32,29 @@ def serve(*arguments: object) -> Result:
     return CliRunner().invoke(main, ["serve", *map(str, arguments)])
 
 
-def test_a_port_in_use_is_named_with_the_option_that_changes_it(file: Path) -> None:
+def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         port = server.getsockname()[1]
         result = serve(file, "--nodes", 1, "--port", port, "--data", file.parent / "data")
     assert f"port {port} (--port, node 0) is in use by another program" in result.output
 
 
-def test_classes_that_were_gone_for_a_while_are_checked_when_they_are_back(
+def test_removed_class_is_checked_for_compatibility_when_it_returns(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def check(name: str, field: str, **more: Any) -> None:
-        body = {"__annotations__": {field: int}, field: 0, **more}
-        made = types.new_class(name, (quorate.Object,), {"version": 2 if more else 1}, lambda names: names.update(body))
-        _check_fields(Path("shop.py"), tmp_path, offer_of(Code([made])), "")
+    def check(name: str, field: str, **attributes: Any) -> None:
+        body = {"__annotations__": {field: int}, field: 0, **attributes}
+        object_class = types.new_class(
+            name, (quorate.Object,), {"version": 2 if attributes else 1}, lambda namespace: namespace.update(body)
+        )
+        _check_schema_compatibility(Path("shop.py"), tmp_path, schema_of(UserCode([object_class])), "")
 
     check("Stock", "items")
     check("Shelf", "items")
-    assert capsys.readouterr().err == "shop.py has no class Stock any more: its objects stay, out of reach.\n"
+    assert (
+        capsys.readouterr().err
+        == "shop.py no longer defines Stock: the stored objects are kept but cannot be accessed.\n"
+    )
     with pytest.raises(CommandError, match="The fields of Stock have changed, and its version has not"):
         check("Stock", "count")
     with pytest.raises(CommandError, match=r"The fields of Stock have changed, and it has no upgrade\(\)"):
@@ -58,10 +63,10 @@ def test_classes_that_were_gone_for_a_while_are_checked_when_they_are_back(
 
 
 @pytest.mark.parametrize("option", [("--port", "8100"), ("--data", "elsewhere"), ("--fresh",)])
-def test_what_the_settings_say_is_not_said_beside_them(file: Path, option: tuple[str, ...]) -> None:
+def test_local_cluster_options_are_rejected_with_config(file: Path, option: tuple[str, ...]) -> None:
     result = serve(file, "--config", file.parent / "node.toml", *option)
     assert result.exit_code == 2
-    assert f"{option[0]} is for nodes that all run here" in result.output
+    assert f"{option[0]} only applies to a local cluster" in result.output
 
 
 STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n    def add(self) -> None: self.items += 1\n"
@@ -81,14 +86,14 @@ def test_release_can_be_rolled_back_until_it_changes_an_object(tmp_path: Path, r
 
     def deploy(source: str, use: Callable[[quorate.Objects, Any], object]) -> None:
         file.write_text(source)
-        names: dict[str, Any] = {}
-        exec(source, names)
-        _check_fields(file, data, offer_of(Code([names["Stock"]])), "")
+        namespace: dict[str, Any] = {}
+        exec(source, namespace)
+        _check_schema_compatibility(file, data, schema_of(UserCode([namespace["Stock"]])), "")
         with (
-            quorate.Server(node_folder(data, 0) / "data", objects=[names["Stock"]]) as server,
+            quorate.Server(node_directory(data, 0) / "data", objects=[namespace["Stock"]]) as server,
             quorate.Objects(server.objects) as shop,
         ):
-            use(shop, names["Stock"])
+            use(shop, namespace["Stock"])
 
     deploy(STOCK, lambda shop, stock: shop.call(stock.add, "a"))
     deploy(release, lambda shop, stock: shop.get(stock, "a"))

@@ -1,4 +1,4 @@
-"""`quorate up`: what it checks before anything starts, and what it says."""
+"""Tests for the startup checks, generated configurations and output of `quorate up`."""
 
 from __future__ import annotations
 
@@ -20,23 +20,34 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.common.admin_client import NoAnswer, NodeAnswer, NodeStatus, fetch_status
-from quorate.cli.common.cluster_dir import ClusterMark, locked_folder, open_cluster, remove_cluster, write_node_config
-from quorate.cli.common.cluster_status import Agreement, ClusterView, NodeView
-from quorate.cli.common.credentials import Access
+from quorate.cli.common.admin_client import AdminRequestError, NodeStatus, StatusResponse, fetch_status
+from quorate.cli.common.cluster_dir import (
+    ClusterMetadata,
+    locked_directory,
+    open_cluster,
+    remove_cluster,
+    write_node_config,
+)
+from quorate.cli.common.cluster_status import ClusterView, Leadership, NodeView
+from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.main import main
-from quorate.cli.run.local_cluster import Formation, _is_worth_telling, news, node_config
-from quorate.cli.run.up import what_to_try
+from quorate.cli.run.local_cluster import (
+    FormationTracker,
+    _is_startup_complete,
+    build_node_config,
+    describe_leader_changes,
+)
+from quorate.cli.run.up import format_next_steps
 from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
 from quorate.node.config.security import AdminConfig
 from quorate.runtime.log_config import LogConfig
-from tests.support.cli.fake_admin_servers import status_of
+from tests.support.cli.fake_admin_servers import make_node_status
 from tests.support.e2e.cluster import eventually
 
-BOTH = ("zookeeper", "etcd")
+BOTH_SERVICES = ("zookeeper", "etcd")
 PORTS = BasePorts({"zookeeper": 2181, "etcd": 2379}, 3181, 4181)
 
 
@@ -45,56 +56,56 @@ def up(*arguments: str) -> Result:
 
 
 @pytest.fixture
-def taken() -> Iterator[int]:
+def busy_port() -> Iterator[int]:
     """A port that another program listens on."""
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         yield server.getsockname()[1]
 
 
 def free_ports(count: int) -> list[int]:
-    with ExitStack() as held:
-        servers = [held.enter_context(closing(socket.create_server(("127.0.0.1", 0)))) for _ in range(count)]
+    with ExitStack() as stack:
+        servers = [stack.enter_context(closing(socket.create_server(("127.0.0.1", 0)))) for _ in range(count)]
         return [server.getsockname()[1] for server in servers]
 
 
-LISTENERS = (*BOTH, "peer", "admin")
+LISTENERS = (*BOTH_SERVICES, "peer", "admin")
 
 
 @pytest.mark.parametrize("option", LISTENERS)
-def test_a_port_in_use_is_named_with_its_option(tmp_path: Path, taken: int, option: str) -> None:
-    ports = dict(zip(LISTENERS, free_ports(len(LISTENERS)), strict=True)) | {option: taken}
+def test_port_in_use_is_reported_with_its_option(tmp_path: Path, busy_port: int, option: str) -> None:
+    ports = dict(zip(LISTENERS, free_ports(len(LISTENERS)), strict=True)) | {option: busy_port}
     arguments = [argument for name, port in ports.items() for argument in (f"--{name}-port", str(port))]
     result = up("--nodes", "1", "--services", "etcd,zookeeper", "--data", str(tmp_path / "lab"), *arguments)
     assert result.exit_code == 1
-    assert f"port {taken} (--{option}-port, node 0) is in use by another program" in result.output
+    assert f"port {busy_port} (--{option}-port, node 0) is in use by another program" in result.output
     assert result.output.count("in use") == 1
-    assert not (tmp_path / "lab" / "node-0").exists(), "nothing was started"
-    assert not (tmp_path / "lab" / "cluster.toml").exists(), "nor were nodes and services decided"
+    assert not (tmp_path / "lab" / "node-0").exists(), "no node must have been started"
+    assert not (tmp_path / "lab" / "cluster.toml").exists(), "the node count and services must not have been saved"
 
 
-def test_nothing_is_deleted_while_a_port_is_in_use(tmp_path: Path, taken: int) -> None:
-    with locked_folder(tmp_path):
-        mark = open_cluster(tmp_path, 1, default_nodes=3)
-    result = up("--nodes", "1", "--fresh", "--data", str(tmp_path), "--zookeeper-port", str(taken))
+def test_nothing_is_deleted_while_a_port_is_in_use(tmp_path: Path, busy_port: int) -> None:
+    with locked_directory(tmp_path):
+        metadata = open_cluster(tmp_path, 1, default_nodes=3)
+    result = up("--nodes", "1", "--fresh", "--data", str(tmp_path), "--zookeeper-port", str(busy_port))
     assert result.exit_code == 1
-    with locked_folder(tmp_path):
-        assert open_cluster(tmp_path, default_nodes=3) == mark
+    with locked_directory(tmp_path):
+        assert open_cluster(tmp_path, default_nodes=3) == metadata
 
 
-def test_ports_that_overlap_are_refused() -> None:
-    with pytest.raises(CommandError) as caught:
+def test_overlapping_ports_are_rejected() -> None:
+    with pytest.raises(CommandError) as exc_info:
         check_ports(BasePorts({"zookeeper": 2181}, 2183, 4181), 3)
-    assert "port 2183 (--zookeeper-port, node 2) is wanted by --peer-port of node 0 too" in caught.value.message
+    assert "port 2183 (--zookeeper-port, node 2) conflicts with --peer-port of node 0" in exc_info.value.message
 
 
-def test_ports_beyond_the_last_are_refused() -> None:
+def test_ports_above_65535_are_rejected() -> None:
     zookeeper, peer = free_ports(2)
-    with pytest.raises(CommandError, match=r"port 65536 \(--admin-port, node 1\) does not exist"):
+    with pytest.raises(CommandError, match=r"port 65536 \(--admin-port, node 1\) is out of range"):
         check_ports(BasePorts({"zookeeper": zookeeper}, peer, 65535), 2)
 
 
-def test_a_connection_that_lingers_does_not_count_as_use() -> None:
-    """TIME_WAIT of an earlier run must not keep the next from starting."""
+def test_port_in_time_wait_counts_as_free() -> None:
+    """A connection in TIME_WAIT from an earlier run must not prevent the next run from starting."""
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         port = server.getsockname()[1]
         client = socket.create_connection(("127.0.0.1", port))
@@ -106,24 +117,24 @@ def test_a_connection_that_lingers_does_not_count_as_use() -> None:
     check_ports(BasePorts({"zookeeper": port}, peer, admin), 1)
 
 
-def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
-    with locked_folder(tmp_path):
+def test_different_node_count_is_rejected(tmp_path: Path) -> None:
+    with locked_directory(tmp_path):
         open_cluster(tmp_path, 3, default_nodes=3)
     result = up("--nodes", "5", "--data", str(tmp_path))
     assert result.exit_code == 1
-    assert "was made with 3 nodes, not 5" in result.output
+    assert "was created with 3 nodes, not 5" in result.output
 
 
-def test_a_folder_that_is_in_use_is_refused(tmp_path: Path) -> None:
-    with locked_folder(tmp_path):
+def test_locked_directory_is_rejected(tmp_path: Path) -> None:
+    with locked_directory(tmp_path):
         result = up("--data", str(tmp_path))
     assert result.exit_code == 1
     assert "another `quorate up`" in result.output
 
 
 @contextmanager
-def closed(path: Path) -> Iterator[None]:
-    """Nobody may use it.  Root may do anything, and becomes another user meanwhile."""
+def inaccessible(path: Path) -> Iterator[None]:
+    """Remove all permissions from `path`. Root ignores permissions, so it temporarily switches to another user."""
     mode, user = path.stat().st_mode, os.geteuid()
     path.chmod(0)
     if user == 0:
@@ -135,36 +146,36 @@ def closed(path: Path) -> Iterator[None]:
         path.chmod(mode)
 
 
-@pytest.mark.parametrize("what", [".", "lab", "lab/cluster.toml", "lab/node-0"])
-def test_a_folder_that_is_not_permitted_is_named(what: str) -> None:
+@pytest.mark.parametrize("relative_path", [".", "lab", "lab/cluster.toml", "lab/node-0"])
+def test_permission_error_names_the_path(relative_path: str) -> None:
     ports = zip(LISTENERS, free_ports(len(LISTENERS)), strict=True)
-    with TemporaryDirectory() as folder:
-        lab = Path(folder) / "lab"
-        with locked_folder(lab):
-            write_node_config(lab, node_config(lab, open_cluster(lab, 1, default_nodes=1), PORTS, 0))
-        for path in (Path(folder), lab, *lab.rglob("*")):
+    with TemporaryDirectory() as directory:
+        lab = Path(directory) / "lab"
+        with locked_directory(lab):
+            write_node_config(lab, build_node_config(lab, open_cluster(lab, 1, default_nodes=1), PORTS, 0))
+        for path in (Path(directory), lab, *lab.rglob("*")):
             path.chmod(0o777)
-        with closed(Path(folder) / what):
+        with inaccessible(Path(directory) / relative_path):
             result = up("--data", str(lab), *(part for name, port in ports for part in (f"--{name}-port", str(port))))
     assert result.exit_code == 1
     assert re.search(rf"Error: cannot use {lab}\S*: Permission denied", result.output), result.output
 
 
 @pytest.mark.parametrize("nodes", ["0", "10", "three"])
-def test_a_senseless_number_of_nodes_is_refused(nodes: str) -> None:
+def test_invalid_node_count_is_usage_error(nodes: str) -> None:
     result = up("--nodes", nodes)
     assert result.exit_code == 2
     assert "--nodes" in result.output
 
 
-def test_the_nodes_settings(tmp_path: Path) -> None:
-    mark = ClusterMark("lab", 3, "raft", BOTH)
-    configs = [node_config(tmp_path, mark, PORTS, node) for node in range(3)]
+def test_each_node_gets_its_own_ports_and_data_directory(tmp_path: Path) -> None:
+    metadata = ClusterMetadata("lab", 3, "raft", BOTH_SERVICES)
+    configs = [build_node_config(tmp_path, metadata, PORTS, node) for node in range(3)]
     for node, config in enumerate(configs):
         assert load_config(write_node_config(tmp_path, config)) == config
         assert config.listen.zookeeper == Address("127.0.0.1", 2181 + node)
         assert config.listen.etcd == Address("127.0.0.1", 2379 + node)
-        assert config.services == BOTH
+        assert config.services == BOTH_SERVICES
         assert config.listen.peer == config.members[node] == Address("127.0.0.1", 3181 + node)
         assert config.listen.admin == Address("127.0.0.1", 4181 + node)
         assert config.data == tmp_path / f"node-{node}" / "data"
@@ -172,41 +183,50 @@ def test_the_nodes_settings(tmp_path: Path) -> None:
         assert config.admin == AdminConfig(tmp_path / "operators", tmp_path / "observers")
 
 
-def test_settings_of_ones_own(tmp_path: Path) -> None:
-    config = node_config(tmp_path, ClusterMark("lab", 1, "raft", BOTH), PORTS, 0, {"log.format": "json"})
+def test_set_option_is_validated_and_applied(tmp_path: Path) -> None:
+    config = build_node_config(
+        tmp_path, ClusterMetadata("lab", 1, "raft", BOTH_SERVICES), PORTS, 0, {"log.format": "json"}
+    )
     assert load_config(write_node_config(tmp_path, config)).log == LogConfig(format="json")
-    refused = up("--data", str(tmp_path / "lab"), "--set", "listen.etcd=0.0.0.0:2379")
-    assert refused.exit_code == 2 and "listen.etcd is not for you to set here" in refused.output
+    rejected = up("--data", str(tmp_path / "lab"), "--set", "listen.etcd=0.0.0.0:2379")
+    assert rejected.exit_code == 2 and "listen.etcd cannot be set here" in rejected.output
     ports = [
         part for name, port in zip(LISTENERS, free_ports(4), strict=True) for part in (f"--{name}-port", str(port))
     ]
-    wrong = up("--data", str(tmp_path / "lab"), "--nodes", "1", *ports, "--set", "log.level=loud")
-    assert wrong.output == 'Error: --set: log.level = "loud": must be one of info, warning, error\n'
-    assert not (tmp_path / "lab" / "cluster.toml").exists(), "nothing is decided yet"
+    invalid = up("--data", str(tmp_path / "lab"), "--nodes", "1", *ports, "--set", "log.level=loud")
+    assert invalid.output == 'Error: --set: log.level = "loud": must be one of info, warning, error\n'
+    assert not (tmp_path / "lab" / "cluster.toml").exists(), "the cluster must not have been created"
 
 
-def test_what_to_try_is_python_that_runs(tmp_path: Path) -> None:
-    configs = [node_config(tmp_path, ClusterMark("lab", 3, "raft", BOTH), PORTS, n) for n in range(3)]
-    text = what_to_try(configs, 4711, tmp_path)
+def test_next_steps_contain_valid_python_and_commands(tmp_path: Path) -> None:
+    configs = [
+        build_node_config(tmp_path, ClusterMetadata("lab", 3, "raft", BOTH_SERVICES), PORTS, n) for n in range(3)
+    ]
+    text = format_next_steps(configs, 4711, tmp_path)
     program = re.search(r"\n  import quorate.*?\n\n", text, re.DOTALL)
     assert program is not None and "quorate.Client()" in program[0]
-    compile(re.sub(r"^  ", "", program[0], flags=re.MULTILINE), "<what to try>", "exec")
+    compile(re.sub(r"^  ", "", program[0], flags=re.MULTILINE), "<next steps>", "exec")
     assert "quorate put greeting hello\n" in text
     assert "etcdctl --endpoints=127.0.0.1:2379,127.0.0.1:2380,127.0.0.1:2381 get greeting" in text
     assert "kill -9 4711" in text
     assert "--endpoint " not in text
-    elsewhere = [
-        node_config(
-            tmp_path, ClusterMark("lab", 1, "raft", BOTH), BasePorts({"zookeeper": 2191, "etcd": 2379}, 3181, 4191), 0
+    custom_ports = [
+        build_node_config(
+            tmp_path,
+            ClusterMetadata("lab", 1, "raft", BOTH_SERVICES),
+            BasePorts({"zookeeper": 2191, "etcd": 2379}, 3181, 4191),
+            0,
         )
     ]
-    assert "status --endpoint 127.0.0.1:4191" in what_to_try(elsewhere, 4711, tmp_path)
+    assert "status --endpoint 127.0.0.1:4191" in format_next_steps(custom_ports, 4711, tmp_path)
 
 
-def test_what_to_try_names_only_what_is_served(tmp_path: Path) -> None:
+def test_next_steps_mention_only_enabled_services(tmp_path: Path) -> None:
     def text_for(service: str, port: int) -> str:
-        mark = ClusterMark("lab", 1, "raft", (service,))
-        return what_to_try([node_config(tmp_path, mark, BasePorts({service: port}, 3181, 4181), 0)], 4711, tmp_path)
+        metadata = ClusterMetadata("lab", 1, "raft", (service,))
+        return format_next_steps(
+            [build_node_config(tmp_path, metadata, BasePorts({service: port}, 3181, 4181), 0)], 4711, tmp_path
+        )
 
     only_zookeeper = text_for("zookeeper", 2181)
     assert "etcd" not in only_zookeeper and 'KazooClient(hosts="127.0.0.1:2181")' in only_zookeeper
@@ -217,125 +237,127 @@ def test_what_to_try_names_only_what_is_served(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("services", ["", "consul", "etcd,"])
-def test_services_that_do_not_exist_are_refused(services: str) -> None:
+def test_unknown_services_are_rejected(services: str) -> None:
     result = up("--services", services)
     assert result.exit_code == 2
-    assert "there are zookeeper, etcd" in result.output
+    assert "expected one of zookeeper, etcd" in result.output
 
 
-def test_a_port_of_a_service_that_is_off_does_not_matter(tmp_path: Path, taken: int) -> None:
+def test_port_of_disabled_service_is_not_checked(tmp_path: Path, busy_port: int) -> None:
     [peer] = free_ports(1)
-    options = ["--zookeeper-port", str(taken), "--peer-port", str(peer), "--admin-port", str(taken)]
+    options = ["--zookeeper-port", str(busy_port), "--peer-port", str(peer), "--admin-port", str(busy_port)]
     result = up("--nodes", "1", "--services", "etcd", "--data", str(tmp_path), *options)
-    assert f"port {taken} (--admin-port, node 0) is in use" in result.output
+    assert f"port {busy_port} (--admin-port, node 0) is in use" in result.output
     assert "--zookeeper-port" not in result.output
 
 
-def led_by(**leaders: int | None) -> dict[str, Agreement | None]:
-    """In term 3."""
+def make_leaders(**leaders: int | None) -> dict[str, Leadership | None]:
+    """Return the leadership of each service, all in term 3."""
     return {
-        service: None if node is None else Agreement(node, 3, True, ("term", "3")) for service, node in leaders.items()
+        service: None if node is None else Leadership(node, 3, True, ("term", "3")) for service, node in leaders.items()
     }
 
 
-def test_what_is_new_of_the_leaders() -> None:
-    both = led_by(zookeeper=0, etcd=1)
-    assert not [*news(both, both)]
-    assert [*news(both, led_by(zookeeper=0, etcd=2))] == ["node 2 leads etcd now (term 3)"]
-    assert [*news(both, led_by(zookeeper=None, etcd=1))] == [
+def test_only_leader_changes_are_reported() -> None:
+    both = make_leaders(zookeeper=0, etcd=1)
+    assert not [*describe_leader_changes(both, both)]
+    assert [*describe_leader_changes(both, make_leaders(zookeeper=0, etcd=2))] == ["node 2 leads etcd now (term 3)"]
+    assert [*describe_leader_changes(both, make_leaders(zookeeper=None, etcd=1))] == [
         "no leader of zookeeper is followed by a quorum of the voters"
     ]
-    assert [*news(led_by(etcd=None), led_by(etcd=1))] == ["node 1 leads now (term 3)"]
-    assert not [*news(led_by(etcd=None), led_by(etcd=None))]
+    assert [*describe_leader_changes(make_leaders(etcd=None), make_leaders(etcd=1))] == ["node 1 leads now (term 3)"]
+    assert not [*describe_leader_changes(make_leaders(etcd=None), make_leaders(etcd=None))]
 
 
-def view_of(*nodes: int, **about: Any) -> ClusterView:
-    """What these nodes answer."""
+def make_view(*nodes: int, **overrides: Any) -> ClusterView:
+    """Return a cluster view in which the given nodes have responded."""
 
-    def answer(node: int) -> NodeAnswer:
-        raw = status_of(node, ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], **about)
-        return NodeAnswer(msgspec.convert(raw, NodeStatus), raw)
+    def status_response(node: int) -> StatusResponse:
+        raw = make_node_status(node, ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], **overrides)
+        return StatusResponse(msgspec.convert(raw, NodeStatus), raw)
 
-    return ClusterView(tuple(NodeView(node, None, answer(node)) for node in nodes))
+    return ClusterView(tuple(NodeView(node, None, status_response(node)) for node in nodes))
 
 
-def test_the_node_that_people_are_told_to_try_serves_clients_first() -> None:
-    view = view_of(0, 1, 2)
+def test_startup_waits_until_advertised_node_serves_clients() -> None:
+    view = make_view(0, 1, 2)
     first = view.statuses()[0]
-    assert _is_worth_telling(view, 0, waited_s=0.1)
+    assert _is_startup_complete(view, 0, waited_s=0.1)
     msgspec.structs.force_setattr(first.groups[0], "serving", False)
-    assert [_is_worth_telling(view, 0, waited_s) for waited_s in (0.1, 6, 31)] == [False, False, True]
-    assert _is_worth_telling(view, 1, waited_s=6), "another one may take longer"
+    assert [_is_startup_complete(view, 0, waited_s) for waited_s in (0.1, 6, 31)] == [False, False, True]
+    assert _is_startup_complete(view, 1, waited_s=6), "startup does not wait for other nodes to serve clients"
     msgspec.structs.force_setattr(first.groups[0], "serving", True)
     msgspec.structs.force_setattr(first.groups[0], "frontend", {"code_hash": 0})
-    assert not _is_worth_telling(view, 0, waited_s=6), "its classes are not loaded yet"
+    assert not _is_startup_complete(view, 0, waited_s=6), "its classes are not loaded yet"
 
 
-def test_once_all_nodes_have_formed_the_cluster_none_forms_another(tmp_path: Path) -> None:
+def test_nodes_are_set_to_join_once_cluster_has_formed(tmp_path: Path) -> None:
     ports = PORTS
 
-    def joins() -> list[bool | None]:
-        with locked_folder(tmp_path):
-            mark = open_cluster(tmp_path, 3, default_nodes=3)
-        return [node_config(tmp_path, mark, ports, node).join for node in range(3)]
+    def join_settings() -> list[bool | None]:
+        with locked_directory(tmp_path):
+            metadata = open_cluster(tmp_path, 3, default_nodes=3)
+        return [build_node_config(tmp_path, metadata, ports, node).join for node in range(3)]
 
-    assert joins() == [False, False, False]
-    with locked_folder(tmp_path):
-        formation = Formation(tmp_path, open_cluster(tmp_path, default_nodes=3), ports)
-        for view in (view_of(), view_of(0, 2), view_of(0, 1, cluster_id=None), view_of(0, 2)):
-            formation.heed(view)
-            assert not formation.mark.formed
+    assert join_settings() == [False, False, False]
+    with locked_directory(tmp_path):
+        formation = FormationTracker(tmp_path, open_cluster(tmp_path, default_nodes=3), ports)
+        for view in (make_view(), make_view(0, 2), make_view(0, 1, cluster_id=None), make_view(0, 2)):
+            formation.update(view)
+            assert not formation.metadata.formed
         (tmp_path / "cluster.toml.new").mkdir()
-        formation.heed(view_of(1))
-        assert not formation.mark.formed, "it could not be written"
+        formation.update(make_view(1))
+        assert not formation.metadata.formed, "the metadata file could not be written"
         (tmp_path / "cluster.toml.new").rmdir()
-        formation.heed(view_of())
-        assert formation.mark.formed
-    assert joins() == [True, True, True]
+        formation.update(make_view())
+        assert formation.metadata.formed
+    assert join_settings() == [True, True, True]
     for node in range(3):
-        assert load_config(tmp_path / f"node-{node}" / "node.toml").join, "for a node that is started again meanwhile"
-    with locked_folder(tmp_path):
+        assert load_config(tmp_path / f"node-{node}" / "node.toml").join, (
+            "a node that is restarted during this run must join too"
+        )
+    with locked_directory(tmp_path):
         remove_cluster(tmp_path)
-    assert joins() == [False, False, False]
+    assert join_settings() == [False, False, False]
 
 
-def test_a_node_whose_whole_folder_vanished_gets_its_settings_again(tmp_path: Path) -> None:
-    formation = Formation(tmp_path, ClusterMark("lab", 3, "raft", BOTH, formed=True), PORTS)
-    formation.restore(1)
+def test_config_is_restored_after_node_directory_is_deleted(tmp_path: Path) -> None:
+    formation = FormationTracker(tmp_path, ClusterMetadata("lab", 3, "raft", BOTH_SERVICES, formed=True), PORTS)
+    formation.restore_config(1)
     assert load_config(tmp_path / "node-1" / "node.toml").join, "it must not form a cluster of its own"
 
 
 @pytest.mark.processes
-def test_a_node_whose_data_vanished_waits_and_forms_no_new_cluster(tmp_path: Path) -> None:
+def test_node_that_lost_its_data_waits_instead_of_forming_new_cluster(tmp_path: Path) -> None:
     ports = dict(zip(("zookeeper", "peer", "admin"), free_ports(3), strict=True))
     options = [argument for name, port in ports.items() for argument in (f"--{name}-port", str(port))]
     options += ["--services", "zookeeper"]
     command = [sys.executable, "-m", "quorate", "up", "--nodes", "1", "--data", str(tmp_path), *options]
 
-    def seen() -> str | None:
-        """None while that is not clear."""
-        with suppress(NoAnswer):
+    def observed_state() -> str | None:
+        """Return "leader" or "joining", or `None` if the node is in neither state yet."""
+        with suppress(AdminRequestError):
             status = asyncio.run(
-                fetch_status(Address("127.0.0.1", ports["admin"]), Access.of_folder(tmp_path), 2)
+                fetch_status(Address("127.0.0.1", ports["admin"]), Credentials.from_directory(tmp_path), 2)
             ).status
-            noted = "formed = true" in (tmp_path / "cluster.toml").read_text()
+            is_formed = "formed = true" in (tmp_path / "cluster.toml").read_text()
             if status.state == "joining":
                 return "joining"
-            if status.role == "leader" and noted:
+            if status.role == "leader" and is_formed:
                 return "leader"
         return None
 
-    def run(*more: str) -> str:
-        """What becomes of the node: "leader" or "joining"."""
-        with subprocess.Popen([*command, *more], stdout=subprocess.DEVNULL) as process:
+    def run(*extra_options: str) -> str:
+        """Run `quorate up` and return the state that the node reaches: "leader" or "joining"."""
+        with subprocess.Popen([*command, *extra_options], stdout=subprocess.DEVNULL) as process:
             try:
-                return eventually(seen, "the node leads or is joining")
+                return eventually(observed_state, "the node leads or is joining")
             finally:
                 process.send_signal(signal.SIGTERM)
                 process.wait(timeout=30)
 
     assert run() == "leader"
-    assert run() == "leader", "the folder is there: what the settings say about joining changes nothing"
+    assert run() == "leader", "the join setting has no effect while the data directory exists"
     shutil.rmtree(tmp_path / "node-0" / "data")
     assert run() == "joining"
     assert run("--fresh") == "leader"
@@ -343,7 +365,7 @@ def test_a_node_whose_data_vanished_waits_and_forms_no_new_cluster(tmp_path: Pat
 
 @pytest.mark.processes
 @pytest.mark.parametrize("reading", [True, False])
-def test_a_node_starts_and_stops_whether_or_not_somebody_reads(tmp_path: Path, reading: bool) -> None:
+def test_cluster_stops_cleanly_even_if_stdout_is_closed(tmp_path: Path, reading: bool) -> None:
     ports = dict(zip(("zookeeper", "peer", "admin"), free_ports(3), strict=True))
     options = [argument for name, port in ports.items() for argument in (f"--{name}-port", str(port))]
     options += ["--services", "zookeeper"]
@@ -365,7 +387,7 @@ def test_a_node_starts_and_stops_whether_or_not_somebody_reads(tmp_path: Path, r
     assert "stopping" in log
 
 
-def test_objects_are_served_by_another_command() -> None:
+def test_objects_service_is_rejected_in_favor_of_quorate_serve() -> None:
     result = up("--services", "etcd,objects")
     assert result.exit_code == 2
-    assert "objects need code to serve: quorate serve FILE" in result.output
+    assert "the objects service needs code to serve: use `quorate serve FILE`" in result.output

@@ -1,4 +1,4 @@
-"""The blocking APIs in a program that gevent has monkey-patched."""
+"""Tests for the blocking APIs in a program that gevent has monkey-patched."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.skipif(not (find_spec("gevent") and find_spec("django")), reason="needs gevent and django")
-def test_clients_work_beside_django_under_gevent(quorate_server: quorate.Server) -> None:
+def test_clients_work_with_django_under_gevent(quorate_server: quorate.Server) -> None:
     command = [sys.executable, "-m", "tests.support.client.gevent_app", quorate_server.address]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)
     assert (result.returncode, result.stdout) == (0, "done\n"), result.stderr

@@ -1,4 +1,4 @@
-"""Calls of threads, ended at awkward moments."""
+"""Tests for races between blocking calls through a `Portal` and their cancellation."""
 
 from __future__ import annotations
 
@@ -10,77 +10,77 @@ import pytest
 
 from quorate.client.concurrency.portal import Portal
 from quorate.errors import ClientClosed, LockLost
-from tests.support.client.recipe_helpers import LIMIT_S, in_threads
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads
 
 
-class Loss:
-    """A guard that is lost right after its thread has asked for it."""
+class RacingGuard:
+    """A guard that is lost immediately after its thread has checked it."""
 
     def __init__(self) -> None:
-        self.answers = [False]
-        self.lost: Callable[[], None] = lambda: None
+        self.pending_results = [False]
+        self.notify_lost: Callable[[], None] = lambda: None
 
     @property
     def is_lost(self) -> bool:
-        if not self.answers:
+        if not self.pending_results:
             return True
-        self.lost()
-        return self.answers.pop()
+        self.notify_lost()
+        return self.pending_results.pop()
 
     def lost_error(self) -> LockLost:
         return LockLost("lost")
 
 
-def test_a_loss_ends_a_call_that_has_not_begun() -> None:
+def test_lost_guard_aborts_call_that_has_not_started() -> None:
     portal = Portal()
 
     def call() -> None:
-        guard = Loss()
-        guard.lost = portal.guard(guard)
+        guard = RacingGuard()
+        guard.notify_lost = portal.add_guard(guard)
         with pytest.raises(LockLost):
-            portal.run(asyncio.sleep(10 * LIMIT_S))
+            portal.run(asyncio.sleep(10 * TIMEOUT_S))
 
     with in_threads(call):
         pass
-    portal.close(no_last)
+    portal.close(no_cleanup)
 
 
-async def no_last() -> None:
+async def no_cleanup() -> None:
     return
 
 
-def test_a_call_that_is_cancelled_as_it_begins_ends() -> None:
+def test_call_cancelled_as_it_starts_does_not_hang() -> None:
     portal = Portal()
-    blocked, go_on = threading.Event(), threading.Event()
+    blocked, resume = threading.Event(), threading.Event()
     threads = []
 
     async def block() -> None:
         blocked.set()
-        go_on.wait(LIMIT_S)
+        resume.wait(TIMEOUT_S)
 
     def call() -> None:
-        assert blocked.wait(LIMIT_S)
-        threads.append(portal._own.thread)
+        assert blocked.wait(TIMEOUT_S)
+        threads.append(portal._callers.thread)
         with pytest.raises(ClientClosed):
-            portal.run(asyncio.sleep(10 * LIMIT_S))
+            portal.run(asyncio.sleep(10 * TIMEOUT_S))
 
     with in_threads(lambda: portal.run(block()), call):
         while not threads or threads[0].call is None:
             pass
         loop = portal._loop
         assert loop is not None
-        # It begins and is cancelled in one turn of the loop.
+        # The call starts and is cancelled in the same event loop iteration.
         loop.call_soon_threadsafe(threads[0].call.cancel)
-        go_on.set()
-    portal.close(no_last)
+        resume.set()
+    portal.close(no_cleanup)
 
 
-def test_a_generator_may_end_its_block_in_another_thread() -> None:
+def test_guard_can_be_removed_from_another_thread() -> None:
     portal = Portal()
-    guard = Loss()
-    portal.guard(guard)
-    with in_threads(lambda: portal.release(guard)):
+    guard = RacingGuard()
+    portal.add_guard(guard)
+    with in_threads(lambda: portal.remove_guard(guard)):
         pass
-    guard.answers.clear()
+    guard.pending_results.clear()
     assert portal.run(asyncio.sleep(0, "done")) == "done"
-    portal.close(no_last)
+    portal.close(no_cleanup)

@@ -1,4 +1,4 @@
-"""Nothing stays held when a signal handler raises while a `with` block begins or ends."""
+"""Tests that nothing stays held if a signal handler raises while a `with` block is entered or exited."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.e2e.cluster import eventually
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 
-class TimeLimit(Exception):
+class SignalTimeoutError(Exception):
     """Raised by the simulated signal handler."""
 
 
@@ -35,25 +35,28 @@ def client() -> Iterator[quorate.Client]:
 
 @pytest.fixture(autouse=True)
 def poll_at_a_constant_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the event loop check statements in the order in which they began."""
-    monkeypatch.setattr(handoff, "LONGEST_POLL_S", handoff.FIRST_POLL_S)
+    """Make the event loop check `with` statements in the order in which they were entered."""
+    monkeypatch.setattr(handoff, "MAX_POLL_INTERVAL_S", handoff.INITIAL_POLL_INTERVAL_S)
 
 
 def is_interrupted(work: Callable[[], object], step: int) -> bool:
-    """Raise TimeLimit at the `step`-th place where signal handlers run: a function's start or a C call's end."""
+    """Run `work`, raise `SignalTimeoutError` at interruption point number `step`, and return whether it was reached.
+
+    Signal handlers can run when a function starts and when a C call returns.
+    """
     steps = itertools.count()
 
     def handler(frame: FrameType, event: str, argument: object) -> None:
         is_weakref_callback = frame.f_code.co_name == "_remove"
         if event in ("call", "c_return") and not is_weakref_callback and next(steps) == step:
-            raise TimeLimit
+            raise SignalTimeoutError
 
     try:
         gc.disable()  # finalizers would swallow the exception
         sys.setprofile(handler)
         work()
         sys.setprofile(None)
-    except TimeLimit:
+    except SignalTimeoutError:
         return True
     finally:
         sys.setprofile(None)
@@ -63,10 +66,10 @@ def is_interrupted(work: Callable[[], object], step: int) -> bool:
 
 def interrupt_next_call(frame: FrameType, event: str, argument: object) -> None:
     if event == "call":
-        raise TimeLimit
+        raise SignalTimeoutError
 
 
-def use(manager: Any) -> None:
+def enter_and_exit(manager: Any) -> None:
     with manager:
         pass
 
@@ -80,16 +83,16 @@ RECIPES: dict[str, Callable[[quorate.Client, str], Any]] = {
 
 @pytest.mark.parametrize("kind", RECIPES)
 def test_an_exception_at_any_step_releases_the_key(client: quorate.Client, kind: str) -> None:
-    use(RECIPES[kind](client, "warm"))
+    enter_and_exit(RECIPES[kind](client, "warm"))
     managers = []  # kept alive, so that garbage collection cannot be what releases them
     for step in itertools.count():
         managers.append(RECIPES[kind](client, f"step {step}"))
-        if not is_interrupted(partial(use, managers[-1]), step):
+        if not is_interrupted(partial(enter_and_exit, managers[-1]), step):
             break
     assert step > 20
     eventually(lambda: not [*client.scan(f"quorate/{kind}/")], "all keys are released")
     for manager in managers[:: 1 if kind == "locks" else 10]:
-        use(manager)
+        enter_and_exit(manager)
 
 
 def test_an_interrupted_acquire_holds_nothing(client: quorate.Client) -> None:
@@ -105,7 +108,7 @@ def test_an_interrupted_acquire_holds_nothing(client: quorate.Client) -> None:
     lock.release()
 
 
-def test_an_interrupted_get_returns_the_job(client: quorate.Client) -> None:
+def test_interrupted_get_requeues_job(client: quorate.Client) -> None:
     jobs = client.queue("get", attempts=1)
     jobs.put("only")
     taken: list[quorate.Job] = []
@@ -124,21 +127,24 @@ def test_an_interrupted_get_returns_the_job(client: quorate.Client) -> None:
 def test_a_job_whose_exit_is_interrupted_is_retried(client: quorate.Client) -> None:
     jobs = client.queue("exit")
     jobs.put("only")
-    with pytest.raises(TimeLimit), jobs.get(timeout=20) as first:
+    with pytest.raises(SignalTimeoutError), jobs.get(timeout=20) as first:
         sys.setprofile(interrupt_next_call)
     with jobs.get(timeout=20) as second:
         assert (first.held, second.attempt) == (False, 2)
 
 
 def wait_for_supervision(client: quorate.Client) -> None:
-    """Return when the event loop has checked all earlier statements: it has then released a later, interrupted one."""
+    """Wait until the event loop has checked all earlier `with` statements.
+
+    This interrupts a new statement and waits for its lock to be released.
+    """
     lock = client.lock("interrupted")
-    with contextlib.suppress(TimeLimit), lock:
+    with contextlib.suppress(SignalTimeoutError), lock:
         sys.setprofile(interrupt_next_call)
     eventually(lambda: not lock.held, "the interrupted lock is released")
 
 
-def test_a_lock_that_is_entered_without_a_statement_stays_held(client: quorate.Client) -> None:
+def test_lock_entered_without_with_statement_stays_held(client: quorate.Client) -> None:
     manual, stacked, plain = (client.lock(name) for name in ("manual", "stacked", "plain"))
     bound_exit = manual.__exit__
     manual.__enter__()
@@ -167,7 +173,7 @@ def test_generators_that_share_a_semaphore_release_their_own_permits(client: quo
     assert not semaphore.holders()
 
 
-def test_a_generator_keeps_its_lock_while_the_garbage_collector_closes_it(client: quorate.Client) -> None:
+def test_generator_keeps_lock_while_garbage_collector_closes_it(client: quorate.Client) -> None:
     lock, held = client.lock("collected"), []
 
     def rows(cycle: list[object]) -> Iterator[None]:

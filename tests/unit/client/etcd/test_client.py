@@ -1,4 +1,4 @@
-"""Our client of etcd's API, against etcd itself."""
+"""Tests for `EtcdClient` against a real etcd cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from quorate.client.etcd.client import ClientClosed, EtcdClient, NotDone, OutcomeUnknown, Watch
+from quorate.client.etcd.client import ClientClosed, EtcdClient, NotExecuted, OutcomeUnknown, Watch
 from quorate.client.etcd.errors import error_for
 from quorate.net.grpc.client.channel import NotSentError
 from quorate.net.grpc.status import Code, GrpcError
@@ -16,18 +16,18 @@ from quorate.wire.etcd import messages
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.servers import Etcd, require_etcd
 
-LIMIT_S = 30
+TIMEOUT_S = 30
 
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
     require_etcd()
-    with Etcd(tmp_path_factory.mktemp("etcd"), nodes=3) as peer:
-        yield peer
+    with Etcd(tmp_path_factory.mktemp("etcd"), nodes=3) as cluster:
+        yield cluster
 
 
-async def events(watch: Watch, count: int) -> list[tuple[int, bytes]]:
-    """(revision, value) of so many events."""
+async def collect_events(watch: Watch, count: int) -> list[tuple[int, bytes]]:
+    """Return the (revision, value) pairs of at least the next `count` events."""
     seen: list[tuple[int, bytes]] = []
     async for response in watch:
         seen += [(event.kv.mod_revision, event.kv.value) for event in response.events]
@@ -36,74 +36,74 @@ async def events(watch: Watch, count: int) -> list[tuple[int, bytes]]:
     raise AssertionError(f"the watch ended after {seen}")
 
 
-async def created(watch: Watch) -> None:
+async def wait_until_created(watch: Watch) -> None:
     async for response in watch:
         if response.created:
             return
 
 
 def test_keys_transactions_and_compaction(etcd: Etcd) -> None:
-    async def use() -> None:
+    async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(1)) as client:
             put = await client.put(messages.PutRequest(key=b"k", value=b"1"))
-            again = await client.put(messages.PutRequest(key=b"k", value=b"2", prev_kv=True))
-            assert again.prev_kv.value == b"1"
-            found = await client.range(messages.RangeRequest(key=b"k", revision=put.header.revision))
-            assert [item.value for item in found.kvs] == [b"1"]
-            await client.compact(messages.CompactionRequest(revision=again.header.revision))
-            with pytest.raises(NotDone) as raised:
+            second_put = await client.put(messages.PutRequest(key=b"k", value=b"2", prev_kv=True))
+            assert second_put.prev_kv.value == b"1"
+            result = await client.range(messages.RangeRequest(key=b"k", revision=put.header.revision))
+            assert [item.value for item in result.kvs] == [b"1"]
+            await client.compact(messages.CompactionRequest(revision=second_put.header.revision))
+            with pytest.raises(NotExecuted) as raised:
                 await client.range(messages.RangeRequest(key=b"k", revision=put.header.revision))
             assert raised.value.error is EtcdError.COMPACTED
             compare = messages.Compare(key=b"k", target=messages.Compare.VALUE, value=b"2")
             delete = messages.RequestOp(request_delete_range=messages.DeleteRangeRequest(key=b"k"))
-            done = await client.txn(messages.TxnRequest(compare=[compare], success=[delete]))
-            assert (done.succeeded, done.responses[0].response_delete_range.deleted) == (True, 1)
+            txn_response = await client.txn(messages.TxnRequest(compare=[compare], success=[delete]))
+            assert (txn_response.succeeded, txn_response.responses[0].response_delete_range.deleted) == (True, 1)
             assert (await client.delete_range(messages.DeleteRangeRequest(key=b"k"))).deleted == 0
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_a_watch_goes_on_where_it_was_at_the_next_member(etcd: Etcd) -> None:
-    async def use() -> None:
+def test_watch_resumes_on_next_member_without_gaps(etcd: Etcd) -> None:
+    async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(2)) as client:
             watch = client.watch(messages.WatchCreateRequest(key=b"w"))
-            await created(watch)
+            await wait_until_created(watch)
             members = set()
             for value in (b"1", b"2", b"3"):
                 put = await client.put(messages.PutRequest(key=b"w", value=value))
-                assert await events(watch, 1) == [(put.header.revision, value)]
+                assert await collect_events(watch, 1) == [(put.header.revision, value)]
                 members.add(client.member)
                 client.suspend()
                 async with EtcdClient(etcd.endpoints, Random(3)) as other:
-                    meanwhile = await other.put(messages.PutRequest(key=b"w", value=value + b"!"))
+                    missed_put = await other.put(messages.PutRequest(key=b"w", value=value + b"!"))
                 client.resume()
-                assert await events(watch, 1) == [(meanwhile.header.revision, value + b"!")]
+                assert await collect_events(watch, 1) == [(missed_put.header.revision, value + b"!")]
             assert len(members) == 3
             watch.cancel()
             assert [response.canceled async for response in watch] == [True]
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 def test_progress_and_several_watches_on_one_stream(etcd: Etcd) -> None:
-    async def use() -> None:
+    async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(4)) as client:
             watches = [client.watch(messages.WatchCreateRequest(key=key)) for key in (b"a", b"b")]
             for watch in watches:
-                await created(watch)
+                await wait_until_created(watch)
             put = await client.put(messages.PutRequest(key=b"other", value=b""))
             while min(watch.next_revision for watch in watches) <= put.header.revision:
                 client.request_progress()
                 for watch in watches:
                     assert not (await anext(watch)).events
             await client.put(messages.PutRequest(key=b"b", value=b"1"))
-            assert len(await events(watches[1], 1)) == 1
+            assert len(await collect_events(watches[1], 1)) == 1
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_a_watch_that_a_compaction_overtook_ends(etcd: Etcd) -> None:
-    async def use() -> None:
+def test_watch_from_compacted_revision_is_cancelled(etcd: Etcd) -> None:
+    async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(5)) as client:
             first = await client.put(messages.PutRequest(key=b"c", value=b"1"))
             last = await client.put(messages.PutRequest(key=b"c", value=b"2"))
@@ -111,38 +111,38 @@ def test_a_watch_that_a_compaction_overtook_ends(etcd: Etcd) -> None:
             watch = client.watch(messages.WatchCreateRequest(key=b"c", start_revision=first.header.revision))
             *_, end = [response async for response in watch]
             assert (end.canceled, end.compact_revision) == (True, last.header.revision)
-            assert watch.is_over
+            assert watch.is_closed
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 def test_leases(etcd: Etcd) -> None:
-    async def use() -> None:
+    async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(6)) as client:
             lease = (await client.lease_grant(messages.LeaseGrantRequest(TTL=60))).ID
             await client.put(messages.PutRequest(key=b"l", value=b"1", lease=lease))
-            answers = await asyncio.gather(*(client.keep_alive(lease) for _ in range(3)))
-            assert [answer.TTL for answer in answers] == [60, 60, 60]
-            left = await client.lease_time_to_live(messages.LeaseTimeToLiveRequest(ID=lease, keys=True))
-            assert (left.grantedTTL, list(left.keys)) == (60, [b"l"])
+            responses = await asyncio.gather(*(client.keep_alive(lease) for _ in range(3)))
+            assert [response.TTL for response in responses] == [60, 60, 60]
+            time_to_live = await client.lease_time_to_live(messages.LeaseTimeToLiveRequest(ID=lease, keys=True))
+            assert (time_to_live.grantedTTL, list(time_to_live.keys)) == (60, [b"l"])
             listed = await client.lease_leases(messages.LeaseLeasesRequest())
             assert lease in [status.ID for status in listed.leases]
             client.drop_connection()
             await client.lease_revoke(messages.LeaseRevokeRequest(ID=lease))
             assert (await client.keep_alive(lease)).TTL == 0
-            with pytest.raises(NotDone) as raised:
+            with pytest.raises(NotExecuted) as raised:
                 await client.put(messages.PutRequest(key=b"l", value=b"1", lease=lease))
             assert raised.value.error is EtcdError.LEASE_NOT_FOUND
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_what_is_cut_off_is_unknown_and_what_did_not_leave_is_not_done(etcd: Etcd) -> None:
-    async def use() -> None:
+def test_unsent_call_is_not_executed_and_interrupted_call_is_unknown(etcd: Etcd) -> None:
+    async def main() -> None:
         client = EtcdClient(etcd.endpoints, Random(7), timeout_s=0.2)
         client.suspend()
         client.start()
-        with pytest.raises(NotDone):
+        with pytest.raises(NotExecuted):
             await client.put(messages.PutRequest(key=b"k", value=b"1"))
         client.resume()
         await client.range(messages.RangeRequest(key=b"k"))
@@ -151,7 +151,7 @@ def test_what_is_cut_off_is_unknown_and_what_did_not_leave_is_not_done(etcd: Etc
             await asyncio.sleep(0)
             client.drop_connection()
             try:
-                await put  # on a busy machine the answer may be there before the cut
+                await put  # on a busy machine the response may arrive before the connection is dropped
             except OutcomeUnknown:
                 break
             await client.range(messages.RangeRequest(key=b"k"))
@@ -163,11 +163,11 @@ def test_what_is_cut_off_is_unknown_and_what_did_not_leave_is_not_done(etcd: Etc
         with pytest.raises(ClientClosed):
             client.watch(messages.WatchCreateRequest(key=b"k"))
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 @pytest.mark.parametrize(
-    ("error", "certain"),
+    ("error", "is_not_executed"),
     [
         (GrpcError(*EtcdError.NO_LEADER.value), True),
         (GrpcError(*EtcdError.LEASE_NOT_FOUND.value), True),
@@ -179,10 +179,10 @@ def test_what_is_cut_off_is_unknown_and_what_did_not_leave_is_not_done(etcd: Etc
         (NotSentError(Code.UNAVAILABLE, "no connection"), True),
     ],
 )
-def test_only_what_surely_was_not_done_is_called_so(error: GrpcError, certain: bool) -> None:
-    assert isinstance(error_for(error, "put"), NotDone) is certain
+def test_only_definite_failures_map_to_not_executed(error: GrpcError, is_not_executed: bool) -> None:
+    assert isinstance(error_for(error, "put"), NotExecuted) is is_not_executed
 
 
-def test_denial_with_an_unknown_text_is_not_retried_as_an_outage() -> None:
+def test_permission_denied_with_unknown_message_is_not_transient() -> None:
     error = error_for(GrpcError(Code.PERMISSION_DENIED, "denied by the proxy"), "range")
-    assert isinstance(error, NotDone) and not error.is_transient
+    assert isinstance(error, NotExecuted) and not error.is_transient

@@ -1,4 +1,4 @@
-"""What becomes of a watch when the login before it fails."""
+"""Tests for how a watch behaves when the preceding login fails."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import cast
 
 import pytest
 
-from quorate.client.etcd.auth import User
-from quorate.client.etcd.watch import NO_WATCH, Watches
+from quorate.client.etcd.auth import Authenticator
+from quorate.client.etcd.watch import NO_WATCH_ID, WatchStream
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import WatchCreateRequest, WatchResponse
 
 
-class Refusing:
-    """A channel on which each login fails in one way, and so each watch is refused.  It is its own stream."""
+class RejectingChannel:
+    """A fake channel that fails every login with one error and rejects every watch. It also acts as its own stream."""
 
     def __init__(self, error: GrpcError) -> None:
         self.metadata: tuple[tuple[str, str], ...] = ()
@@ -27,7 +27,7 @@ class Refusing:
     async def unary(self, *request: object) -> bytes:
         raise self._error
 
-    def stream(self, *request: object) -> Refusing:
+    def stream(self, *request: object) -> RejectingChannel:
         return self
 
     def send(self, message: bytes) -> None: ...
@@ -35,25 +35,27 @@ class Refusing:
     def cancel(self) -> None: ...
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        refusal = WatchResponse(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=EtcdError.NO_USER.reason)
-        yield refusal.SerializeToString()
+        rejection = WatchResponse(
+            watch_id=NO_WATCH_ID, created=True, canceled=True, cancel_reason=EtcdError.NO_USER.reason
+        )
+        yield rejection.SerializeToString()
 
 
 @pytest.mark.parametrize(
-    ("error", "ends"),
-    [(GrpcError(Code.DEADLINE_EXCEEDED, "no answer"), False), (GrpcError(*EtcdError.AUTH_FAILED.value), True)],
-    ids=["no answer", "wrong password"],
+    ("error", "should_close"),
+    [(GrpcError(Code.DEADLINE_EXCEEDED, "no response"), False), (GrpcError(*EtcdError.AUTH_FAILED.value), True)],
+    ids=["no response", "wrong password"],
 )
-def test_a_watch_ends_only_if_the_login_was_refused(error: GrpcError, ends: bool) -> None:
-    async def work() -> bool:
-        channel, user = cast(Channel, Refusing(error)), User("ann", "secret")
-        watches = Watches(user)
+def test_watch_closes_only_if_login_is_rejected(error: GrpcError, should_close: bool) -> None:
+    async def main() -> bool:
+        channel, authenticator = cast(Channel, RejectingChannel(error)), Authenticator("ann", "secret")
+        watches = WatchStream(authenticator)
         watch = watches.add(WatchCreateRequest(key=b"k"))
         for _ in range(3):
             with contextlib.suppress(GrpcError):
-                await user.log_in(channel, channel.metadata, 1.0)
+                await authenticator.log_in(channel, channel.metadata, 1.0)
             with contextlib.suppress(GrpcError):
                 await watches.serve(channel)
-        return watch.is_over
+        return watch.is_closed
 
-    assert asyncio.run(work()) == ends
+    assert asyncio.run(main()) == should_close

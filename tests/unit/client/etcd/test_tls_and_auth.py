@@ -1,4 +1,4 @@
-"""`EtcdClient` over TLS, and as one of etcd's users."""
+"""Tests for `EtcdClient` with TLS and with etcd user authentication."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ import pytest
 import uvloop
 
 import quorate
-from quorate.client.etcd.client import EtcdClient, NotDone
+from quorate.client.etcd.client import EtcdClient, NotExecuted
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from tests.support.e2e.cluster import Cluster, PortReservation
-from tests.support.etcd.servers import Etcd, Peer, Quorate, environment, require_etcd
+from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import BuildLoop, run
 from tests.support.fixtures.client_servers import etcd_35
 from tests.unit.net.grpc.test_tls import Certificates
 
-LIMIT_S = 30
-CLIENTS = ("etcd-3.4", "etcd-3.5")
+TIMEOUT_S = 30
+ETCD_VERSIONS = ("etcd-3.4", "etcd-3.5")
 
 
-def program(version: str) -> str:
-    """The server's."""
+def etcd_executable(version: str) -> str:
+    """Return the etcd server executable for `version`."""
     if version == "etcd-3.5":
         return str(etcd_35())
     require_etcd()
@@ -42,20 +42,20 @@ def program(version: str) -> str:
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     if shutil.which("openssl") is None:
-        pytest.skip("TLS NOT TRIED: install openssl to run this test")
+        pytest.skip("TLS NOT TESTED: install openssl to run this test")
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 
-@pytest.fixture(scope="module", params=["quorate", *CLIENTS])
+@pytest.fixture(scope="module", params=["quorate", *ETCD_VERSIONS])
 def secure_address(
     request: pytest.FixtureRequest, certificates: Certificates, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
-    """A server that wants certificates of its clients."""
-    folder = tmp_path_factory.mktemp(request.param)
+    """Start a server that requires client certificates, and yield its address."""
+    directory = tmp_path_factory.mktemp(request.param)
     files = {"cert": "server.pem", "key": "server.key", "client_ca": "ours.pem"}
     if request.param == "quorate":
         tls: Any = {name: str(certificates.path(file)) for name, file in files.items()}
-        cluster = Cluster(folder, 1, {"tls": tls}, services=["etcd"])
+        cluster = Cluster(directory, 1, {"tls": tls}, services=["etcd"])
         try:
             cluster.start()
             yield str(cluster.nodes[0].config.listen.etcd)
@@ -69,93 +69,93 @@ def secure_address(
         *("--cert-file", str(certificates.path("server.pem")), "--key-file", str(certificates.path("server.key"))),
         *("--trusted-ca-file", str(certificates.path("ours.pem"))),
     ]
-    with Etcd(folder, program=program(request.param), options=options, first_client_port=plain):
+    with Etcd(directory, program=etcd_executable(request.param), options=options, first_client_port=plain):
         yield f"127.0.0.1:{secure}"
     ports.release()
 
 
-def context(certificates: Certificates, authority: str, client: str | None) -> ssl.SSLContext:
-    made = ssl.create_default_context(cafile=str(certificates.path(f"{authority}.pem")))
+def client_context(certificates: Certificates, authority: str, client: str | None) -> ssl.SSLContext:
+    ssl_context = ssl.create_default_context(cafile=str(certificates.path(f"{authority}.pem")))
     if client is not None:
-        made.load_cert_chain(certificates.path(f"{client}.pem"), certificates.path(f"{client}.key"))
-    return made
+        ssl_context.load_cert_chain(certificates.path(f"{client}.pem"), certificates.path(f"{client}.key"))
+    return ssl_context
 
 
 @pytest.mark.parametrize("build", [asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_calls_and_watches_over_tls(secure_address: str, certificates: Certificates, build: BuildLoop) -> None:
-    async def use() -> None:
-        tls = context(certificates, "ours", "client-of-ours")
+    async def main() -> None:
+        tls = client_context(certificates, "ours", "client-of-ours")
         async with EtcdClient([secure_address], Random(1), tls=tls) as client:
             watch = client.watch(WatchCreateRequest(key=b"tls"))
             assert (await anext(watch)).created
             await client.put(PutRequest(key=b"tls", value=bytes(500_000)))
             assert (await anext(watch)).events[0].kv.value == bytes(500_000)
 
-    run(build, use())
+    run(build, main())
 
 
-def test_who_is_not_trusted_is_named_when_the_time_is_over(secure_address: str, certificates: Certificates) -> None:
-    async def use() -> None:
-        tls = context(certificates, "theirs", "client-of-ours")
+def test_timeout_error_reports_untrusted_certificate(secure_address: str, certificates: Certificates) -> None:
+    async def main() -> None:
+        tls = client_context(certificates, "theirs", "client-of-ours")
         async with EtcdClient([secure_address], Random(1), timeout_s=0.3, tls=tls) as client:
-            with pytest.raises(NotDone, match="certificate verify failed"):
+            with pytest.raises(NotExecuted, match="certificate verify failed"):
                 await client.range(RangeRequest(key=b"tls"))
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_the_arguments_of_a_client_are_for_tls_too(secure_address: str, certificates: Certificates) -> None:
+def test_client_accepts_tls_files_or_ssl_context(secure_address: str, certificates: Certificates) -> None:
     ca, cert, key = map(certificates.path, ("ours.pem", "client-of-ours.pem", "client-of-ours.key"))
     with quorate.Client(f"https://{secure_address}", ca=ca, cert=cert, key=key) as client:
         client.put("tls", "by files")
-    with quorate.Client(secure_address, tls=context(certificates, "ours", "client-of-ours")) as client:
+    with quorate.Client(secure_address, tls=client_context(certificates, "ours", "client-of-ours")) as client:
         assert client.get("tls") is not None
 
 
 # --- users -------------------------------------------------------------------------------------------
 
 
-class Guarded:
-    """A server, and an etcdctl for it."""
+class AuthServer:
+    """A server whose users are managed with etcdctl."""
 
-    def __init__(self, peer: Peer, etcdctl: str) -> None:
-        self.endpoints = peer.endpoints
+    def __init__(self, cluster: EtcdApiCluster, etcdctl: str) -> None:
+        self.endpoints = cluster.endpoints
         self._etcdctl = etcdctl
 
     async def command(self, *arguments: str) -> None:
         command = [self._etcdctl, "--endpoints", ",".join(self.endpoints), *arguments]
         await asyncio.to_thread(subprocess.run, command, env=environment(), check=True, capture_output=True, timeout=30)
 
-    async def enable_users(self) -> None:
+    async def enable_auth(self) -> None:
         await self.command("user", "add", "root:secret")
         await self.command("user", "grant-role", "root", "root")
         await self.command("auth", "enable")
 
-    async def forget_tokens(self) -> None:
+    async def invalidate_tokens(self) -> None:
         await self.command("--user", "root:secret", "auth", "disable")
         await self.command("auth", "enable")
 
 
-@pytest.fixture(params=["quorate", *CLIENTS])
-def guarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Guarded]:
+@pytest.fixture(params=["quorate", *ETCD_VERSIONS])
+def auth_server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[AuthServer]:
     if request.param == "quorate":
         require_etcd("etcdctl")
         with Quorate(tmp_path, settings={"etcd": {"bcrypt_cost": 4}}) as quorate:
-            yield Guarded(quorate, "etcdctl")
+            yield AuthServer(quorate, "etcdctl")
         return
-    server = program(request.param)
+    server = etcd_executable(request.param)
     with Etcd(tmp_path, program=server, options=["--bcrypt-cost", "4"]) as etcd:
-        yield Guarded(etcd, str(Path(server).with_name("etcdctl")) if "/" in server else "etcdctl")
+        yield AuthServer(etcd, str(Path(server).with_name("etcdctl")) if "/" in server else "etcdctl")
 
 
-def test_a_user_goes_on_over_every_change_of_its_token(guarded: Guarded) -> None:
-    async def use() -> None:
-        async with EtcdClient(guarded.endpoints, Random(1), user="root", password="secret") as client:
+def test_client_reauthenticates_after_auth_changes(auth_server: AuthServer) -> None:
+    async def main() -> None:
+        async with EtcdClient(auth_server.endpoints, Random(1), user="root", password="secret") as client:
             first = await client.put(PutRequest(key=b"k", value=b"before there are users"))
-            await guarded.enable_users()
+            await auth_server.enable_auth()
             await asyncio.gather(*(client.put(PutRequest(key=b"k", value=b"%d" % number)) for number in range(10)))
-            # A change of users makes all tokens void.
-            await guarded.command("--user", "root:secret", "user", "add", "ann:secret")
+            # Any change to the users invalidates all auth tokens.
+            await auth_server.command("--user", "root:secret", "user", "add", "ann:secret")
             watch = client.watch(WatchCreateRequest(key=b"k", start_revision=first.header.revision))
             seen = 0
             async for response in watch:
@@ -163,52 +163,52 @@ def test_a_user_goes_on_over_every_change_of_its_token(guarded: Guarded) -> None
                 seen += len(response.events)
                 if seen == 11:
                     break
-            await guarded.command("--user", "root:secret", "user", "add", "bob:secret")
+            await auth_server.command("--user", "root:secret", "user", "add", "bob:secret")
             lease = await client.lease_grant(LeaseGrantRequest(TTL=60))
             assert (await client.keep_alive(lease.ID)).TTL == 60
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_a_token_that_etcd_has_forgotten_is_renewed_for_calls_and_watches(guarded: Guarded) -> None:
-    async def use() -> None:
-        await guarded.enable_users()
-        async with EtcdClient(guarded.endpoints, Random(1), user="root", password="secret") as client:
+def test_invalid_token_is_renewed_for_calls_and_watches(auth_server: AuthServer) -> None:
+    async def main() -> None:
+        await auth_server.enable_auth()
+        async with EtcdClient(auth_server.endpoints, Random(1), user="root", password="secret") as client:
             await client.put(PutRequest(key=b"k", value=b"1"))
-            await guarded.forget_tokens()
+            await auth_server.invalidate_tokens()
             watch = client.watch(WatchCreateRequest(key=b"k"))
             response = await anext(watch)
             assert (response.created, response.canceled) == (True, False)
-            await guarded.forget_tokens()
+            await auth_server.invalidate_tokens()
             await client.put(PutRequest(key=b"k", value=b"2"))
             assert (await anext(watch)).events[0].kv.value == b"2"
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
-def test_a_client_finds_its_user_in_the_address(guarded: Guarded) -> None:
-    asyncio.run(guarded.enable_users())
-    (endpoint,) = guarded.endpoints
+def test_client_reads_credentials_from_url(auth_server: AuthServer) -> None:
+    asyncio.run(auth_server.enable_auth())
+    (endpoint,) = auth_server.endpoints
     with quorate.Client(f"http://root:secret@{endpoint}") as client, client.lock("guarded") as lock:
         assert lock.held
-    with quorate.Client(endpoint) as nobody, pytest.raises(quorate.Refused, match="user name is empty"):
-        nobody.put("k", 1)
+    with quorate.Client(endpoint) as anonymous, pytest.raises(quorate.Refused, match="user name is empty"):
+        anonymous.put("k", 1)
 
 
-def test_who_may_not_is_told_so_at_once(guarded: Guarded) -> None:
-    async def ask(user: str, password: str) -> EtcdError | None:
-        async with EtcdClient(guarded.endpoints, Random(1), user=user, password=password) as client:
-            (refused,) = [response async for response in client.watch(WatchCreateRequest(key=b"k"))]
-            assert refused.canceled
-            with pytest.raises(NotDone) as raised:
+def test_unauthorized_calls_and_watches_fail_immediately(auth_server: AuthServer) -> None:
+    async def put_error(user: str, password: str) -> EtcdError | None:
+        async with EtcdClient(auth_server.endpoints, Random(1), user=user, password=password) as client:
+            (rejection,) = [response async for response in client.watch(WatchCreateRequest(key=b"k"))]
+            assert rejection.canceled
+            with pytest.raises(NotExecuted) as raised:
                 await client.put(PutRequest(key=b"k", value=b"1"))
             return raised.value.error
 
-    async def use() -> None:
-        await guarded.enable_users()
-        await guarded.command("--user", "root:secret", "user", "add", "ann:secret")
-        assert await ask("ann", "secret") is EtcdError.PERMISSION_DENIED
-        assert await ask("ann", "wrong") is EtcdError.AUTH_FAILED
-        assert await ask("", "") is EtcdError.NO_USER
+    async def main() -> None:
+        await auth_server.enable_auth()
+        await auth_server.command("--user", "root:secret", "user", "add", "ann:secret")
+        assert await put_error("ann", "secret") is EtcdError.PERMISSION_DENIED
+        assert await put_error("ann", "wrong") is EtcdError.AUTH_FAILED
+        assert await put_error("", "") is EtcdError.NO_USER
 
-    asyncio.run(asyncio.wait_for(use(), LIMIT_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))

@@ -1,4 +1,4 @@
-"""Barriers, against Quorate and etcd."""
+"""Tests for the barrier recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 import quorate
 from quorate.wire.etcd.messages import WatchCreateRequest
-from tests.support.client.recipe_helpers import LIMIT_S, in_threads
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads
 
 
 @pytest.fixture
@@ -18,50 +18,50 @@ def client(address: str) -> Iterator[quorate.Client]:
         yield client
 
 
-def test_it_holds_everybody_up_while_it_is_closed(client: quorate.Client, address: str) -> None:
-    go = client.barrier("go")
-    assert go.wait(timeout=0)
+def test_closed_barrier_blocks_all_waiters(client: quorate.Client, address: str) -> None:
+    barrier = client.barrier("go")
+    assert barrier.wait(timeout=0)
     with quorate.Client(address) as other:
         other.barrier("go").close()
         other.barrier("go").close()
-    # It stays closed without the client that closed it.
+    # The barrier stays closed after the client that closed it disconnects.
     with pytest.raises(quorate.NotAcquired, match="barrier 'go' was still closed after 0 s"):
-        go.wait(timeout=0)
+        barrier.wait(timeout=0)
     with pytest.raises(TimeoutError, match=r"after 0\.1 s"):
-        go.wait(timeout=0.1)
-    through: list[int] = []
+        barrier.wait(timeout=0.1)
+    passed: list[int] = []
 
-    def pass_it() -> None:
-        client.barrier("go").wait(timeout=LIMIT_S)
-        through.append(1)
+    def wait_at_barrier() -> None:
+        client.barrier("go").wait(timeout=TIMEOUT_S)
+        passed.append(1)
 
-    with in_threads(*[pass_it] * 3):
-        assert not through
-        go.open()
-        go.open()
-    assert len(through) == 3
+    with in_threads(*[wait_at_barrier] * 3):
+        assert not passed
+        barrier.open()
+        barrier.open()
+    assert len(passed) == 3
     client.barrier("go away").close()
-    go.wait(timeout=0)
+    barrier.wait(timeout=0)
 
 
-async def open_it_for_a_moment(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def open_briefly(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with quorate.AsyncClient(address) as client, quorate.AsyncClient(address) as other:
         gate = client.barrier("moment")
         await gate.close()
-        etcd, watching = client._core.etcd, list[WatchCreateRequest]()
+        etcd, watch_requests = client._context.etcd, list[WatchCreateRequest]()
         watch = etcd.watch
-        monkeypatch.setattr(etcd, "watch", lambda request: watching.append(request) or watch(request))  # type: ignore[func-returns-value]
+        monkeypatch.setattr(etcd, "watch", lambda request: watch_requests.append(request) or watch(request))  # type: ignore[func-returns-value]
         waiters = [asyncio.ensure_future(client.barrier("moment").wait()) for _ in range(3)]
-        while len(watching) < len(waiters):
+        while len(watch_requests) < len(waiters):
             await client.get("something")
         other_gate = other.barrier("moment")
         await other_gate.open()
         await other_gate.close()
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*waiters)
         with pytest.raises(quorate.NotAcquired):
             await gate.wait(0)
 
 
-def test_a_moment_is_enough_for_all_who_wait(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    asyncio.run(open_it_for_a_moment(address, monkeypatch))
+def test_briefly_opened_barrier_releases_all_waiters(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    asyncio.run(open_briefly(address, monkeypatch))

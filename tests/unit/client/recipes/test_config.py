@@ -1,4 +1,4 @@
-"""Live configuration, against Quorate and etcd."""
+"""Tests for the live configuration recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ import pytest
 import quorate
 from quorate.wire.etcd.messages import CompactionRequest
 
-LIMIT_S = 20
+TIMEOUT_S = 20
 
 
-def test_settings_are_at_hand_and_change(address: str) -> None:
+def test_settings_are_cached_and_updated_live(address: str) -> None:
     with quorate.Client(address) as client, quorate.Client(address) as other:
         config = client.config("shop", default={"debug": False, "rate": 5})
         assert config["debug"] is False and dict(config) == {"debug": False, "rate": 5}
-        told: queue.Queue[Mapping[str, Any]] = queue.Queue()
-        config.on_change(told.put)
-        # By hand, as with `quorate put`.
+        updates: queue.Queue[Mapping[str, Any]] = queue.Queue()
+        config.on_change(updates.put)
+        # Write the key directly, as `quorate put` does.
         other.put("quorate/config/shop/debug", "true")
-        assert told.get(timeout=LIMIT_S) == {"debug": True, "rate": 5} == config.current
+        assert updates.get(timeout=TIMEOUT_S) == {"debug": True, "rate": 5} == config.current
         other.config("shop").update(debug=False, rate=7)
-        assert told.get(timeout=LIMIT_S) == {"debug": False, "rate": 7}, "never a part of a change"
+        assert updates.get(timeout=TIMEOUT_S) == {"debug": False, "rate": 7}, "an update must be applied atomically"
         config.set("names/of any kind", ["你好"])
         assert config["names/of any kind"] == ["你好"] == client.config("shop")["names/of any kind"]
         other.delete("quorate/config/shop/rate")
-        assert told.get(timeout=LIMIT_S) and told.get(timeout=LIMIT_S)["rate"] == 5
+        assert updates.get(timeout=TIMEOUT_S) and updates.get(timeout=TIMEOUT_S)["rate"] == 5
         with pytest.raises(KeyError):
             config["nothing"]
 
 
-def test_what_is_not_valid_never_counts(address: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_settings_are_never_applied(address: str, caplog: pytest.LogCaptureFixture) -> None:
     def validate(settings: Mapping[str, Any]) -> None:
         if settings["rate"] < 1:
             raise ValueError("the rate is at least 1")
@@ -52,13 +52,16 @@ def test_what_is_not_valid_never_counts(address: str, caplog: pytest.LogCaptureF
             client.put("quorate/config/valid/rate", "seven")
             config.set("rate", 8)
         assert config["rate"] == 8
-        assert "the rate is at least 1" in caplog.text and "quorate/config/valid/rate is no JSON" in caplog.text
+        assert (
+            "the rate is at least 1" in caplog.text
+            and "ignoring quorate/config/valid/rate because it is not valid JSON" in caplog.text
+        )
 
 
-def test_without_a_cluster_the_default_counts(caplog: pytest.LogCaptureFixture) -> None:
+def test_defaults_apply_when_cluster_is_unavailable(caplog: pytest.LogCaptureFixture) -> None:
     with quorate.Client("127.0.0.1:1", timeout=0.2) as client:
         assert client.config("shop", default={"debug": False})["debug"] is False
-    assert "config 'shop': the cluster does not answer" in caplog.text
+    assert "config 'shop': the cluster is unavailable" in caplog.text
 
 
 async def use_asynchronously(address: str) -> None:
@@ -70,13 +73,13 @@ async def use_asynchronously(address: str) -> None:
         changed = asyncio.Event()
         config.on_change(lambda settings: changed.set())
 
-        # A follower that was away misses what was compacted, but not the newest state.
-        client._core.etcd.suspend()
+        # A disconnected client misses the compacted changes, but still gets the latest state.
+        client._context.etcd.suspend()
         for number in range(5):
             revision = await other.put("quorate/config/async/debug", number)
-        await other._core.etcd.compact(CompactionRequest(revision=revision))
-        client._core.etcd.resume()
-        async with asyncio.timeout(LIMIT_S):
+        await other._context.etcd.compact(CompactionRequest(revision=revision))
+        client._context.etcd.resume()
+        async with asyncio.timeout(TIMEOUT_S):
             await changed.wait()
         assert config["debug"] == 4
 

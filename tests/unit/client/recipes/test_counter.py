@@ -1,4 +1,4 @@
-"""Counters, against Quorate and etcd."""
+"""Tests for the counter recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import quorate
-from tests.support.client.lost_responses import lose_answers
+from tests.support.client.lost_responses import drop_responses
 
 
-def test_a_counter_counts(address: str) -> None:
+def test_add_and_read_value(address: str) -> None:
     with quorate.Client(address) as client:
         counter = client.counter("pages")
         assert counter.value() == 0
@@ -23,21 +23,21 @@ def test_a_counter_counts(address: str) -> None:
         assert counter.add() == 42
 
 
-async def count_among_rivals(address: str) -> None:
-    async with quorate.AsyncClient(address) as one, quorate.AsyncClient(address) as other:
-        lost = lose_answers(one, every=3)
-        adds = [client.counter("busy").add() for _ in range(50) for client in (one, other)]
-        assert sorted(await asyncio.gather(*adds)) == [*range(1, 101)], "each value is somebody's"
+async def add_under_contention(address: str) -> None:
+    async with quorate.AsyncClient(address) as lossy_client, quorate.AsyncClient(address) as other:
+        lost = drop_responses(lossy_client, every=3)
+        adds = [client.counter("busy").add() for _ in range(50) for client in (lossy_client, other)]
+        assert sorted(await asyncio.gather(*adds)) == [*range(1, 101)], "each value must be returned exactly once"
         for _ in range(10):
-            await one.counter("busy").add()
+            await lossy_client.counter("busy").add()
         assert await other.counter("busy").value() == 110 and lost
 
 
-def test_nothing_is_counted_twice_or_lost(address: str) -> None:
-    asyncio.run(count_among_rivals(address))
+def test_adds_apply_exactly_once_despite_lost_responses(address: str) -> None:
+    asyncio.run(add_under_contention(address))
 
 
-async def add_together(address: str) -> None:
+async def add_concurrently(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         await client.counter("together").add()
         await asyncio.gather(*(client.counter("together").add() for _ in range(100)))
@@ -45,11 +45,11 @@ async def add_together(address: str) -> None:
         assert entry and entry.text == "101" and entry.version <= 3
 
 
-def test_adds_of_one_client_go_together(address: str) -> None:
-    asyncio.run(add_together(address))
+def test_concurrent_adds_of_one_client_are_batched(address: str) -> None:
+    asyncio.run(add_concurrently(address))
 
 
-async def give_up(address: str) -> None:
+async def cancel_queued_add(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         counter = client.counter("given up")
         first = asyncio.ensure_future(counter.add(1))
@@ -62,30 +62,30 @@ async def give_up(address: str) -> None:
         assert second.cancelled() and await counter.value() == 101
 
 
-def test_who_gives_up_before_it_began_is_not_counted(address: str) -> None:
-    asyncio.run(give_up(address))
+def test_add_cancelled_before_sending_is_not_applied(address: str) -> None:
+    asyncio.run(cancel_queued_add(address))
 
 
-async def add_nonsense(address: str) -> None:
+async def add_invalid_amounts(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         await client.counter("robust").add()
         amounts: list[Any] = [1, "1", 1.5, 1]
-        first, *wrong, last = await asyncio.gather(
+        first, *errors, last = await asyncio.gather(
             *(client.counter("robust").add(amount) for amount in amounts), return_exceptions=True
         )
-        assert (first, last) == (2, 3) and all(isinstance(error, TypeError) for error in wrong)
+        assert (first, last) == (2, 3) and all(isinstance(error, TypeError) for error in errors)
 
 
-def test_a_wrong_amount_is_an_error_of_its_caller_alone(address: str) -> None:
-    asyncio.run(add_nonsense(address))
+def test_invalid_amount_fails_only_its_own_call(address: str) -> None:
+    asyncio.run(add_invalid_amounts(address))
 
 
-def test_a_counter_goes_on_after_somebody_has_mended_it(quorate_server: quorate.Server) -> None:
+def test_counter_recovers_after_invalid_value_is_fixed(quorate_server: quorate.Server) -> None:
     with quorate.Client(quorate_server.address) as client:
         counter = client.counter("pages")
         client.put("quorate/counters/pages", "many")
-        for look in counter.add, counter.value:
+        for operation in counter.add, counter.value:
             with pytest.raises(ValueError, match="quorate/counters/pages: expected a number, not b'many'"):
-                look()
+                operation()
         client.put("quorate/counters/pages", "7\n")
         assert counter.add() == 8

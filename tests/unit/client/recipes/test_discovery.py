@@ -1,4 +1,4 @@
-"""The service registry, against Quorate and etcd."""
+"""Tests for the service discovery recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client.etcd.errors import NotDone
+from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.discovery import Instance
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import TxnRequest, TxnResponse
 from quorate.wire.etcd.protobuf import Message
-from tests.support.client.recipe_helpers import LIMIT_S, end_all_sessions, end_sessions, in_threads
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def client(address: str) -> Iterator[quorate.Client]:
         yield client
 
 
-def test_an_instance_is_there_while_its_block_runs(client: quorate.Client) -> None:
+def test_instance_is_registered_during_its_block(client: quorate.Client) -> None:
     api = client.service("api")
     assert api.instances() == []
     with client.register("api", address="10.0.0.7:8000", zone="a", service=["any", "name"]) as registration:
@@ -38,20 +38,20 @@ def test_an_instance_is_there_while_its_block_runs(client: quorate.Client) -> No
         api.pick()
 
 
-def test_a_view_is_live(client: quorate.Client, address: str) -> None:
-    told: queue.Queue[list[Instance]] = queue.Queue()
+def test_open_service_view_tracks_changes(client: quorate.Client, address: str) -> None:
+    updates: queue.Queue[list[Instance]] = queue.Queue()
     with client.service("live") as view, quorate.Client(address) as other:
-        view.on_change(told.put)
+        view.on_change(updates.put)
         assert view.instances() == []
-        with other.register("live", address="one") as one, other.register("live", address="two") as two:
-            assert [len(told.get(timeout=LIMIT_S)) for _ in range(2)] == [1, 2]
-            assert {instance.id for instance in view.instances()} == {one.id, two.id}
+        with other.register("live", address="one") as first, other.register("live", address="two") as second:
+            assert [len(updates.get(timeout=TIMEOUT_S)) for _ in range(2)] == [1, 2]
+            assert {instance.id for instance in view.instances()} == {first.id, second.id}
             assert {view.pick().address for _ in range(100)} == {"one", "two"}
-        assert [len(told.get(timeout=LIMIT_S)) for _ in range(2)] == [1, 0]
+        assert [len(updates.get(timeout=TIMEOUT_S)) for _ in range(2)] == [1, 0]
         assert view.instances() == []
 
 
-def test_changes_are_told_one_after_the_other(client: quorate.Client) -> None:
+def test_changes_are_yielded_in_order(client: quorate.Client) -> None:
     changes = client.service("changing").changes()
     assert next(changes) == []
     with client.register("changing", address="one"):
@@ -59,11 +59,11 @@ def test_changes_are_told_one_after_the_other(client: quorate.Client) -> None:
     assert next(changes) == []
 
 
-def test_one_can_wait_for_an_instance(client: quorate.Client) -> None:
+def test_pick_waits_for_instance(client: quorate.Client) -> None:
     with pytest.raises(TimeoutError):
         client.service("awaited").pick(timeout=0.1)
     addresses: list[str] = []
-    with in_threads(lambda: addresses.append(client.service("awaited").pick(timeout=LIMIT_S).address)):
+    with in_threads(lambda: addresses.append(client.service("awaited").pick(timeout=TIMEOUT_S).address)):
         registration = client.register("awaited", address="one")
         registration.open()
     registration.close()
@@ -71,91 +71,91 @@ def test_one_can_wait_for_an_instance(client: quorate.Client) -> None:
     assert addresses == ["one"]
 
 
-def test_a_lost_session_is_made_up_for(client: quorate.Client, address: str) -> None:
+def test_instance_registers_again_after_session_loss(client: quorate.Client, address: str) -> None:
     with client.register("lasting", address="one", weight=3) as registration:
         registration.update(weight=4)
         changes = client.service("lasting").changes()
         before = next(changes)
         for _ in range(2):
-            end_sessions(address)
+            revoke_all_sessions_sync(address)
             assert next(changes) == []
             assert next(changes) == before == [Instance(registration.id, "one", {"weight": 4})]
-        # Also an entry that somebody has deleted.
+        # A deleted entry is also registered again.
         assert client.delete_prefix("quorate/services/lasting/") == 1
         assert [next(changes), next(changes)] == [[], before]
     assert next(changes) == []
 
 
-def test_entries_of_others_are_read_or_passed_over(client: quorate.Client) -> None:
+def test_foreign_entries_are_parsed_or_skipped(client: quorate.Client) -> None:
     client.put("quorate/services/foreign/one", {"address": "here", "version": 2})
     for number, value in enumerate((b"\xff", "[]", "{}", "null", {"host": "there"})):
         client.put(f"quorate/services/foreign/{number}", value)
     assert client.service("foreign").instances() == [Instance("one", "here", {"version": 2})]
 
 
-async def use_it(address: str) -> None:
+async def use_async_api(address: str) -> None:
     async with quorate.AsyncClient(address) as client, client.service("async") as view:
         async with client.register("async", address="one", ttl=2) as registration:
             assert [instance.id for instance in await client.service("async").instances()] == [registration.id]
-            async with asyncio.timeout(LIMIT_S):
-                assert (await view.pick(timeout=LIMIT_S)).address == "one"
+            async with asyncio.timeout(TIMEOUT_S):
+                assert (await view.pick(timeout=TIMEOUT_S)).address == "one"
                 changes = view.changes()
                 assert len(await anext(changes)) == 1
-                client._core.etcd.drop_connection()
-                await end_all_sessions(address)
+                client._context.etcd.drop_connection()
+                await revoke_all_sessions(address)
                 assert [len(await anext(changes)) for _ in range(2)] == [0, 1]
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await anext(changes) == []
             while await view.instances():
                 await client.get("something")
 
 
-def test_the_same_for_asynchronous_programs(address: str) -> None:
-    asyncio.run(use_it(address))
+def test_async_registration_and_discovery(address: str) -> None:
+    asyncio.run(use_async_api(address))
 
 
-async def give_up_registering(address: str) -> None:
+async def cancel_registration(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         await client.counter("a session").add()
         written = asyncio.Event()
-        txn = client._core.etcd.txn
+        txn = client._context.etcd.txn
 
-        async def lose_the_answer(request: TxnRequest) -> TxnResponse:
+        async def drop_response(request: TxnRequest) -> TxnResponse:
             await txn(request)
             written.set()
             return await asyncio.Future()
 
-        client._core.etcd.txn = lose_the_answer  # type: ignore[method-assign]
-        opening = asyncio.ensure_future(client.register("given up", address="nowhere").open())
+        client._context.etcd.txn = drop_response  # type: ignore[method-assign]
+        open_task = asyncio.ensure_future(client.register("given up", address="nowhere").open())
         await written.wait()
-        client._core.etcd.txn = txn  # type: ignore[method-assign]
+        client._context.etcd.txn = txn  # type: ignore[method-assign]
         service = client.service("given up")
         assert await service.instances()
-        opening.cancel()
+        open_task.cancel()
         while await service.instances():
             pass
-        assert opening.cancelled()
+        assert open_task.cancelled()
 
 
-def test_who_gives_up_registering_is_not_in_the_registry(quorate_server: quorate.Server) -> None:
-    asyncio.run(asyncio.wait_for(give_up_registering(quorate_server.address), LIMIT_S))
+def test_cancelled_registration_is_removed(quorate_server: quorate.Server) -> None:
+    asyncio.run(asyncio.wait_for(cancel_registration(quorate_server.address), TIMEOUT_S))
 
 
-async def register_without_a_right(address: str) -> None:
+async def register_without_permission(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         await client.counter("a session").add()
-        etcd, asked = client._core.etcd, list[Message]()
+        etcd, requests = client._context.etcd, list[Message]()
 
-        async def refuse(request: Message) -> Any:
-            asked.append(request)
-            raise NotDone("permission denied", EtcdError.PERMISSION_DENIED)
+        async def reject(request: Message) -> Any:
+            requests.append(request)
+            raise NotExecuted("permission denied", EtcdError.PERMISSION_DENIED)
 
-        etcd.txn = etcd.delete_range = refuse  # type: ignore[method-assign]
+        etcd.txn = etcd.delete_range = reject  # type: ignore[method-assign]
         with pytest.raises(quorate.Refused, match="permission denied"):
             await client.register("forbidden", address="nowhere").open()
         await asyncio.sleep(0)
-        assert len(asked) == 1, "there is nothing to take back"
+        assert len(requests) == 1, "a rejected registration needs no cleanup"
 
 
-def test_a_registration_that_was_refused_is_not_taken_back(quorate_server: quorate.Server) -> None:
-    asyncio.run(register_without_a_right(quorate_server.address))
+def test_rejected_registration_sends_no_cleanup_request(quorate_server: quorate.Server) -> None:
+    asyncio.run(register_without_permission(quorate_server.address))

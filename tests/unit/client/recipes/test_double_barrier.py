@@ -1,4 +1,4 @@
-"""Double barriers, against Quorate and etcd."""
+"""Tests for the double barrier recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from tests.support.client.recipe_helpers import LIMIT_S, end_sessions, in_threads
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions_sync
 
-DIES_IN_THE_ROUND = """
+PARTICIPANT_SCRIPT = """
 import sys, quorate
 barrier = quorate.Client(sys.argv[1]).double_barrier("deadly", count=3, ttl=1)
 barrier.enter()
@@ -32,12 +32,12 @@ def test_rounds_begin_and_end_together(client: quorate.Client) -> None:
     tokens: list[int] = []
 
     def participate(number: int) -> None:
-        barrier = client.double_barrier("round", count=4, ttl=10, timeout=LIMIT_S)
+        barrier = client.double_barrier("round", count=4, ttl=10, timeout=TIMEOUT_S)
         for round_ in range(3):
             with barrier:
                 inside[number] = round_ + 1
                 tokens.append(barrier.token)
-                while min(inside) < round_ + 1:  # who is in finds all others in
+                while min(inside) < round_ + 1:  # once one participant has entered, all the others must enter too
                     client.get("something")
             assert min(inside) >= round_ + 1
 
@@ -47,15 +47,15 @@ def test_rounds_begin_and_end_together(client: quorate.Client) -> None:
     assert [*client.scan("quorate/double-barriers/round/")] == []
 
 
-def test_too_few_do_not_enter(client: quorate.Client) -> None:
+def test_enter_times_out_with_too_few_participants(client: quorate.Client) -> None:
     barrier = client.double_barrier("few", count=2)
-    with pytest.raises(quorate.NotAcquired, match=r"double barrier 'few' was not to be had within 0\.1 s"):
+    with pytest.raises(quorate.NotAcquired, match=r"double barrier 'few' could not be acquired within 0\.1 s"):
         barrier.enter(timeout=0.1)
-    # Who gave up does not count.
-    with pytest.raises(quorate.NotAcquired, match="at once"):
+    # A participant that timed out is no longer counted.
+    with pytest.raises(quorate.NotAcquired, match="immediately"):
         barrier.enter(timeout=0)
     with client.double_barrier("alone", count=1, timeout=0) as alone:
-        # The next round begins when this one is over.
+        # The next round cannot begin until this one has ended.
         with pytest.raises(quorate.NotAcquired):
             client.double_barrier("alone", count=1).enter(timeout=0)
         assert len(alone.holders()) == 1 and alone.waiters() == []
@@ -63,53 +63,53 @@ def test_too_few_do_not_enter(client: quorate.Client) -> None:
         client.double_barrier("few", count=0)
 
 
-def test_nobody_waits_for_the_dead(client: quorate.Client, address: str) -> None:
+def test_leave_does_not_wait_for_crashed_participant(client: quorate.Client, address: str) -> None:
     barriers = [client.double_barrier("deadly", count=3, ttl=10) for _ in range(2)]
-    command = [sys.executable, "-c", DIES_IN_THE_ROUND, address]
+    command = [sys.executable, "-c", PARTICIPANT_SCRIPT, address]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        with in_threads(*(lambda barrier=barrier: barrier.enter(LIMIT_S) for barrier in barriers)):
+        with in_threads(*(lambda barrier=barrier: barrier.enter(TIMEOUT_S) for barrier in barriers)):
             assert process.stdout is not None and process.stdout.readline() == b"in\n"
         assert len(barriers[0].holders()) == 3
         with pytest.raises(quorate.NotAcquired, match=r"others had not left after 0\.1 s"):
             barriers[0].leave(timeout=0.1)
         process.kill()
-    barriers[1].leave(timeout=LIMIT_S)
+    barriers[1].leave(timeout=TIMEOUT_S)
 
 
-def test_an_error_does_not_wait_for_others(client: quorate.Client) -> None:
+def test_exception_exits_block_without_waiting_for_others(client: quorate.Client) -> None:
     other = client.double_barrier("failing", count=2)
     with (
-        in_threads(lambda: other.enter(LIMIT_S)),
+        in_threads(lambda: other.enter(TIMEOUT_S)),
         pytest.raises(ZeroDivisionError),
-        client.double_barrier("failing", count=2, timeout=LIMIT_S),
+        client.double_barrier("failing", count=2, timeout=TIMEOUT_S),
     ):
         _ = 1 // 0
-    other.leave(timeout=LIMIT_S)
+    other.leave(timeout=TIMEOUT_S)
 
 
-def test_a_participant_that_was_given_up_is_told(client: quorate.Client, address: str) -> None:
+def test_participant_with_expired_session_gets_lock_lost(client: quorate.Client, address: str) -> None:
     with pytest.raises(quorate.LockLost), client.double_barrier("fragile", count=1):
-        end_sessions(address)
+        revoke_all_sessions_sync(address)
         next(client.watch("nobody writes this"))
 
 
-async def come_late(address: str) -> None:
+async def enter_late(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
-        first, second, late = (client.double_barrier("late", count=2, timeout=LIMIT_S) for _ in range(3))
+        first, second, late = (client.double_barrier("late", count=2, timeout=TIMEOUT_S) for _ in range(3))
         await asyncio.gather(first.enter(), second.enter())
-        entering = asyncio.ensure_future(late.enter())
+        late_entry = asyncio.ensure_future(late.enter())
         while not (waiting := await first.waiters()):
             pass
         assert len(waiting) == 1 and len(await first.holders()) == 2
-        again = asyncio.ensure_future(first.leave())
+        first_leave = asyncio.ensure_future(first.leave())
         await second.leave()
-        await again
-        assert not entering.done()
+        await first_leave
+        assert not late_entry.done()
         await first.enter()
-        await entering
+        await late_entry
         assert first.token == late.token
         await asyncio.gather(first.leave(), late.leave())
 
 
-def test_who_comes_late_enters_the_next_round(address: str) -> None:
-    asyncio.run(come_late(address))
+def test_late_participant_enters_next_round(address: str) -> None:
+    asyncio.run(enter_late(address))

@@ -1,4 +1,4 @@
-"""A holder is notified when its key or lease disappears, also after a compaction or a restore."""
+"""Tests that a holder is notified when its key or lease disappears, even after a compaction or a restore."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import pytest
 
 import quorate
 from quorate.wire.etcd.messages import CompactionRequest, LeaseRevokeRequest
-from tests.support.cli.runner import command
-from tests.support.client.recipe_helpers import LIMIT_S
+from tests.support.cli.runner import cli_argv
+from tests.support.client.recipe_helpers import TIMEOUT_S
 
 TTL_S = 600
-"""So long that no keep-alive can report the loss during a test."""
-HOLDINGS: dict[str, Callable[[quorate.AsyncClient, str], Any]] = {
+"""Long enough that no keep-alive can report the loss during a test."""
+RECIPES: dict[str, Callable[[quorate.AsyncClient, str], Any]] = {
     "locks": lambda client, name: client.lock(name, ttl=TTL_S),
     "elections": lambda client, name: client.election(name, ttl=TTL_S),
     "rwlocks": lambda client, name: client.rwlock(name, ttl=TTL_S).read(),
@@ -31,25 +31,29 @@ HOLDINGS: dict[str, Callable[[quorate.AsyncClient, str], Any]] = {
 
 @asynccontextmanager
 async def two_clients(address: str) -> AsyncIterator[tuple[quorate.AsyncClient, quorate.AsyncClient]]:
-    async with asyncio.timeout(LIMIT_S), quorate.AsyncClient(address) as one, quorate.AsyncClient(address) as other:
-        yield one, other
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        quorate.AsyncClient(address) as first,
+        quorate.AsyncClient(address) as second,
+    ):
+        yield first, second
 
 
 async def compact(client: quorate.AsyncClient) -> None:
     await client.put("filler", 1)
-    await client._core.etcd.compact(CompactionRequest(revision=await client.put("filler", 2)))
+    await client._context.etcd.compact(CompactionRequest(revision=await client.put("filler", 2)))
 
 
 def test_every_holder_is_notified_when_its_key_is_deleted(address: str) -> None:
     async def main() -> None:
         async with two_clients(address) as (client, operator):
             await client.queue("deleted").put("job")
-            for kind, make in HOLDINGS.items():
+            for kind, make in RECIPES.items():
                 with pytest.raises(quorate.LockLost):
-                    async with make(client, "deleted") as held:
+                    async with make(client, "deleted") as holder:
                         await operator.delete_prefix(f"quorate/{kind}/deleted/")
                         await asyncio.Event().wait()
-                assert not held.held
+                assert not holder.held
 
     asyncio.run(main())
 
@@ -61,16 +65,16 @@ def test_a_loss_is_noticed_after_compaction(address: str, removed: str) -> None:
             lock, lost = client.lock("compacted", ttl=TTL_S), asyncio.Event()
             await lock.acquire()
             (lock if removed == "key" else lease).on_lost(lost.set)
-            client._core.etcd.suspend()
+            client._context.etcd.suspend()
             await compact(operator)
-            client._core.etcd.resume()
+            client._context.etcd.resume()
             for _ in range(5):
                 await client.get("let the watches resume")
             assert lock.held and lease.alive
             if removed == "key":
                 await operator.delete(lock.lock_key())
             else:
-                await operator._core.etcd.lease_revoke(LeaseRevokeRequest(ID=lease.id))
+                await operator._context.etcd.lease_revoke(LeaseRevokeRequest(ID=lease.id))
             await lost.wait()
 
     asyncio.run(main())
@@ -82,11 +86,11 @@ def test_a_deletion_at_the_compacted_revision_is_noticed(address: str) -> None:
             lock, lost = client.lock("tombstone", ttl=TTL_S), asyncio.Event()
             lock.on_lost(lost.set)
             await lock.acquire()
-            client._core.etcd.suspend()
+            client._context.etcd.suspend()
             async with operator.transaction() as deletion:
                 deletion.delete(lock.lock_key())
-            await operator._core.etcd.compact(CompactionRequest(revision=deletion.revision, physical=True))
-            client._core.etcd.resume()
+            await operator._context.etcd.compact(CompactionRequest(revision=deletion.revision, physical=True))
+            client._context.etcd.resume()
             await lost.wait()
 
     asyncio.run(main())
@@ -95,27 +99,27 @@ def test_a_deletion_at_the_compacted_revision_is_noticed(address: str) -> None:
 def test_force_release_removes_only_the_named_holder(address: str) -> None:
     async def main() -> None:
         async with two_clients(address) as (client, operator), client.lock("unrelated") as unrelated:
-            first, second, seen = client.lock("forced"), client.lock("forced"), operator.lock("forced")
+            first, second, operator_lock = client.lock("forced"), client.lock("forced"), operator.lock("forced")
             token = await first.acquire()
             waiter = asyncio.ensure_future(second.acquire())
-            while not await seen.waiters():
+            while not await operator_lock.waiters():
                 pass
-            assert not await seen.force_release((await seen.waiters())[0].token)
-            assert await seen.force_release(token)
+            assert not await operator_lock.force_release((await operator_lock.waiters())[0].token)
+            assert await operator_lock.force_release(token)
             assert await waiter > token
             with pytest.raises(quorate.LockLost):
                 await first.release()
-            assert not await seen.force_release(token)
+            assert not await operator_lock.force_release(token)
             assert second.held and unrelated.held
 
     asyncio.run(main())
 
 
-class Restorable:
-    """A server whose data directory can be put back to an earlier state, so that its revision goes backwards."""
+class RestorableServer:
+    """A server whose data directory can be restored from a backup, which makes its revision go backwards."""
 
-    def __init__(self, folder: Path) -> None:
-        self._data, self._backup = folder / "data", folder / "backup"
+    def __init__(self, directory: Path) -> None:
+        self._data, self._backup = directory / "data", directory / "backup"
         self.server = quorate.Server(self._data)
 
     def back_up(self) -> None:
@@ -134,16 +138,21 @@ class Restorable:
         """Change the restored data before the server starts."""
 
 
-class RestorableWithBump(Restorable):
-    """Also runs `quorate recover`, which bumps the revision and marks it compacted as `snapshot restore` does."""
+class RevisionBumpingServer(RestorableServer):
+    """A restorable server that also runs `quorate recover`.
+
+    Like `snapshot restore`, that command bumps the revision and marks it as compacted.
+    """
 
     def _prepare(self) -> None:
-        subprocess.run(command("recover", "--data", str(self._data), "--yes"), check=True)
+        subprocess.run(cli_argv("recover", "--data", str(self._data), "--yes"), check=True)
 
 
-@pytest.mark.parametrize("kind", [Restorable, pytest.param(RestorableWithBump, marks=pytest.mark.thorough)])
-def test_clients_resynchronize_after_a_restore(tmp_path: Path, kind: type[Restorable]) -> None:
-    cluster = kind(tmp_path)
+@pytest.mark.parametrize(
+    "server_class", [RestorableServer, pytest.param(RevisionBumpingServer, marks=pytest.mark.thorough)]
+)
+def test_clients_resynchronize_after_a_restore(tmp_path: Path, server_class: type[RestorableServer]) -> None:
+    cluster = server_class(tmp_path)
 
     async def main() -> None:
         async with two_clients(cluster.server.address) as (client, other):
@@ -180,8 +189,8 @@ def test_clients_resynchronize_after_a_restore(tmp_path: Path, kind: type[Restor
 
 
 def test_config_notices_a_restore_whose_revision_has_caught_up(tmp_path: Path) -> None:
-    """etcd keeps its cluster ID in a restore, so neither the ID nor the revision reveals this one."""
-    cluster = Restorable(tmp_path)
+    """etcd keeps its cluster ID in a restore, so neither the ID nor the revision reveals this restore."""
+    cluster = RestorableServer(tmp_path)
 
     async def main() -> None:
         async with two_clients(cluster.server.address) as (client, other):
@@ -192,12 +201,12 @@ def test_config_notices_a_restore_whose_revision_has_caught_up(tmp_path: Path) -
             await config.update(color="new")
             changed = asyncio.Event()
             config.on_change(lambda settings: changed.set())
-            client._core.etcd.suspend()
+            client._context.etcd.suspend()
             await asyncio.to_thread(cluster.restore)
             await other.get("reconnect")
             for number in range(10):
                 await other.put("filler", number)
-            client._core.etcd.resume()
+            client._context.etcd.resume()
             await changed.wait()
             assert config["color"] == "old"
 

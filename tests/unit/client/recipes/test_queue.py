@@ -1,4 +1,4 @@
-"""Queues, against Quorate and etcd."""
+"""Tests for the job queue recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from quorate.client.etcd.errors import NotDone
+from quorate.client.etcd.errors import NotExecuted
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import TxnRequest, TxnResponse
-from tests.support.client.lost_responses import lose_answers
-from tests.support.client.recipe_helpers import LIMIT_S, end_all_sessions, end_sessions, in_threads
+from tests.support.client.lost_responses import drop_responses
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
 
 
 @pytest.fixture
@@ -38,12 +38,12 @@ def test_jobs_keep_their_type_and_order(client: quorate.Client, address: str) ->
     assert jobs.counts() == (0, 0, 0, 0) and not [*client.scan("quorate/queues/order/waiting/")]
 
 
-def test_an_empty_queue(client: quorate.Client) -> None:
+def test_get_from_empty_queue_raises_queue_empty(client: quorate.Client) -> None:
     jobs = client.queue("empty")
     with pytest.raises(quorate.QueueEmpty, match=r"within 0\.1 s"):
         jobs.get(timeout=0.1)
-    for kin in queue.Empty, TimeoutError, quorate.Refused:
-        with pytest.raises(kin, match="at once"):
+    for base_class in queue.Empty, TimeoutError, quorate.Refused:
+        with pytest.raises(base_class, match="had no job ready"):
             jobs.get(timeout=0)
 
 
@@ -51,8 +51,8 @@ def test_a_waiting_worker_gets_the_next_job(client: quorate.Client, address: str
     done: queue.Queue[int] = queue.Queue()
 
     def work() -> None:
-        with quorate.Client(address) as own:
-            for job in own.queue("waiting"):
+        with quorate.Client(address) as worker_client:
+            for job in worker_client.queue("waiting"):
                 with job:
                     done.put(job.value)
                 if job.value < 0:
@@ -64,12 +64,12 @@ def test_a_waiting_worker_gets_the_next_job(client: quorate.Client, address: str
             assert jobs.counts().in_flight == 0
         for number in range(10):
             jobs.put(number)
-        assert {done.get(timeout=LIMIT_S) for _ in range(10)} == {*range(10)}
+        assert {done.get(timeout=TIMEOUT_S) for _ in range(10)} == {*range(10)}
         for _ in range(3):
             jobs.put(-1)
 
 
-def test_a_job_that_fails_comes_back_and_is_given_up(client: quorate.Client) -> None:
+def test_failing_job_is_retried_and_then_dead_lettered(client: quorate.Client) -> None:
     jobs = client.queue("failing", attempts=2)
     jobs.put("broken")
     jobs.put("next")
@@ -82,7 +82,7 @@ def test_a_job_that_fails_comes_back_and_is_given_up(client: quorate.Client) -> 
     (letter,) = jobs.dead_letters()
     assert (letter.value, letter.attempts, letter.error[:17]) == ("broken", 2, "ZeroDivisionError")
     jobs.retry(letter)
-    with pytest.raises(quorate.Conflict, match="no dead letter"):
+    with pytest.raises(quorate.Conflict, match="no longer a dead letter"):
         jobs.discard(letter)
     with pytest.raises(ZeroDivisionError), jobs.get(timeout=0) as job:
         assert job.attempt == 1
@@ -93,7 +93,7 @@ def test_a_job_that_fails_comes_back_and_is_given_up(client: quorate.Client) -> 
     assert jobs.counts() == (0, 0, 0, 0)
 
 
-def test_who_is_interrupted_gives_the_job_back_uncounted(client: quorate.Client) -> None:
+def test_interrupted_job_is_requeued_without_using_an_attempt(client: quorate.Client) -> None:
     jobs = client.queue("interrupted", attempts=1)
     jobs.put("long")
     with pytest.raises(KeyboardInterrupt), jobs.get(timeout=0):
@@ -108,6 +108,8 @@ def test_who_is_interrupted_gives_the_job_back_uncounted(client: quorate.Client)
 
 
 class Unprintable(Exception):
+    """An exception that cannot be converted to a string."""
+
     def __str__(self) -> str:
         raise RuntimeError("no text")
 
@@ -126,7 +128,7 @@ def test_poison_job_becomes_a_dead_letter(client: quorate.Client, error: BaseExc
     jobs = client.queue(f"poison {text}", attempts=2)
     jobs.put("poison")
     for attempt in 1, 2:
-        with pytest.raises(type(error)), jobs.get(timeout=LIMIT_S) as job:
+        with pytest.raises(type(error)), jobs.get(timeout=TIMEOUT_S) as job:
             assert job.attempt == attempt
             raise error
     assert [(letter.value, letter.error) for letter in jobs.dead_letters()] == [("poison", text)]
@@ -137,7 +139,7 @@ async def time_out_a_job(address: str) -> None:
         jobs = client.queue("timed out", attempts=2)
         await jobs.put("hangs")
         for attempt in 1, 2:
-            job = await jobs.get(timeout=LIMIT_S)
+            job = await jobs.get(timeout=TIMEOUT_S)
             assert job.attempt == attempt
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0), job:
@@ -160,11 +162,11 @@ def test_job_cancelled_by_a_timeout_uses_up_its_attempts(address: str) -> None:
 )
 def test_unusual_stored_job_does_not_block_the_queue(client: quorate.Client, stored: bytes, value: object) -> None:
     client.put("quorate/queues/unusual/waiting/099/0", stored)
-    with client.queue("unusual").get(timeout=LIMIT_S) as job:
+    with client.queue("unusual").get(timeout=TIMEOUT_S) as job:
         assert job.value == value
 
 
-def test_a_delay_is_told_by_wall_clocks(address: str) -> None:
+def test_delays_use_wall_clock(address: str) -> None:
     now_s = 1_700_000_000.0
     with quorate.Client(address, wall_clock=lambda: now_s) as client:
         jobs = client.queue("delayed", retry_after=60)
@@ -187,17 +189,17 @@ def test_a_delay_is_told_by_wall_clocks(address: str) -> None:
             assert job.value == "in an hour"
 
 
-def test_a_job_of_a_lost_worker_goes_to_another(client: quorate.Client, address: str) -> None:
+def test_job_of_lost_worker_is_redelivered(client: quorate.Client, address: str) -> None:
     jobs = client.queue("lost", attempts=2)
     jobs.put("fragile")
     with quorate.Client(address) as other:
         for attempt in 1, 2:
-            with pytest.raises(quorate.LockLost, match="of queue 'lost' was lost"), jobs.get(timeout=LIMIT_S) as job:
+            with pytest.raises(quorate.LockLost, match="of queue 'lost' was lost"), jobs.get(timeout=TIMEOUT_S) as job:
                 assert job.attempt == attempt
                 with pytest.raises(quorate.QueueEmpty):
                     other.queue("lost").get(timeout=0.1)
-                end_sessions(address)
-                # The call that the block waits for ends.
+                revoke_all_sessions_sync(address)
+                # Losing the job aborts this blocking call.
                 next(client.watch("nobody writes this"))
         with pytest.raises(quorate.QueueEmpty):
             other.queue("lost", attempts=2).get(timeout=3)
@@ -218,12 +220,12 @@ async def work_asynchronously(address: str) -> None:
             async for job in jobs:
                 async with job:
                     if job.value == 3:
-                        await end_all_sessions(address)
-                        await asyncio.sleep(LIMIT_S)
+                        await revoke_all_sessions(address)
+                        await asyncio.sleep(TIMEOUT_S)
                         pytest.fail("the body was not cancelled")
         task = asyncio.current_task()
         assert task is not None and not task.cancelling()
-        async with jobs.get(timeout=LIMIT_S) as job:
+        async with jobs.get(timeout=TIMEOUT_S) as job:
             assert (job.value, job.attempt) == (3, 2)
 
 
@@ -231,13 +233,13 @@ def test_asynchronous_workers(address: str) -> None:
     asyncio.run(work_asynchronously(address))
 
 
-async def work_among_rivals(address: str) -> None:
+async def work_under_contention(address: str) -> None:
     async with (
-        quorate.AsyncClient(address) as one,
-        quorate.AsyncClient(address) as other,
+        quorate.AsyncClient(address) as first,
+        quorate.AsyncClient(address) as second,
         quorate.AsyncClient(address) as observer,
     ):
-        lost = lose_answers(one, every=3), lose_answers(other, every=4)
+        lost = drop_responses(first, every=3), drop_responses(second, every=4)
         done: list[int] = []
 
         async def work(client: quorate.AsyncClient) -> None:
@@ -246,9 +248,9 @@ async def work_among_rivals(address: str) -> None:
                     done.append(job.value)
                     assert job.attempt == 1
 
-        workers = [asyncio.ensure_future(work(client)) for client in (one, other) for _ in range(10)]
-        await asyncio.gather(*(client.queue("rivals").put(n) for n in range(100) for client in (one, other)))
-        async with asyncio.timeout(LIMIT_S):
+        workers = [asyncio.ensure_future(work(client)) for client in (first, second) for _ in range(10)]
+        await asyncio.gather(*(client.queue("rivals").put(n) for n in range(100) for client in (first, second)))
+        async with asyncio.timeout(TIMEOUT_S):
             while sum(await observer.queue("rivals").counts()):
                 assert not any(worker.done() for worker in workers)
         for worker in workers:
@@ -257,32 +259,32 @@ async def work_among_rivals(address: str) -> None:
         assert sorted(done) == sorted([*range(100)] * 2) and all(lost)
 
 
-def test_each_job_is_done_once_although_answers_get_lost(address: str) -> None:
-    asyncio.run(work_among_rivals(address))
+def test_each_job_runs_once_despite_lost_responses(address: str) -> None:
+    asyncio.run(work_under_contention(address))
 
 
-async def give_up_taking(address: str) -> None:
+async def cancel_get_at_every_step(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         jobs = client.queue("given up")
         await jobs.put("wanted")
-        turns = 0
+        iterations = 0
         while True:
-            taking = asyncio.ensure_future(jobs.next_job())
-            for _ in range(turns):
+            get_task = asyncio.ensure_future(jobs.next_job())
+            for _ in range(iterations):
                 await asyncio.sleep(0)
-            turns += 1
-            if taking.done():
+            iterations += 1
+            if get_task.done():
                 break
-            taking.cancel()
-            await asyncio.wait([taking])
-            if taking.cancelled():
-                async with jobs.get(timeout=LIMIT_S) as job:
+            get_task.cancel()
+            await asyncio.wait([get_task])
+            if get_task.cancelled():
+                async with jobs.get(timeout=TIMEOUT_S) as job:
                     assert job.attempt == 1
                     await job.requeue()
 
 
-def test_who_gives_up_keeps_no_job(address: str) -> None:
-    asyncio.run(give_up_taking(address))
+def test_cancelled_get_does_not_keep_job(address: str) -> None:
+    asyncio.run(cancel_get_at_every_step(address))
 
 
 async def take_large_jobs(address: str) -> None:
@@ -293,16 +295,16 @@ async def take_large_jobs(address: str) -> None:
             await jobs.put("x" * 300_000)
         await asyncio.gather(*(jobs.put("x" * 250_000, delay=delay) for delay in (0, 1) for _ in range(6)))
         now_s += 1
-        for job in await asyncio.gather(*(jobs.next_job(timeout=LIMIT_S) for _ in range(12))):
+        for job in await asyncio.gather(*(jobs.next_job(timeout=TIMEOUT_S) for _ in range(12))):
             assert len(job.value) == 250_000
             await job.done()
 
 
-def test_large_jobs_are_taken_in_parts(address: str) -> None:
+def test_large_jobs_are_taken_in_several_batches(address: str) -> None:
     asyncio.run(take_large_jobs(address))
 
 
-def test_wrong_arguments_are_refused(client: quorate.Client) -> None:
+def test_invalid_arguments_are_rejected(client: quorate.Client) -> None:
     with pytest.raises(ValueError, match="at least 1 attempt"):
         client.queue("wrong", attempts=0)
     with pytest.raises(ValueError, match="expected -99 to 99"):
@@ -311,30 +313,30 @@ def test_wrong_arguments_are_refused(client: quorate.Client) -> None:
         client.queue("wrong").put(object())
 
 
-def test_a_client_lives_as_long_as_its_job(client: quorate.Client, address: str) -> None:
+def test_job_keeps_its_client_alive(client: quorate.Client, address: str) -> None:
     client.queue("chained").put(1)
     with quorate.Client(address).queue("chained").get() as job:
         assert job.held
 
 
-async def finish_without_room(address: str) -> None:
+async def finish_job_on_full_disk(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
         jobs = client.queue("full")
         await jobs.put(1)
-        etcd, refusals = client._core.etcd, 0
+        etcd, txn_count = client._context.etcd, 0
         txn = etcd.txn
 
-        async def refuse_once(request: TxnRequest) -> TxnResponse:
-            nonlocal refusals
-            refusals += 1
-            if refusals == 1:
-                raise NotDone("no room", EtcdError.NO_SPACE)
+        async def reject_once(request: TxnRequest) -> TxnResponse:
+            nonlocal txn_count
+            txn_count += 1
+            if txn_count == 1:
+                raise NotExecuted("no space", EtcdError.NO_SPACE)
             return await txn(request)
 
         async with jobs.get():
-            etcd.txn = refuse_once  # type: ignore[method-assign]
-        assert await jobs.counts() == (0, 0, 0, 0) and refusals > 1
+            etcd.txn = reject_once  # type: ignore[method-assign]
+        assert await jobs.counts() == (0, 0, 0, 0) and txn_count > 1
 
 
-def test_a_job_that_is_done_leaves_although_it_was_refused(address: str) -> None:
-    asyncio.run(finish_without_room(address))
+def test_job_completion_is_retried_after_rejection(address: str) -> None:
+    asyncio.run(finish_job_on_full_disk(address))

@@ -1,4 +1,4 @@
-"""Read-write locks, against Quorate and etcd."""
+"""Tests for the read-write lock recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from tests.support.client.recipe_helpers import LIMIT_S, end_sessions, in_threads
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions_sync
 
 
 @pytest.fixture
@@ -17,12 +17,12 @@ def client(address: str) -> Iterator[quorate.Client]:
         yield client
 
 
-def test_many_read_and_one_writes(client: quorate.Client) -> None:
+def test_readers_share_lock_and_writer_is_exclusive(client: quorate.Client) -> None:
     table = client.rwlock("table")
-    with table.read() as one, table.read() as other:
-        assert one.held and other.held and len(one.holders()) == 2
-        tokens = [one.token, other.token]
-        with pytest.raises(quorate.NotAcquired, match="lock 'table' for writing was not to be had at once"):
+    with table.read() as first_reader, table.read() as second_reader:
+        assert first_reader.held and second_reader.held and len(first_reader.holders()) == 2
+        tokens = [first_reader.token, second_reader.token]
+        with pytest.raises(quorate.NotAcquired, match="lock 'table' for writing could not be acquired immediately"):
             table.write().acquire(timeout=0)
     with table.write() as writer:
         assert [*tokens, writer.token] == sorted({*tokens, writer.token})
@@ -48,7 +48,7 @@ def test_a_writer_is_not_starved(client: quorate.Client) -> None:
     with in_threads(write):
         while len(first.waiters()) < 1:
             pass
-        # A reader that comes now has the writer before it, although others read.
+        # A new reader queues behind the waiting writer, even though the current holder is a reader.
         with in_threads(read):
             while len(first.waiters()) < 2:
                 pass
@@ -57,24 +57,24 @@ def test_a_writer_is_not_starved(client: quorate.Client) -> None:
     assert order == ["write", "read"]
 
 
-def test_a_lost_side_is_told(client: quorate.Client, address: str) -> None:
+def test_lost_read_or_write_lock_raises_lock_lost(client: quorate.Client, address: str) -> None:
     table = client.rwlock("fragile")
     for side in table.read, table.write:
         with pytest.raises(quorate.LockLost, match="lock 'fragile' for"), side():
-            end_sessions(address)
+            revoke_all_sessions_sync(address)
             next(client.watch("nobody writes this"))
 
 
 async def exclude_writers(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
-        table = client.rwlock("async", ttl=5, timeout=LIMIT_S)
+        table = client.rwlock("async", ttl=5, timeout=TIMEOUT_S)
         inside = {"readers": 0, "writers": 0}
-        five = asyncio.Barrier(5)
+        readers_barrier = asyncio.Barrier(5)
 
         async def read() -> None:
             async with table.read():
                 inside["readers"] += 1
-                await five.wait()
+                await readers_barrier.wait()
                 assert not inside["writers"]
                 inside["readers"] -= 1
 
@@ -91,9 +91,9 @@ async def exclude_writers(address: str) -> None:
                 tasks.append(asyncio.ensure_future(work()))
                 while len(await table.read().waiters()) < len(tasks):
                     pass
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*tasks)
 
 
-def test_writers_are_alone(address: str) -> None:
+def test_async_writer_excludes_readers_and_writers(address: str) -> None:
     asyncio.run(exclude_writers(address))

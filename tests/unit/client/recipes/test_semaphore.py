@@ -1,4 +1,4 @@
-"""Semaphores, against Quorate and etcd."""
+"""Tests for the semaphore recipe, against Quorate and etcd."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from tests.support.client.recipe_helpers import LIMIT_S, end_sessions, in_threads
+from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions_sync
 
 
 @pytest.fixture
@@ -18,12 +18,15 @@ def client(address: str) -> Iterator[quorate.Client]:
         yield client
 
 
-def test_no_more_than_the_limit_are_inside(client: quorate.Client) -> None:
+def test_holders_never_exceed_limit(client: quorate.Client) -> None:
     gpu = client.semaphore("gpu", limit=3, ttl=10, timeout=0)
     with gpu as one, gpu as two, gpu as three:
         assert one.token < two.token < three.token
-        assert [place.token for place in gpu.holders()] == [one.token, two.token, three.token]
-        with pytest.raises(quorate.NotAcquired, match="a permit of semaphore 'gpu' was not to be had at once"), gpu:
+        assert [claim.token for claim in gpu.holders()] == [one.token, two.token, three.token]
+        with (
+            pytest.raises(quorate.NotAcquired, match="a permit of semaphore 'gpu' could not be acquired immediately"),
+            gpu,
+        ):
             pass
         two.release()
         with gpu as four:
@@ -31,7 +34,7 @@ def test_no_more_than_the_limit_are_inside(client: quorate.Client) -> None:
     assert gpu.holders() == gpu.waiters() == []
 
 
-def test_threads_share_one(client: quorate.Client) -> None:
+def test_semaphore_can_be_shared_by_threads(client: quorate.Client) -> None:
     gpu = client.semaphore("shared", limit=2)
     inside: list[int] = []
     pair = threading.Barrier(2)
@@ -39,7 +42,7 @@ def test_threads_share_one(client: quorate.Client) -> None:
     def work() -> None:
         with gpu:
             inside.append(1)
-            pair.wait(LIMIT_S)
+            pair.wait(TIMEOUT_S)
             assert len(inside) <= 2
             inside.pop()
 
@@ -53,7 +56,7 @@ def test_threads_share_one(client: quorate.Client) -> None:
             permit.release()
 
 
-def test_clients_that_disagree_go_by_their_own_limit(client: quorate.Client) -> None:
+def test_each_client_applies_its_own_limit(client: quorate.Client) -> None:
     narrow, wide = client.semaphore("changed", limit=1), client.semaphore("changed", limit=3)
     with wide, wide:
         with pytest.raises(quorate.NotAcquired):
@@ -64,42 +67,42 @@ def test_clients_that_disagree_go_by_their_own_limit(client: quorate.Client) -> 
         assert permit.held
 
 
-def test_a_limit_of_nothing_is_refused(client: quorate.Client) -> None:
+def test_zero_limit_is_rejected(client: quorate.Client) -> None:
     with pytest.raises(ValueError, match="at least 1, not 0"):
         client.semaphore("gpu", limit=0)
 
 
-def test_a_lost_permit_is_told(client: quorate.Client, address: str) -> None:
+def test_lost_permit_raises_lock_lost(client: quorate.Client, address: str) -> None:
     with pytest.raises(quorate.LockLost, match="a permit"), client.semaphore("fragile", limit=2):
-        end_sessions(address)
+        revoke_all_sessions_sync(address)
         next(client.watch("nobody writes this"))
 
 
-async def share_it(address: str) -> None:
+async def share_between_tasks(address: str) -> None:
     async with quorate.AsyncClient(address) as client:
-        gpu = client.semaphore("async", limit=3, timeout=LIMIT_S)
-        three = asyncio.Barrier(3)
+        gpu = client.semaphore("async", limit=3, timeout=TIMEOUT_S)
+        holders_barrier = asyncio.Barrier(3)
         inside = 0
 
         async def work() -> None:
             nonlocal inside
             async with gpu as permit:
                 inside += 1
-                await three.wait()
+                await holders_barrier.wait()
                 assert permit.held and inside <= 3
                 inside -= 1
 
-        async with asyncio.timeout(LIMIT_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*(work() for _ in range(12)))
         assert await gpu.holders() == []
 
 
-def test_tasks_share_one(address: str) -> None:
-    asyncio.run(share_it(address))
+def test_semaphore_can_be_shared_by_tasks(address: str) -> None:
+    asyncio.run(share_between_tasks(address))
 
 
-def test_a_generator_may_end_its_block_in_another_thread(client: quorate.Client) -> None:
-    """Web frameworks run both ends of a dependency in whatever thread is free."""
+def test_block_can_be_exited_in_another_thread(client: quorate.Client) -> None:
+    """Web frameworks may run the setup and the teardown of a dependency in different threads."""
     gpu = client.semaphore("generated", limit=1, timeout=0)
     gpu.__enter__()
     with in_threads(lambda: gpu.__exit__(None, None, None)):

@@ -1,4 +1,4 @@
-"""A place in a line is given up, whatever the server says to it."""
+"""Tests that a claim is withdrawn from a wait queue even if the server rejects the first attempt."""
 
 from __future__ import annotations
 
@@ -6,32 +6,32 @@ import asyncio
 from random import Random
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import NotDone
+from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.wait_queue import Claim
 from quorate.client.shared.session import open_session
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
 
 
-class Full(EtcdClient):
-    """The first deletion is refused, as by a server without room on its disk."""
+class FullDiskClient(EtcdClient):
+    """A client whose first delete is rejected, as if the server's disk were full."""
 
-    refusals = 1
+    rejections_left = 1
 
     async def delete_range(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
-        if self.refusals:
-            self.refusals -= 1
-            raise NotDone("no room", EtcdError.NO_SPACE)
+        if self.rejections_left:
+            self.rejections_left -= 1
+            raise NotExecuted("no space", EtcdError.NO_SPACE)
         return await super().delete_range(request)
 
 
-def test_a_refused_deletion_is_tried_again(address: str) -> None:
+def test_withdraw_retries_rejected_delete(address: str) -> None:
     async def main() -> None:
-        async with Full([address], Random()) as etcd:
+        async with FullDiskClient([address], Random()) as etcd:
             session = await open_session(etcd, 60, b"me", 10)
             claim = Claim(etcd, session, b"full/1", b"full/", 1)
-            assert await claim.enter(b"me")
-            await claim.leave()
+            assert await claim.enqueue(b"me")
+            await claim.withdraw()
             assert not (await etcd.range(RangeRequest(key=b"full/1"))).kvs
             await session.close()
 

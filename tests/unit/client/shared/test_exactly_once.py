@@ -1,4 +1,4 @@
-"""Changes that are done exactly once, on a real server whose answers get lost."""
+"""Tests for exactly-once writes against a real server when responses are lost."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import OutcomeUnknown
-from quorate.client.shared.exactly_once import Once, SessionEnded
+from quorate.client.shared.exactly_once import ExactlyOnce, SessionEnded
 from quorate.wire.etcd.messages import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
@@ -22,29 +22,29 @@ from quorate.wire.etcd.messages import (
 )
 
 
-class Forgetful(EtcdClient):
-    """Answers to transactions get lost where `lose` says so; then `meanwhile` happens."""
+class LossyClient(EtcdClient):
+    """A client that, if `drop_next_response` is set, runs `before_drop` and then drops a transaction's response."""
 
-    lose = False
+    drop_next_response = False
 
-    async def meanwhile(self) -> None:
+    async def before_drop(self) -> None:
         return
 
     async def txn(self, request: TxnRequest) -> TxnResponse:
-        answer = await super().txn(request)
-        if self.lose:
-            self.lose = False
-            await self.meanwhile()
-            raise OutcomeUnknown("the answer was lost")
-        return answer
+        response = await super().txn(request)
+        if self.drop_next_response:
+            self.drop_next_response = False
+            await self.before_drop()
+            raise OutcomeUnknown("the response was lost")
+        return response
 
 
-def run(address: str, scenario: Callable[[Forgetful, Once, int], Awaitable[None]]) -> None:
+def run(address: str, scenario: Callable[[LossyClient, ExactlyOnce, int], Awaitable[None]]) -> None:
     async def main() -> None:
-        etcd = Forgetful([address], Random())
+        etcd = LossyClient([address], Random())
         async with etcd:
             lease = (await etcd.lease_grant(LeaseGrantRequest(TTL=60))).ID
-            await scenario(etcd, Once(etcd, b"once/%x/" % lease, lease, b"me", lambda: True), lease)
+            await scenario(etcd, ExactlyOnce(etcd, b"once/%x/" % lease, lease, b"me", lambda: True), lease)
 
     asyncio.run(main())
 
@@ -53,18 +53,18 @@ def put(key: bytes) -> RequestOp:
     return RequestOp(request_put=PutRequest(key=key, value=b""))
 
 
-async def a_lost_answer(etcd: Forgetful, once: Once, lease: int) -> None:
-    etcd.lose = True
-    done = await once.commit([put(b"kept")])
-    (kept,) = (await etcd.range(RangeRequest(key=b"kept"))).kvs
-    assert done.done and (kept.version, kept.mod_revision) == (1, done.revision)
+async def commit_with_lost_response(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
+    etcd.drop_next_response = True
+    result = await once.commit([put(b"kept")])
+    (stored,) = (await etcd.range(RangeRequest(key=b"kept"))).kvs
+    assert result.succeeded and (stored.version, stored.mod_revision) == (1, result.revision)
 
 
-def test_a_lost_answer_does_not_repeat_the_change(address: str) -> None:
-    run(address, a_lost_answer)
+def test_lost_response_does_not_repeat_write(address: str) -> None:
+    run(address, commit_with_lost_response)
 
 
-async def an_ended_session(etcd: Forgetful, once: Once, lease: int) -> None:
+async def commit_after_session_end(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
     await once.commit()
     await etcd.lease_revoke(LeaseRevokeRequest(ID=lease))
     for _ in "a used slot", "a new slot":
@@ -73,45 +73,45 @@ async def an_ended_session(etcd: Forgetful, once: Once, lease: int) -> None:
         assert raised.value.__cause__ is None
 
 
-def test_an_ended_session_is_no_other_error(address: str) -> None:
-    run(address, an_ended_session)
+def test_commit_after_session_end_raises_without_cause(address: str) -> None:
+    run(address, commit_after_session_end)
 
 
-async def an_ended_session_in_doubt(etcd: Forgetful, once: Once, lease: int) -> None:
+async def end_session_after_lost_response(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
     async def end() -> None:
         await etcd.lease_revoke(LeaseRevokeRequest(ID=lease))
 
     await once.commit()
-    etcd.lose, etcd.meanwhile = True, end  # type: ignore[method-assign]
+    etcd.drop_next_response, etcd.before_drop = True, end  # type: ignore[method-assign]
     with pytest.raises(SessionEnded) as raised:
         await once.commit([put(b"stays")])
-    assert isinstance(raised.value.__cause__, OutcomeUnknown), "it was done, and must not be done again"
+    assert isinstance(raised.value.__cause__, OutcomeUnknown), "the write was applied and must not be repeated"
 
 
-def test_an_ended_session_says_what_is_in_doubt(address: str) -> None:
-    run(address, an_ended_session_in_doubt)
+def test_session_ended_error_chains_unknown_outcome(address: str) -> None:
+    run(address, end_session_after_lost_response)
 
 
-async def settled_by_two(etcd: Forgetful, once: Once, lease: int) -> None:
+async def fence_concurrently(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
     arrived, gate = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:
         arrived.set()
         await gate.wait()
 
-    etcd.lose, etcd.meanwhile = True, wait  # type: ignore[method-assign]
-    given_up = asyncio.ensure_future(once.commit([put(b"given up")]))
+    etcd.drop_next_response, etcd.before_drop = True, wait  # type: ignore[method-assign]
+    abandoned = asyncio.ensure_future(once.commit([put(b"given up")]))
     await arrived.wait()
-    given_up.cancel()
-    await asyncio.wait([given_up])
+    abandoned.cancel()
+    await asyncio.wait([abandoned])
     arrived.clear()
-    etcd.lose = True
-    settling = [asyncio.ensure_future(once.settle()) for _ in range(2)]
+    etcd.drop_next_response = True
+    fence_tasks = [asyncio.ensure_future(once.fence_abandoned()) for _ in range(2)]
     await arrived.wait()
-    assert not any(each.done() for each in settling), "the change may still be done"
+    assert not any(task.done() for task in fence_tasks), "the abandoned write may still be applied"
     gate.set()
-    await asyncio.gather(*settling)
+    await asyncio.gather(*fence_tasks)
 
 
-def test_who_settles_waits_for_others_who_do(address: str) -> None:
-    run(address, settled_by_two)
+def test_concurrent_fence_calls_all_wait_for_outcome(address: str) -> None:
+    run(address, fence_concurrently)

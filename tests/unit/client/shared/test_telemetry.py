@@ -1,4 +1,4 @@
-"""What OpenTelemetry is told, by its own SDK."""
+"""Tests for the client's OpenTelemetry spans and metrics, using the real SDK."""
 
 from __future__ import annotations
 
@@ -52,5 +52,5 @@ assert "rpc.client.call.duration" in points
 def test_calls_and_waiting_are_traced_and_measured() -> None:
     pytest.importorskip("opentelemetry.sdk", reason="NOT TESTED WITH OPENTELEMETRY: opentelemetry-sdk is not installed")
     with quorate.Server() as server:
-        done = subprocess.run([sys.executable, "-c", PROGRAM, server.address], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+        result = subprocess.run([sys.executable, "-c", PROGRAM, server.address], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr

@@ -1,4 +1,4 @@
-"""Znodes by the names of `AsyncClient`, where they differ from keys.  The rest is tested by tests/unit/cli."""
+"""Tests for `ZooKeeperKVClient` where znodes differ from keys. The rest is covered by tests/unit/cli."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from quorate import Conflict, LockLost, NotAcquired, Server
 from quorate.client.shared.values import Change
-from quorate.client.zookeeper.kv_adapter import AsyncZnodes, parse_address
+from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient, parse_address
 
 
 @pytest.mark.parametrize(
@@ -20,26 +20,26 @@ from quorate.client.zookeeper.kv_adapter import AsyncZnodes, parse_address
         ("zookeeper://[::1]/x/y/", (["[::1]:2181"], "/x/y")),
     ],
 )
-def test_addresses(address: str, expected: tuple[list[str], str]) -> None:
+def test_address_is_parsed_into_hosts_and_chroot(address: str, expected: tuple[list[str], str]) -> None:
     assert parse_address(address) == expected
 
 
-async def next_of(changes: AsyncIterator[Change], key: str) -> bytes | None:
-    """The value that the next change of the key tells; None: it was deleted."""
+async def next_value(changes: AsyncIterator[Change], key: str) -> bytes | None:
+    """Return the value from the next change of `key`, or `None` if that change is a deletion."""
     async for change in changes:
         if change.key == key:
             return None if change.entry is None else change.entry.value
     raise AssertionError("the watch has ended")
 
 
-def test_a_watch_follows_what_is_deleted_and_made_again(quorate_server: Server) -> None:
+def test_watch_follows_deleted_and_recreated_znode(quorate_server: Server) -> None:
     async def scenario() -> None:
         address = f"zookeeper://{quorate_server.zookeeper}/watch"
-        async with AsyncZnodes(address, "writer") as writer, AsyncZnodes(address, "reader") as reader:
+        async with ZooKeeperKVClient(address, "writer") as writer, ZooKeeperKVClient(address, "reader") as reader:
             changes = reader.watch("/top", prefix=True)
-            first = asyncio.ensure_future(next_of(changes, "/top"))
+            first = asyncio.ensure_future(next_value(changes, "/top"))
             while not first.done():
-                # The watch may begin between any two of these; it must not miss that the znode is there.
+                # The watch may start between any two of these calls, and must still notice that the znode exists.
                 await writer.put("/top", "made")
                 await writer.delete("/top")
                 await writer.put("/top", "again")
@@ -48,10 +48,10 @@ def test_a_watch_follows_what_is_deleted_and_made_again(quorate_server: Server) 
                 await writer.put("/top/child", "1")
                 await writer.delete("/top/child")
                 await writer.put("/top/child", "2")
-                while await next_of(changes, "/top/child") != b"2":
+                while await next_value(changes, "/top/child") != b"2":
                     pass
                 await writer.delete("/top/child")
-                while await next_of(changes, "/top/child") is not None:
+                while await next_value(changes, "/top/child") is not None:
                     pass
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
@@ -60,26 +60,29 @@ def test_a_watch_follows_what_is_deleted_and_made_again(quorate_server: Server) 
 def test_a_lock_is_lost_with_its_session(quorate_server: Server) -> None:
     async def scenario() -> None:
         address = f"zookeeper://{quorate_server.zookeeper}"
-        async with AsyncZnodes(address, "one") as one, AsyncZnodes(address, "two") as two:
-            lock, lost = one.lock("/lock"), asyncio.Event()
+        async with (
+            ZooKeeperKVClient(address, "one") as first_client,
+            ZooKeeperKVClient(address, "two") as second_client,
+        ):
+            lock, lost = first_client.lock("/lock"), asyncio.Event()
             lock.on_lost(lost.set)
             token = await lock.acquire()
             assert 0 < lock.remaining < 10
             with pytest.raises(NotAcquired):
-                await two.lock("/lock", timeout=0).acquire()
+                await second_client.lock("/lock", timeout=0).acquire()
             await asyncio.to_thread(quorate_server.expire_sessions)
             await lost.wait()
             assert not lock.remaining
             with pytest.raises(LockLost):
                 await lock.release()
-            assert await two.lock("/lock").acquire() > token
+            assert await second_client.lock("/lock").acquire() > token
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_conditions(quorate_server: Server) -> None:
+def test_stale_replace_and_non_empty_delete_raise_conflict(quorate_server: Server) -> None:
     async def scenario() -> None:
-        async with AsyncZnodes(f"zookeeper://{quorate_server.zookeeper}", "me") as client:
+        async with ZooKeeperKVClient(f"zookeeper://{quorate_server.zookeeper}", "me") as client:
             await client.put("/a/b", "1")
             entry = await client.get("/a/b")
             assert entry is not None
@@ -92,8 +95,8 @@ def test_conditions(quorate_server: Server) -> None:
             await client.put("/a/b", "4")
             await client.put("/a/b", "5")
             with pytest.raises(Conflict):
-                await client.replace(entry, "6")  # another znode, though of the same version
-            with pytest.raises(Conflict, match="has znodes below it"):
+                await client.replace(entry, "6")  # a different znode with the same version
+            with pytest.raises(Conflict, match="has children"):
                 await client.delete("/a")
             assert await client.delete_prefix("/a") == 2
 

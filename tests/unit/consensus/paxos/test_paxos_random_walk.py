@@ -7,9 +7,9 @@ from dataclasses import dataclass
 import pytest
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.quorums import Flexible, PhasedQuorum
+from quorate.consensus.api.quorums import FlexibleQuorum, PhasedQuorum
 from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.consensus.common.state import QuorumOf
+from quorate.consensus.common.state import QuorumFactory
 from quorate.consensus.paxos import PROTOCOL, flexible
 from tests.support.consensus.lab import Lab
 from tests.support.consensus.paxos_invariants import PaxosInLab
@@ -32,7 +32,7 @@ def explore(
     seed: int,
     steps: int,
     protocol: ConsensusProtocol = PROTOCOL,
-    quorum_of: QuorumOf = Configuration.quorum,
+    quorum_of: QuorumFactory = Configuration.quorum,
 ) -> Explored:
     watching: list[PaxosInLab] = []
 
@@ -60,7 +60,7 @@ def test_every_invariant_holds_on_a_walk(nodes: int, climate: int) -> None:
 )
 def test_every_invariant_holds_with_flexible_quorums(nodes: int, phase_1_size: int, phase_2_size: int) -> None:
     def quorum_of(configuration: Configuration) -> PhasedQuorum:
-        return Flexible(tuple(configuration.voters), phase_1_size, phase_2_size)
+        return FlexibleQuorum(tuple(configuration.voters), phase_1_size, phase_2_size)
 
     protocol = flexible(phase_1_size, phase_2_size)
     seeds = [seed for seed, climate in enumerate(CLIMATES) if not climate.change]

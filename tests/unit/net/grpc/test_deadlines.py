@@ -1,4 +1,4 @@
-"""The deadlines of calls, in simulated time."""
+"""Tests for the queue of gRPC call deadlines, in simulated time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.grpc.deadlines import MAX_SPARE_SLOTS, Deadlines
+from quorate.net.grpc.deadlines import MAX_STALE_SLOTS, DeadlineQueue
 from quorate.simulation.runtime.scheduler import Simulation
 
 
@@ -20,11 +20,11 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 2), st.booleans()), max_size=30))
-def test_each_that_is_not_removed_expires_once_and_not_before_its_time(plan: list[tuple[float, bool]]) -> None:
+def test_remaining_deadlines_expire_once_and_never_early(plan: list[tuple[float, bool]]) -> None:
     async def work() -> None:
         loop = asyncio.get_running_loop()
         expired: list[tuple[int, float]] = []
-        deadlines = Deadlines[int](lambda item: expired.append((item, loop.time())))
+        deadlines = DeadlineQueue[int](lambda item: expired.append((item, loop.time())))
         start_s = loop.time()
         for item, (delay_s, _) in enumerate(plan):
             deadlines.add(item, start_s + delay_s)
@@ -39,11 +39,11 @@ def test_each_that_is_not_removed_expires_once_and_not_before_its_time(plan: lis
     run(work)
 
 
-def test_an_earlier_deadline_that_comes_later_is_heard_first() -> None:
+def test_earlier_deadline_expires_first_even_if_added_later() -> None:
     async def work() -> None:
         loop = asyncio.get_running_loop()
         expired: list[str] = []
-        deadlines = Deadlines[str](expired.append)
+        deadlines = DeadlineQueue[str](expired.append)
         now_s = loop.time()
         deadlines.add("late", now_s + 2)
         deadlines.add("early", now_s + 1)
@@ -56,14 +56,14 @@ def test_an_earlier_deadline_that_comes_later_is_heard_first() -> None:
     run(work)
 
 
-def test_calls_that_ended_long_before_their_deadlines_leave_nothing() -> None:
+def test_removed_deadlines_do_not_accumulate() -> None:
     async def work() -> None:
         now_s = asyncio.get_running_loop().time()
-        deadlines = Deadlines[int](lambda _: pytest.fail("it was removed"))
+        deadlines = DeadlineQueue[int](lambda _: pytest.fail("a removed deadline expired"))
         for item in range(10_000):
             deadlines.add(item, now_s + 1000 + item)
             deadlines.remove(item, now_s + 1000 + item)
-        assert len(deadlines._order) <= 2 * MAX_SPARE_SLOTS
+        assert len(deadlines._slot_heap) <= 2 * MAX_STALE_SLOTS
         assert not deadlines._slots
         deadlines.close()
 

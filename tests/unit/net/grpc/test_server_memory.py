@@ -1,4 +1,4 @@
-"""What a server holds for a client: of long answers what must wait, and nothing once the client has gone."""
+"""Tests for the gRPC server's memory use with large responses and after a client disconnects."""
 
 from __future__ import annotations
 
@@ -13,39 +13,41 @@ from quorate.net.grpc.chunked_message import ChunkedMessage, DeferredPart
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.connection import ServerConnection
-from quorate.net.grpc.server.large_responses import SENT_AT_ONCE_BYTES
+from quorate.net.grpc.server.large_responses import MAX_BYTES_PER_FLUSH
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
-from quorate.net.http1.messages import text_answer
+from quorate.net.http1.messages import text_response
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
-from quorate.net.http2.headers import encode
+from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Limits
 from tests.support.gc_checks import alive, without_collector
 from tests.support.net.grpc_echo_service import HOST, EchoService
-from tests.support.net.raw_grpc_clients import World, bad_client, head, settle, until
+from tests.support.net.raw_grpc_clients import SimulatedServer, bad_client, request_headers, settle, until
 
 
-def test_a_lost_connection_is_freed_at_once() -> None:
-    """Without the garbage collector, which would find thousands of them together, with all that they hold."""
+def test_lost_connection_is_freed_without_gc() -> None:
+    """Otherwise, the garbage collector would have to free thousands of connections and their buffers in one pass."""
 
-    http = HttpServer(lambda request: text_answer("here"), HttpOptions(max_connections=10, max_body_bytes=10))
+    http = HttpServer(lambda request: text_response("here"), HttpOptions(max_connections=10, max_body_bytes=10))
 
     async def work() -> None:
-        server = GrpcServer(EchoService().methods(), ServerOptions(drain_s=0.1), http=http)
+        server = GrpcServer(EchoService().methods(), ServerOptions(drain_timeout_s=0.1), http=http)
         await server.start(HOST, 0)
-        client = Connection(Role.CLIENT, Limits())
+        client = Http2Connection(Role.CLIENT, Limits())
         for method in ("Keep", "Heedless", "Bidi", "Large"):
-            client.send_data(client.open_stream(head(method), False), encode_message(b"x" * 10), method == "Large")
+            client.send_data(
+                client.open_stream(request_headers(method), False), encode_message(b"x" * 10), method == "Large"
+            )
         page = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "a")]
-        client.open_stream(encode(page), True)
+        client.open_stream(encode_headers(page), True)
         with without_collector():
             with socket.create_connection((HOST, server.port)) as connection:
                 connection.sendall(client.take_output())
                 await until(lambda: server.counters.calls == 4)
                 assert alive(ServerConnection, ServerCall)
-            await until(lambda: not server.connections())
+            await until(lambda: not server.connection_count())
             await asyncio.sleep(0.05)
             assert not alive(ServerConnection, ServerCall)
         await server.stop()
@@ -53,15 +55,15 @@ def test_a_lost_connection_is_freed_at_once() -> None:
     uvloop.run(work())
 
 
-def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However large the client's windows are."""
-    world = World()
+def test_large_response_is_written_as_client_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds regardless of the size of the client's flow-control windows."""
+    harness = SimulatedServer()
     parts = [b"%04d" % number + bytes(1_000) for number in range(8_000)]
 
-    def answer(call: Call, message: bytes) -> None:
-        call.reply_in_parts(ChunkedMessage(parts))
+    def handle(call: Call, message: bytes) -> None:
+        call.reply_chunked(ChunkedMessage(parts))
 
-    monkeypatch.setitem(world.server.methods, "/test.Echo/Echo", Unary(answer))
+    monkeypatch.setitem(harness.server.methods, "/test.Echo/Echo", Unary(handle))
 
     async def work() -> None:
         limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
@@ -70,10 +72,10 @@ def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> 
             client.call("Echo", b"x")
             client.write()
             await settle()
-            connection = world.connection
-            assert connection._long_answers.largest_bytes > 6_000_000
+            connection = harness.connection
+            assert connection._large_responses.largest_bytes > 6_000_000
             assert connection._transport is not None
-            assert connection._transport.get_write_buffer_size() <= SENT_AT_ONCE_BYTES + (1 << 16)
+            assert connection._transport.get_write_buffer_size() <= MAX_BYTES_PER_FLUSH + (1 << 16)
             client.transport.resume_reading()
             await until(lambda: client.statuses() == ["0"])
             assert client.received_bytes == 5 + sum(map(len, parts))
@@ -86,14 +88,14 @@ def test_a_long_answer_leaves_as_it_is_read(monkeypatch: pytest.MonkeyPatch) -> 
             client.write()
             client.transport.resume_reading()
             await settle()
-            assert not connection._long_answers.largest_bytes and not connection._unsent_bytes
+            assert not connection._large_responses.largest_bytes and not connection._unsent_bytes
             assert client.received_bytes < 2 * sum(map(len, parts))
 
-    world.simulation.run(world.bad, work())
+    harness.simulation.run(harness.bad, work())
 
 
 def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    harness = SimulatedServer()
     encoded: list[int] = []
 
     def encode_part() -> bytes:
@@ -101,9 +103,9 @@ def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypa
         return bytes(50_000)
 
     message = ChunkedMessage([DeferredPart(encode_part, 50_000, 100) for _ in range(20_000)])
-    assert message.size_bytes > world.server.unsent.most_bytes
-    assert message.held_bytes > world.server.options.max_unread_bytes
-    monkeypatch.setitem(world.server.methods, "/test.Echo/Large", Unary(lambda call, _: call.reply_in_parts(message)))
+    assert message.size_bytes > harness.server.output_budget.max_bytes
+    assert message.held_bytes > harness.server.options.max_unread_bytes
+    monkeypatch.setitem(harness.server.methods, "/test.Echo/Large", Unary(lambda call, _: call.reply_chunked(message)))
 
     async def work() -> None:
         limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
@@ -121,4 +123,4 @@ def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypa
             message.abort(Code.UNAVAILABLE, "aborted")
             await until(lambda: client.statuses() == ["0", "14"])
 
-    world.simulation.run(world.bad, work())
+    harness.simulation.run(harness.bad, work())

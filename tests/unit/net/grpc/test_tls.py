@@ -1,4 +1,4 @@
-"""TLS at the server: HTTP/2 by ALPN, with and without certificates of clients."""
+"""Tests for TLS on the gRPC server: ALPN negotiation of HTTP/2, with and without client certificates."""
 
 from __future__ import annotations
 
@@ -15,19 +15,21 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.net.grpc.alpn import EncryptedKey, server_context
+from quorate.net.grpc.alpn import EncryptedKeyError, server_context
 from quorate.net.grpc.api import ServerOptions
 from quorate.net.tls import server as tls_server
-from tests.support.net.grpc_echo_service import HOST, LIMIT_S, ServerThread
+from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
 
 ECHO = "/test.Echo/Echo"
 
 
 class Certificates:
-    """`ours` and `theirs` are authorities; each has signed a `client`, ours also a `server` for 127.0.0.1."""
+    """Creates two CAs, `ours` and `theirs`, with a client certificate each. `ours` also signs a server certificate for
+    127.0.0.1.
+    """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         for authority in ("ours", "theirs"):
             self._openssl(
                 "req", "-x509", *self._new_key(authority), "-subj", f"/CN={authority}", "-out", f"{authority}.pem"
@@ -40,18 +42,20 @@ class Certificates:
 
     def _sign(self, name: str, authority: str) -> None:
         self._openssl("req", *self._new_key(name), "-subj", f"/CN={name}", "-out", f"{name}.request")
-        (self.folder / "extensions").write_text(f"subjectAltName=IP:{HOST}\n")
-        by = ("-CA", f"{authority}.pem", "-CAkey", f"{authority}.key", "-CAcreateserial")
-        self._openssl("x509", "-req", "-in", f"{name}.request", *by, "-extfile", "extensions", "-out", f"{name}.pem")
+        (self.directory / "extensions").write_text(f"subjectAltName=IP:{HOST}\n")
+        ca_options = ("-CA", f"{authority}.pem", "-CAkey", f"{authority}.key", "-CAcreateserial")
+        self._openssl(
+            "x509", "-req", "-in", f"{name}.request", *ca_options, "-extfile", "extensions", "-out", f"{name}.pem"
+        )
 
     def _openssl(self, *command: str) -> None:
-        subprocess.run(["openssl", *command], cwd=self.folder, check=True, capture_output=True, timeout=LIMIT_S)
+        subprocess.run(["openssl", *command], cwd=self.directory, check=True, capture_output=True, timeout=TIMEOUT_S)
 
     def path(self, name: str) -> Path:
-        return self.folder / name
+        return self.directory / name
 
-    def server_context(self, *, with_clients: bool) -> ssl.SSLContext:
-        client_ca = self.path("ours.pem") if with_clients else None
+    def server_context(self, *, require_client_cert: bool) -> ssl.SSLContext:
+        client_ca = self.path("ours.pem") if require_client_cert else None
         return server_context(self.path("server.pem"), self.path("server.key"), client_ca)
 
     def channel(self, server: ServerThread, client: str | None = None, authority: str = "ours") -> Any:
@@ -66,28 +70,28 @@ class Certificates:
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     if shutil.which("openssl") is None:
-        pytest.skip("TLS NOT TRIED: install openssl to run this test")
+        pytest.skip("TLS NOT TESTED: install openssl to run this test")
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def server(request: pytest.FixtureRequest, certificates: Certificates) -> Iterator[ServerThread]:
-    tls = certificates.server_context(with_clients=False)
-    with ServerThread(ServerOptions(drain_s=1.0), tls, on_uvloop=request.param == "uvloop") as running:
+    tls = certificates.server_context(require_client_cert=False)
+    with ServerThread(ServerOptions(drain_timeout_s=1.0), tls, on_uvloop=request.param == "uvloop") as running:
         yield running
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def strict_server(request: pytest.FixtureRequest, certificates: Certificates) -> Iterator[ServerThread]:
-    """It wants certificates of its clients."""
-    tls = certificates.server_context(with_clients=True)
-    with ServerThread(ServerOptions(drain_s=1.0), tls, on_uvloop=request.param == "uvloop") as running:
+    """A server that requires client certificates."""
+    tls = certificates.server_context(require_client_cert=True)
+    with ServerThread(ServerOptions(drain_timeout_s=1.0), tls, on_uvloop=request.param == "uvloop") as running:
         yield running
 
 
-def refusal(channel: Any) -> grpc.StatusCode:
+def failure_code(channel: Any) -> grpc.StatusCode:
     with channel, pytest.raises(grpc.RpcError) as raised:
-        channel.unary_unary(ECHO)(b"hello", timeout=LIMIT_S)
+        channel.unary_unary(ECHO)(b"hello", timeout=TIMEOUT_S)
     error: Any = raised.value
     code: grpc.StatusCode = error.code()
     return code
@@ -96,27 +100,29 @@ def refusal(channel: Any) -> grpc.StatusCode:
 def test_calls_over_tls(server: ServerThread, certificates: Certificates) -> None:
     with certificates.channel(server) as client:
         message = bytes(1_000_000)
-        assert client.unary_unary(ECHO)(message, timeout=LIMIT_S) == message
-        assert list(client.stream_stream("/test.Echo/Bidi")(iter([b"1", b"2"]), timeout=LIMIT_S)) == [b"1", b"2"]
-        flood = client.unary_stream("/test.Echo/Flood")(b"500", timeout=LIMIT_S)
+        assert client.unary_unary(ECHO)(message, timeout=TIMEOUT_S) == message
+        assert list(client.stream_stream("/test.Echo/Bidi")(iter([b"1", b"2"]), timeout=TIMEOUT_S)) == [b"1", b"2"]
+        flood = client.unary_stream("/test.Echo/Flood")(b"500", timeout=TIMEOUT_S)
         assert sum(map(len, flood)) == 5_000_000
 
 
 def test_a_client_that_trusts_another_authority_does_not_connect(
     server: ServerThread, certificates: Certificates
 ) -> None:
-    assert refusal(certificates.channel(server, authority="theirs")) is grpc.StatusCode.UNAVAILABLE
+    assert failure_code(certificates.channel(server, authority="theirs")) is grpc.StatusCode.UNAVAILABLE
 
 
-def test_only_clients_with_our_certificates_are_let_in(strict_server: ServerThread, certificates: Certificates) -> None:
+def test_only_clients_with_trusted_certificates_are_admitted(
+    strict_server: ServerThread, certificates: Certificates
+) -> None:
     with certificates.channel(strict_server, "client-of-ours") as client:
-        assert client.unary_unary("/test.Echo/Who")(b"", timeout=LIMIT_S) == b"client-of-ours"
-    assert refusal(certificates.channel(strict_server)) is grpc.StatusCode.UNAVAILABLE
-    assert refusal(certificates.channel(strict_server, "client-of-theirs")) is grpc.StatusCode.UNAVAILABLE
+        assert client.unary_unary("/test.Echo/Who")(b"", timeout=TIMEOUT_S) == b"client-of-ours"
+    assert failure_code(certificates.channel(strict_server)) is grpc.StatusCode.UNAVAILABLE
+    assert failure_code(certificates.channel(strict_server, "client-of-theirs")) is grpc.StatusCode.UNAVAILABLE
     assert strict_server.server.counters.calls == 1
 
 
-def test_http_2_is_agreed_on_and_old_tls_is_not(server: ServerThread, certificates: Certificates) -> None:
+def test_alpn_selects_http2_and_old_tls_versions_are_rejected(server: ServerThread, certificates: Certificates) -> None:
     context = ssl.create_default_context(cafile=str(certificates.path("ours.pem")))
     context.set_alpn_protocols(["http/1.1", "h2"])
     with (
@@ -136,20 +142,20 @@ def test_http_2_is_agreed_on_and_old_tls_is_not(server: ServerThread, certificat
         pass
 
 
-def test_who_speaks_plainly_or_not_at_all_is_hung_up_on(certificates: Certificates) -> None:
-    tls = certificates.server_context(with_clients=False)
-    with ServerThread(ServerOptions(handshake_s=0.2, drain_s=1.0), tls) as server:
-        with socket.create_connection((HOST, server.port), LIMIT_S) as plain:
+def test_plaintext_and_silent_connections_are_closed(certificates: Certificates) -> None:
+    tls = certificates.server_context(require_client_cert=False)
+    with ServerThread(ServerOptions(handshake_timeout_s=0.2, drain_timeout_s=1.0), tls) as server:
+        with socket.create_connection((HOST, server.port), TIMEOUT_S) as plain:
             plain.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert until_closed(plain)
-        with socket.create_connection((HOST, server.port), LIMIT_S) as silent:
+        with socket.create_connection((HOST, server.port), TIMEOUT_S) as silent:
             assert until_closed(silent)
         with certificates.channel(server) as client:
-            assert client.unary_unary(ECHO)(b"hello", timeout=LIMIT_S) == b"hello"
+            assert client.unary_unary(ECHO)(b"hello", timeout=TIMEOUT_S) == b"hello"
 
 
 def until_closed(connection: socket.socket) -> bool:
-    """Whether the other end closes; raises TimeoutError where it does not."""
+    """Read until the peer closes the connection and return `True`. Raise `TimeoutError` if it stays open."""
     try:
         while connection.recv(4096):
             pass
@@ -158,36 +164,48 @@ def until_closed(connection: socket.socket) -> bool:
     return True
 
 
-def test_a_context_of_files_that_are_missing_or_none_is_an_error(certificates: Certificates, tmp_path: Path) -> None:
+def test_missing_certificate_or_mismatched_key_is_an_error(certificates: Certificates, tmp_path: Path) -> None:
     with pytest.raises(OSError):
         server_context(tmp_path / "no.pem", certificates.path("server.key"))
     with pytest.raises(OSError):
         server_context(certificates.path("server.pem"), certificates.path("ours.key"))
 
 
-@pytest.mark.parametrize("form", ["pkey", "ec"])
-def test_a_key_that_is_encrypted_is_refused_by_its_name(certificates: Certificates, tmp_path: Path, form: str) -> None:
-    """OpenSSL asked for the passphrase at the terminal, or said "Invalid argument" where there is none."""
+@pytest.mark.parametrize("openssl_command", ["pkey", "ec"])
+def test_encrypted_key_is_rejected_with_its_path(
+    certificates: Certificates, tmp_path: Path, openssl_command: str
+) -> None:
+    """Regression test: OpenSSL prompted for the passphrase, or reported "Invalid argument" if there was no terminal."""
     encrypted = tmp_path / "encrypted.key"
-    command = ["openssl", form, "-in", "server.key", "-aes128", "-passout", "pass:secret", "-out", str(encrypted)]
-    subprocess.run(command, cwd=certificates.folder, check=True, capture_output=True, timeout=LIMIT_S)
-    with pytest.raises(EncryptedKey, match=re.escape(f"{encrypted} is encrypted")):
+    command = [
+        "openssl",
+        openssl_command,
+        "-in",
+        "server.key",
+        "-aes128",
+        "-passout",
+        "pass:secret",
+        "-out",
+        str(encrypted),
+    ]
+    subprocess.run(command, cwd=certificates.directory, check=True, capture_output=True, timeout=TIMEOUT_S)
+    with pytest.raises(EncryptedKeyError, match=re.escape(f"{encrypted} is encrypted")):
         server_context(certificates.path("server.pem"), encrypted)
 
 
-def test_silent_connections_do_not_keep_others_out(
+def test_silent_connections_do_not_block_other_clients(
     server: ServerThread, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls_server, "MAX_ARRIVING", 2)
+    monkeypatch.setattr(tls_server, "MAX_PENDING_HANDSHAKES", 2)
     with ExitStack() as stack:
-        silent = [stack.enter_context(socket.create_connection((HOST, server.port), LIMIT_S)) for _ in range(4)]
-        assert [connection.recv(1) for connection in silent[:2]] == [b"", b""], "the oldest are closed"
+        silent = [stack.enter_context(socket.create_connection((HOST, server.port), TIMEOUT_S)) for _ in range(4)]
+        assert [connection.recv(1) for connection in silent[:2]] == [b"", b""], "the oldest connections must be closed"
         with certificates.channel(server) as client:
-            assert client.unary_unary(ECHO)(b"hello", timeout=LIMIT_S) == b"hello"
+            assert client.unary_unary(ECHO)(b"hello", timeout=TIMEOUT_S) == b"hello"
 
 
-def test_what_is_no_tls_is_closed(server: ServerThread) -> None:
-    with socket.create_connection((HOST, server.port), LIMIT_S) as connection:
+def test_non_tls_input_closes_connection(server: ServerThread) -> None:
+    with socket.create_connection((HOST, server.port), TIMEOUT_S) as connection:
         connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
         while connection.recv(100):
-            pass  # an alert, maybe
+            pass  # The server may send a TLS alert first.

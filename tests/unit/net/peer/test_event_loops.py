@@ -1,4 +1,4 @@
-"""Links, listener and probe on every loop that they must run on: they must not come to depend on one."""
+"""Tests that the peer transport, listener and probe work on asyncio, uvloop and the simulated event loop."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ import uvloop
 from quorate._version import __version__
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake import WIRE_VERSION, LocalIdentity, NodeTls
-from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeRefused, Portrait, RefusalCode
+from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError, NodeInfo, RejectionCode
 from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.probe import probe
-from quorate.net.peer.transport import Links
-from quorate.net.server.input_scheduler import Turns
+from quorate.net.peer.transport import PeerTransport
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.simulation.runtime.scheduler import Simulation
-from tests.support.net.fake_peer_admission import RememberingGate, identity, incarnation
+from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
 HOST = "127.0.0.1"
-NOBODY = RememberingGate(LocalIdentity("", "", ANY_NODE, "", "")).handshake
+ANONYMOUS_HANDSHAKE = FakePeerAdmission(LocalIdentity("", "", ANY_NODE, "", "")).handshake
 Work = Callable[[], Coroutine[Any, Any, None]]
 
 
@@ -48,196 +48,198 @@ every_loop = pytest.mark.parametrize("run", [on_asyncio, on_uvloop, on_simulated
 def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind((HOST, 0))
-        return [one.getsockname()[1] for one in sockets]
+        for sock in sockets:
+            sock.bind((HOST, 0))
+        return [sock.getsockname()[1] for sock in sockets]
 
 
-class TellingGate(RememberingGate):
-    """Tells its station of refusals."""
+class ReportingAdmission(FakePeerAdmission):
+    """Also records each rejection as an event of its endpoint."""
 
-    def __init__(self, station: Station, node: int, tls: NodeTls | None, secret: bytes | None) -> None:
+    def __init__(self, endpoint: PeerEndpoint, node: int, tls: NodeTls | None, secret: bytes | None) -> None:
         super().__init__(identity(node), tls=tls, secret=secret)
-        self.station = station
+        self.endpoint = endpoint
 
-    def refused_by(self, peer: int, code: RefusalCode, cluster_id: str, reason: str) -> None:
-        super().refused_by(peer, code, cluster_id, reason)
-        self.station.tell("refused", peer, code)
+    def on_rejected_by(self, peer: int, code: RejectionCode, cluster_id: str, reason: str) -> None:
+        super().on_rejected_by(peer, code, cluster_id, reason)
+        self.endpoint.record("refused", peer, code)
 
 
-class Station:
-    """A node's links and listener; `happened` is awaited for what they tell."""
+class PeerEndpoint:
+    """A node's transport and listener. It records their callbacks as events, which tests await with `wait_for`."""
 
     def __init__(self, node: int, ports: list[int], tls: NodeTls | None = None, secret: bytes | None = None) -> None:
         self.port = ports[node]
         self.events: list[tuple[Any, ...]] = []
-        self.news = asyncio.Event()
-        self.gate = TellingGate(self, node, tls, secret)
-        self.links = Links(self.gate.handshake, self, 1 << 20)
-        turns = Turns(time.perf_counter, asyncio.get_running_loop().call_soon)
-        self.listener = PeerListener(self.gate.handshake, self, self, msgspec.msgpack.decode, 1 << 20, turns)
+        self.event_recorded = asyncio.Event()
+        self.admission = ReportingAdmission(self, node, tls, secret)
+        self.transport = PeerTransport(self.admission.handshake, self, 1 << 20)
+        scheduler = InputScheduler(time.perf_counter, asyncio.get_running_loop().call_soon)
+        self.listener = PeerListener(self.admission.handshake, self, self, msgspec.msgpack.decode, 1 << 20, scheduler)
 
     async def start(self) -> None:
         await self.listener.start(HOST, self.port)
-        self.links.start()
+        self.transport.start()
 
     async def stop(self) -> None:
-        await self.links.stop()
+        await self.transport.stop()
         await self.listener.stop()
 
-    async def happened(self, *event: Any) -> None:
+    async def wait_for(self, *event: Any) -> None:
         async with asyncio.timeout(10):
             while event not in self.events:
-                self.news.clear()
-                await self.news.wait()
+                self.event_recorded.clear()
+                await self.event_recorded.wait()
 
-    def tell(self, *event: Any) -> None:
+    def record(self, *event: Any) -> None:
         self.events.append(event)
-        self.news.set()
+        self.event_recorded.set()
 
-    def received(self, peer: int, items: list[Any]) -> None:
-        self.tell("received", peer, items)
+    def on_messages(self, peer: int, items: list[Any]) -> None:
+        self.record("received", peer, items)
 
-    def burst_ended(self, peer: int) -> None:
+    def on_batch_end(self, peer: int) -> None:
         pass
 
-    def connected(self, peer: int) -> None:
-        self.tell("connected", peer)
+    def on_connected(self, peer: int) -> None:
+        self.record("connected", peer)
 
-    def accepted(self, peer: int) -> None:
-        self.tell("accepted", peer)
+    def on_accepted(self, peer: int) -> None:
+        self.record("accepted", peer)
 
-    def lost(self, peer: int, direction: Direction) -> None:
-        self.tell("lost", peer, direction)
+    def on_disconnected(self, peer: int, direction: Direction) -> None:
+        self.record("lost", peer, direction)
 
-    def renewed(self, peer: int, direction: Direction) -> None:
-        self.tell("renewed", peer, direction)
+    def on_connection_replaced(self, peer: int, direction: Direction) -> None:
+        self.record("renewed", peer, direction)
 
-    def troubled(self, peer: int) -> None:
-        self.tell("troubled", peer)
+    def on_peer_error(self, peer: int) -> None:
+        self.record("error", peer)
 
-    def frame(self, connection: object, peer: int, body: bytes) -> None:
-        raise AssertionError("no snapshots here")
+    def on_frame(self, connection: object, peer: int, body: bytes) -> None:
+        raise AssertionError("unexpected snapshot connection")
 
-    def ended(self, connection: object) -> None:
-        raise AssertionError("no snapshots here")
+    def on_close(self, connection: object) -> None:
+        raise AssertionError("unexpected snapshot connection")
 
 
 @every_loop
-def test_peers_come_move_and_go(run: Callable[[Work], None]) -> None:
+def test_peers_can_be_added_moved_and_removed(run: Callable[[Work], None]) -> None:
     async def work() -> None:
         ports = free_ports(3)
-        zero, one = Station(0, ports), Station(1, ports)
-        await zero.start()
-        await one.start()
-        zero.links.ensure(1, (HOST, ports[2]))
-        one.links.ensure(0, (HOST, ports[0]))
-        await one.happened("connected", 0)
-        zero.links.ensure(1, (HOST, ports[1]))
-        await zero.happened("connected", 1)
-        assert zero.links.by_peer[1].peer_incarnation == incarnation(1)
-        zero.links.by_peer[1].queue("hello")
-        zero.links.flush()
-        await one.happened("received", 0, ["hello"])
+        node0, node1 = PeerEndpoint(0, ports), PeerEndpoint(1, ports)
+        await node0.start()
+        await node1.start()
+        node0.transport.set_peer(1, (HOST, ports[2]))
+        node1.transport.set_peer(0, (HOST, ports[0]))
+        await node1.wait_for("connected", 0)
+        node0.transport.set_peer(1, (HOST, ports[1]))
+        await node0.wait_for("connected", 1)
+        assert node0.transport.links[1].peer_incarnation == incarnation(1)
+        node0.transport.links[1].enqueue("hello")
+        node0.transport.flush()
+        await node1.wait_for("received", 0, ["hello"])
 
-        zero.events.clear()
-        zero.links.remove(1)
-        zero.links.ensure(1, (HOST, ports[1]))
-        await zero.happened("connected", 1)
-        assert zero.events == [("lost", 1, Direction.OUTGOING), ("connected", 1)]
+        node0.events.clear()
+        node0.transport.remove(1)
+        node0.transport.set_peer(1, (HOST, ports[1]))
+        await node0.wait_for("connected", 1)
+        assert node0.events == [("lost", 1, Direction.OUTGOING), ("connected", 1)]
 
-        zero.gate.members = set()
-        zero.links.remove(1)
-        zero.listener.disconnect(1)
-        await zero.happened("lost", 1, Direction.INCOMING)
-        await one.happened("lost", 0, Direction.OUTGOING)
-        await one.happened("refused", 0, RefusalCode.UNKNOWN)
-        assert one.gate.refusals[0] == (0, RefusalCode.UNKNOWN, "", "node 1 is no member")
-        await zero.stop()
-        await one.stop()
+        node0.admission.members = set()
+        node0.transport.remove(1)
+        node0.listener.disconnect(1)
+        await node0.wait_for("lost", 1, Direction.INCOMING)
+        await node1.wait_for("lost", 0, Direction.OUTGOING)
+        await node1.wait_for("refused", 0, RejectionCode.UNKNOWN)
+        assert node1.admission.rejections[0] == (0, RejectionCode.UNKNOWN, "", "node 1 is not a member")
+        await node0.stop()
+        await node1.stop()
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     run(work)
 
 
 @every_loop
-def test_a_peer_whose_host_name_is_impossible_is_dialled_again_and_again(run: Callable[[Work], None]) -> None:
-    """Python raises UnicodeError for such a name, which is no OSError."""
+def test_invalid_host_name_is_retried(run: Callable[[Work], None]) -> None:
+    """Python raises `UnicodeError` for such a name, which is not an `OSError`."""
 
     async def work() -> None:
         ports = free_ports(2)
-        zero, one = Station(0, ports), Station(1, ports)
-        await zero.start()
-        await one.start()
-        zero.links.ensure(1, ("node1..example", ports[1]))
+        node0, node1 = PeerEndpoint(0, ports), PeerEndpoint(1, ports)
+        await node0.start()
+        await node1.start()
+        node0.transport.set_peer(1, ("node1..example", ports[1]))
         for _ in range(2):
-            await zero.happened("troubled", 1)
-            zero.events.clear()
-        zero.links.ensure(1, (HOST, ports[1]))
-        await zero.happened("connected", 1)
-        await zero.stop()
-        await one.stop()
+            await node0.wait_for("error", 1)
+            node0.events.clear()
+        node0.transport.set_peer(1, (HOST, ports[1]))
+        await node0.wait_for("connected", 1)
+        await node0.stop()
+        await node1.stop()
 
     run(work)
 
 
 @every_loop
-def test_a_probe_tells_who_is_there(run: Callable[[Work], None]) -> None:
+def test_probe_returns_node_info(run: Callable[[Work], None]) -> None:
     async def work() -> None:
         ports = free_ports(2)
-        one = Station(1, ports)
-        await one.start()
-        one.gate.members = set()
-        portrait = await probe((HOST, ports[1]), NOBODY, 5)
+        node1 = PeerEndpoint(1, ports)
+        await node1.start()
+        node1.admission.members = set()
+        info = await probe((HOST, ports[1]), ANONYMOUS_HANDSHAKE, 5)
         local = identity(1)
-        assert portrait == Portrait(WIRE_VERSION, __version__, "orders", "", "raft", 1, incarnation(1), local.address)
-        assert one.gate.admitted == [] and one.events == []
+        assert info == NodeInfo(WIRE_VERSION, __version__, "orders", "", "raft", 1, incarnation(1), local.address)
+        assert node1.admission.admitted == [] and node1.events == []
         with pytest.raises(OSError):
-            await probe((HOST, ports[0]), NOBODY, 5)
-        await one.stop()
+            await probe((HOST, ports[0]), ANONYMOUS_HANDSHAKE, 5)
+        await node1.stop()
 
     run(work)
 
 
 @every_loop
 @pytest.mark.parametrize(
-    ("answer", "complaint"),
+    ("reply", "expected_error"),
     [
         (b"", "it closed the connection during the handshake"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "an answer of 1213486160 bytes was announced"),
-        (b"\0\0\0\5hello", "the answer is not a Quorate handshake"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "response length of 1213486160 bytes exceeds the limit"),
+        (b"\0\0\0\5hello", "the reply is not a Quorate handshake"),
     ],
 )
-def test_a_probe_of_something_else_says_so(run: Callable[[Work], None], answer: bytes, complaint: str) -> None:
+def test_probe_of_another_service_raises_handshake_error(
+    run: Callable[[Work], None], reply: bytes, expected_error: str
+) -> None:
     async def work() -> None:
         [port] = free_ports(1)
 
-        async def another(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def other_service(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(1)
-            writer.write(answer)
+            writer.write(reply)
             writer.close()
 
-        server = await asyncio.start_server(another, HOST, port)
-        with pytest.raises(HandshakeRefused, match=complaint):
-            await probe((HOST, port), NOBODY, 5)
+        server = await asyncio.start_server(other_service, HOST, port)
+        with pytest.raises(HandshakeError, match=expected_error):
+            await probe((HOST, port), ANONYMOUS_HANDSHAKE, 5)
         server.close()
 
     run(work)
 
 
 @every_loop
-def test_a_probe_does_not_wait_for_ever(run: Callable[[Work], None]) -> None:
+def test_probe_times_out(run: Callable[[Work], None]) -> None:
     async def work() -> None:
         [port] = free_ports(1)
         done = asyncio.Event()
 
-        async def mute(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def silent_server(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await done.wait()
             writer.close()
 
-        server = await asyncio.start_server(mute, HOST, port)
+        server = await asyncio.start_server(silent_server, HOST, port)
         with pytest.raises(TimeoutError):
-            await probe((HOST, port), NOBODY, 0.05)
+            await probe((HOST, port), ANONYMOUS_HANDSHAKE, 0.05)
         done.set()
         server.close()
 

@@ -1,4 +1,4 @@
-"""Who is let in, and what is said to those who are not."""
+"""Tests for the peer handshake: which nodes are admitted, and which reasons rejected nodes receive."""
 
 from __future__ import annotations
 
@@ -12,21 +12,28 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate._version import __version__
-from quorate.net.peer.connection import HANDSHAKE_FRAME_BYTES
-from quorate.net.peer.handshake import WIRE_VERSION, Handshake, LocalIdentity, PeerIdentity, conclude_probe, greet
+from quorate.net.peer.connection import MAX_HANDSHAKE_FRAME_BYTES
+from quorate.net.peer.handshake import (
+    WIRE_VERSION,
+    Handshake,
+    LocalIdentity,
+    PeerIdentity,
+    make_hello,
+    parse_probe_reply,
+)
 from quorate.net.peer.handshake_messages import (
     ANY_NODE,
-    HandshakeRefused,
+    ConnectionPurpose,
+    HandshakeError,
     Hello,
-    Portrait,
-    Purpose,
-    RefusalCode,
-    Unwelcome,
-    Welcome,
+    HelloAck,
+    HelloReject,
+    NodeInfo,
+    RejectionCode,
 )
 from quorate.runtime.format_version import NEWEST, OLDEST
-from quorate.storage.disk.api import DiskFull
-from tests.support.net.fake_peer_admission import RememberingGate, identity, incarnation
+from quorate.storage.disk.api import DiskFullError
+from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
 WIPED = "ff" * 16
 CLUSTER_ID, RECOVERED_ID = "ab" * 16, "cd" * 16
@@ -34,26 +41,26 @@ CLUSTER_ID, RECOVERED_ID = "ab" * 16, "cd" * 16
 encode = msgspec.msgpack.encode
 
 
-def hello(to_node: int = 1, purpose: Purpose = Purpose.MESSAGES, **changes: Any) -> bytes:
-    """Node 0's, but for `changes` of who it is."""
-    return encode(greet(identity(0, **changes), to_node, purpose))
+def hello(to_node: int = 1, purpose: ConnectionPurpose = ConnectionPurpose.MESSAGES, **changes: Any) -> bytes:
+    """Return node 0's encoded `Hello`, with `changes` applied to its identity."""
+    return encode(make_hello(identity(0, **changes), to_node, purpose))
 
 
-def refusal(handshake: Handshake, body: bytes) -> HandshakeRefused:
-    with pytest.raises(HandshakeRefused) as caught:
+def expect_rejection(handshake: Handshake, body: bytes) -> HandshakeError:
+    with pytest.raises(HandshakeError) as caught:
         handshake.accept(body)
     return caught.value
 
 
-def test_members_of_one_cluster_welcome_each_other() -> None:
+def test_members_of_same_cluster_admit_each_other() -> None:
     formation = {0: incarnation(0), 1: incarnation(1)}
-    zero = RememberingGate(identity(0, cluster_id=CLUSTER_ID, formation=formation, first_members=[0, 1]))
-    one = RememberingGate(identity(1, release="0.9", joining=True))
-    said, welcome = one.handshake.accept(encode(zero.handshake.hello(1, Purpose.MESSAGES)))
-    assert (said.node, said.purpose) == (0, Purpose.MESSAGES)
-    assert isinstance(welcome, Welcome)
-    assert zero.handshake.conclude(1, encode(welcome)) == welcome
-    assert one.admitted == [
+    node0 = FakePeerAdmission(identity(0, cluster_id=CLUSTER_ID, formation=formation, first_members=[0, 1]))
+    node1 = FakePeerAdmission(identity(1, release="0.9", joining=True))
+    message, ack = node1.handshake.accept(encode(node0.handshake.hello(1, ConnectionPurpose.MESSAGES)))
+    assert (message.node, message.purpose) == (0, ConnectionPurpose.MESSAGES)
+    assert isinstance(ack, HelloAck)
+    assert node0.handshake.verify_reply(1, encode(ack)) == ack
+    assert node1.admitted == [
         PeerIdentity(
             node=0,
             incarnation=incarnation(0),
@@ -65,10 +72,10 @@ def test_members_of_one_cluster_welcome_each_other() -> None:
             joining=False,
             first_members=[0, 1],
             formats=(OLDEST, NEWEST),
-            dialled=False,
+            is_outgoing=False,
         )
     ]
-    assert zero.admitted == [
+    assert node0.admitted == [
         PeerIdentity(
             node=1,
             incarnation=incarnation(1),
@@ -80,94 +87,101 @@ def test_members_of_one_cluster_welcome_each_other() -> None:
             joining=True,
             first_members=[],
             formats=(OLDEST, NEWEST),
-            dialled=True,
+            is_outgoing=True,
         )
     ]
-    assert zero.refusals == one.refusals == []
+    assert node0.rejections == node1.rejections == []
 
 
-def test_who_a_node_is_may_change_between_handshakes_and_while_it_admits() -> None:
-    """The last first member's hello forms the cluster: the answer tells of it already."""
+def test_handshake_reflects_identity_changed_during_admission() -> None:
+    """The last founding member's `Hello` forms the cluster, so the reply must already carry the new cluster ID."""
 
-    class Forming(RememberingGate):
+    class FormingAdmission(FakePeerAdmission):
+        """Acquires a cluster ID when it admits a peer."""
+
         def admit(self, peer: PeerIdentity) -> None:
             super().admit(peer)
             self.identity = dataclasses.replace(self.identity, cluster_id=CLUSTER_ID)
 
-    gate = Forming(identity(1))
-    handshake = gate.handshake
-    assert handshake.hello(0, Purpose.MESSAGES).cluster_id == ""
-    _, welcome = handshake.accept(hello())
-    assert welcome.cluster_id == handshake.hello(0, Purpose.MESSAGES).cluster_id == CLUSTER_ID
+    admission = FormingAdmission(identity(1))
+    handshake = admission.handshake
+    assert handshake.hello(0, ConnectionPurpose.MESSAGES).cluster_id == ""
+    _, ack = handshake.accept(hello())
+    assert ack.cluster_id == handshake.hello(0, ConnectionPurpose.MESSAGES).cluster_id == CLUSTER_ID
 
 
 @pytest.mark.parametrize(
-    ("stranger", "to_node", "reason", "code"),
+    ("overrides", "to_node", "reason", "code"),
     [
-        ({"cluster": "stock"}, 1, "cluster 'stock', this node to 'orders'", RefusalCode.OTHER_CLUSTER),
+        ({"cluster": "stock"}, 1, "cluster 'stock', but this node belongs to 'orders'", RejectionCode.OTHER_CLUSTER),
         (
             {"protocol": "zab"},
             1,
-            "protocol zab, node 1 raft: a cluster keeps the protocol with which it was made",
-            RefusalCode.INCOMPATIBLE,
+            "protocol zab, but node 1 runs raft: a cluster keeps its original protocol",
+            RejectionCode.INCOMPATIBLE,
         ),
-        ({"node": 7}, 1, "node 7 is no member", RefusalCode.UNKNOWN),
-        ({"node": 1}, 1, "says that it is node 1, which is this node", RefusalCode.OTHER),
-        ({}, 2, "wants node 2, this is node 1", RefusalCode.MISDIRECTED),
-        ({"incarnation": WIPED}, 1, "another data folder", RefusalCode.OTHER_FOLDER),
+        ({"node": 7}, 1, "node 7 is not a member", RejectionCode.UNKNOWN),
+        ({"node": 1}, 1, "claims to be node 1, which is this node", RejectionCode.OTHER),
+        ({}, 2, "tried to reach node 2, but this is node 1", RejectionCode.MISDIRECTED),
+        ({"incarnation": WIPED}, 1, "a different data directory", RejectionCode.OTHER_INCARNATION),
         (
             {"cluster_id": RECOVERED_ID},
             1,
-            "id cdcdcdcd, node 1 to that with id abababab: a cluster that was recovered has a new id",
-            RefusalCode.OTHER_CLUSTER,
+            "id cdcdcdcd, but node 1 has cluster id abababab: a recovered cluster has a new id",
+            RejectionCode.OTHER_CLUSTER,
         ),
-        *(({"incarnation": bad}, 1, "must be 32 hexadecimal", RefusalCode.OTHER) for bad in ("x", "FF" * 16, "0" * 33)),
-        ({"cluster_id": "ab"}, 1, "cluster id 'ab': it must be 32 hexadecimal digits", RefusalCode.OTHER),
-        ({"formation": {2: "me"}}, 1, "first members whose incarnations are none", RefusalCode.OTHER),
         *(
-            ({"address": bad}, 1, 'it must be "host:port"', RefusalCode.OTHER)
+            ({"incarnation": bad}, 1, "must be 32 hexadecimal", RejectionCode.OTHER)
+            for bad in ("x", "FF" * 16, "0" * 33)
+        ),
+        ({"cluster_id": "ab"}, 1, "cluster id 'ab': it must be 32 hexadecimal digits", RejectionCode.OTHER),
+        ({"formation": {2: "me"}}, 1, "an invalid incarnation for a founding member", RejectionCode.OTHER),
+        *(
+            ({"address": bad}, 1, 'it must be "host:port"', RejectionCode.OTHER)
             for bad in ("", "here", "here:0", "here:65536", "a b:1", ":1")
         ),
     ],
 )
-def test_a_stranger_is_told_why(stranger: dict[str, Any], to_node: int, reason: str, code: RefusalCode) -> None:
-    gate = RememberingGate(identity(1, cluster_id=CLUSTER_ID), {0, 1, 2})
-    gate.folders[0] = incarnation(0)
-    error = refusal(gate.handshake, hello(to_node, **stranger))
+def test_invalid_hello_is_rejected_with_reason(
+    overrides: dict[str, Any], to_node: int, reason: str, code: RejectionCode
+) -> None:
+    admission = FakePeerAdmission(identity(1, cluster_id=CLUSTER_ID), {0, 1, 2})
+    admission.incarnations[0] = incarnation(0)
+    error = expect_rejection(admission.handshake, hello(to_node, **overrides))
     assert reason in str(error)
     assert error.code is code
-    assert gate.admitted == []
-    dialler = RememberingGate(identity(0))
-    with pytest.raises(HandshakeRefused, match="it refused us: ") as caught:
-        dialler.handshake.conclude(1, encode(gate.handshake.unwelcome(error)))
+    assert admission.admitted == []
+    dialer = FakePeerAdmission(identity(0))
+    with pytest.raises(HandshakeError, match="it rejected this node: ") as caught:
+        dialer.handshake.verify_reply(1, encode(admission.handshake.make_rejection(error)))
     assert caught.value.code is code
-    assert dialler.refusals == [(1, code, CLUSTER_ID, str(error))]
+    assert dialer.rejections == [(1, code, CLUSTER_ID, str(error))]
 
 
-@pytest.mark.parametrize(("ours", "theirs"), [("", CLUSTER_ID), (CLUSTER_ID, ""), (CLUSTER_ID, CLUSTER_ID)])
-def test_whether_a_node_without_a_cluster_id_comes_in_is_the_gates_to_say(ours: str, theirs: str) -> None:
-    gate = RememberingGate(identity(1, cluster_id=ours))
-    gate.handshake.accept(hello(cluster_id=theirs))
-    assert [peer.cluster_id for peer in gate.admitted] == [theirs]
+@pytest.mark.parametrize(("local_id", "remote_id"), [("", CLUSTER_ID), (CLUSTER_ID, ""), (CLUSTER_ID, CLUSTER_ID)])
+def test_missing_cluster_id_is_left_to_admission_check(local_id: str, remote_id: str) -> None:
+    admission = FakePeerAdmission(identity(1, cluster_id=local_id))
+    admission.handshake.accept(hello(cluster_id=remote_id))
+    assert [peer.cluster_id for peer in admission.admitted] == [remote_id]
 
 
-def test_nodes_of_one_cluster_serve_the_same() -> None:
-    both = RememberingGate(identity(1, services=("zookeeper", "etcd"))).handshake
-    error = refusal(both, hello())
-    assert error.code is RefusalCode.INCOMPATIBLE
-    assert "node 0 serves zookeeper, node 1 zookeeper and etcd: give every node the same `services`" in str(error)
-    both.accept(hello(services=("zookeeper", "etcd")))
+def test_nodes_must_run_the_same_services() -> None:
+    handshake = FakePeerAdmission(identity(1, services=("zookeeper", "etcd"))).handshake
+    error = expect_rejection(handshake, hello())
+    assert error.code is RejectionCode.INCOMPATIBLE
+    assert "node 0 serves zookeeper, but node 1 serves zookeeper and etcd: give every node the `services`" in str(error)
+    handshake.accept(hello(services=("zookeeper", "etcd")))
 
 
-def test_a_node_of_a_version_that_knew_no_other_service_serves_zookeeper() -> None:
-    said = msgspec.msgpack.decode(hello())
-    del said["services"]
-    RememberingGate(identity(1)).handshake.accept(encode(said))
-    error = refusal(RememberingGate(identity(1, services=("etcd",))).handshake, encode(said))
-    assert "node 0 serves zookeeper, node 1 etcd" in str(error)
+def test_hello_without_services_defaults_to_zookeeper() -> None:
+    message = msgspec.msgpack.decode(hello())
+    del message["services"]
+    FakePeerAdmission(identity(1)).handshake.accept(encode(message))
+    error = expect_rejection(FakePeerAdmission(identity(1, services=("etcd",))).handshake, encode(message))
+    assert "node 0 serves zookeeper, but node 1 serves etcd" in str(error)
 
 
-def test_another_wire_version_is_refused_by_name_whatever_else_it_says() -> None:
+def test_wire_version_is_checked_before_other_fields() -> None:
     first = {
         "type": "hello",
         "wire_version": 1,
@@ -180,18 +194,18 @@ def test_another_wire_version_is_refused_by_name_whatever_else_it_says() -> None
         "admin": "",
     }
     later = {"type": "hello", "wire_version": 99, "release": "7.0", "node": "zero", "purpose": "gossip", "cluster": 5}
-    handshake = RememberingGate(identity(1)).handshake
-    for body, complaint in (
-        (first, f"wire version 1, this node {WIRE_VERSION} (Quorate unknown and {__version__})"),
-        (later, f"wire version 99, this node {WIRE_VERSION} (Quorate 7.0 and {__version__})"),
+    handshake = FakePeerAdmission(identity(1)).handshake
+    for body, expected_error in (
+        (first, f"wire version 1, but this node uses {WIRE_VERSION} (Quorate unknown and {__version__})"),
+        (later, f"wire version 99, but this node uses {WIRE_VERSION} (Quorate 7.0 and {__version__})"),
     ):
-        error = refusal(handshake, encode(body))
-        assert complaint in str(error)
-        assert error.code is RefusalCode.INCOMPATIBLE
+        error = expect_rejection(handshake, encode(body))
+        assert expected_error in str(error)
+        assert error.code is RejectionCode.INCOMPATIBLE
 
 
 @pytest.mark.parametrize(
-    ("ours", "writes", "theirs", "advice"),
+    ("local_formats", "write_format", "remote_formats", "advice"),
     [
         ((3, 3), 3, (4, 5), "reads formats 4 to 5; node 1 writes format 3: give node 0 an older release"),
         ((3, 4), 4, (3, 3), "reads format 3; node 1 writes format 4: give node 0 a newer release"),
@@ -199,164 +213,168 @@ def test_another_wire_version_is_refused_by_name_whatever_else_it_says() -> None
         ((3, 4), 4, (4, 5), None),
     ],
 )
-def test_who_comes_in_reads_what_this_node_writes(
-    ours: tuple[int, int], writes: int, theirs: tuple[int, int], advice: str | None
+def test_peer_must_support_local_write_format(
+    local_formats: tuple[int, int], write_format: int, remote_formats: tuple[int, int], advice: str | None
 ) -> None:
-    gate = RememberingGate(identity(1, formats=ours, format=writes))
+    admission = FakePeerAdmission(identity(1, formats=local_formats, format=write_format))
     if advice is None:
-        gate.handshake.accept(hello(formats=theirs))
-        gate.handshake.conclude(0, welcome_of(0, formats=theirs))
-        assert [peer.formats for peer in gate.admitted] == [theirs, theirs]
+        admission.handshake.accept(hello(formats=remote_formats))
+        admission.handshake.verify_reply(0, ack_from(0, formats=remote_formats))
+        assert [peer.formats for peer in admission.admitted] == [remote_formats, remote_formats]
         return
-    error = refusal(gate.handshake, hello(formats=theirs))
-    assert advice in str(error) and error.code is RefusalCode.INCOMPATIBLE
-    with pytest.raises(HandshakeRefused, match=advice):
-        gate.handshake.conclude(0, welcome_of(0, formats=theirs))
+    error = expect_rejection(admission.handshake, hello(formats=remote_formats))
+    assert advice in str(error) and error.code is RejectionCode.INCOMPATIBLE
+    with pytest.raises(HandshakeError, match=advice):
+        admission.handshake.verify_reply(0, ack_from(0, formats=remote_formats))
 
 
-def test_a_node_that_does_not_say_its_formats_reads_the_first() -> None:
-    said = msgspec.msgpack.decode(hello())
-    del said["formats"]
-    gate = RememberingGate(identity(1))
-    gate.handshake.accept(encode(said))
-    assert [peer.formats for peer in gate.admitted] == [(3, 3)]
+def test_hello_without_formats_defaults_to_format_3() -> None:
+    message = msgspec.msgpack.decode(hello())
+    del message["formats"]
+    admission = FakePeerAdmission(identity(1))
+    admission.handshake.accept(encode(message))
+    assert [peer.formats for peer in admission.admitted] == [(3, 3)]
 
 
-def test_a_node_of_the_first_wire_version_reads_why_it_is_refused_and_is_read() -> None:
-    class FirstUnwelcome(msgspec.Struct, tag="unwelcome"):
+def test_rejections_are_compatible_with_wire_version_1() -> None:
+    class V1Reject(msgspec.Struct, tag="unwelcome"):
+        """The rejection message of wire version 1, which had no code."""
+
         reason: str
 
-    gate = RememberingGate(identity(1))
-    told = encode(gate.handshake.unwelcome(HandshakeRefused("no", RefusalCode.INCOMPATIBLE)))
-    assert msgspec.msgpack.decode(told, type=FirstUnwelcome).reason == "no"
-    with pytest.raises(HandshakeRefused, match="it refused us: no"):
-        gate.handshake.conclude(0, encode(FirstUnwelcome("no")))
-    assert gate.refusals == [(0, RefusalCode.OTHER, "", "no")]
+    admission = FakePeerAdmission(identity(1))
+    encoded = encode(admission.handshake.make_rejection(HandshakeError("no", RejectionCode.INCOMPATIBLE)))
+    assert msgspec.msgpack.decode(encoded, type=V1Reject).reason == "no"
+    with pytest.raises(HandshakeError, match="it rejected this node: no"):
+        admission.handshake.verify_reply(0, encode(V1Reject("no")))
+    assert admission.rejections == [(0, RejectionCode.OTHER, "", "no")]
 
 
-def test_a_code_of_a_later_version_is_other() -> None:
-    gate = RememberingGate(identity(1))
-    with pytest.raises(HandshakeRefused, match="it refused us: full moon"):
-        gate.handshake.conclude(0, encode({"type": "unwelcome", "reason": "full moon", "code": "moon"}))
-    assert [refused[1] for refused in gate.refusals] == [RefusalCode.OTHER]
+def test_unknown_rejection_code_maps_to_other() -> None:
+    admission = FakePeerAdmission(identity(1))
+    with pytest.raises(HandshakeError, match="it rejected this node: full moon"):
+        admission.handshake.verify_reply(0, encode({"type": "unwelcome", "reason": "full moon", "code": "moon"}))
+    assert [rejection[1] for rejection in admission.rejections] == [RejectionCode.OTHER]
 
 
-def welcome_of(node: int, **changes: Any) -> bytes:
-    _, welcome = RememberingGate(identity(node, **changes)).handshake.accept(hello(to_node=node, node=9))
-    return encode(welcome)
+def ack_from(node: int, **changes: Any) -> bytes:
+    _, ack = FakePeerAdmission(identity(node, **changes)).handshake.accept(hello(to_node=node, node=9))
+    return encode(ack)
 
 
-def test_the_dialling_side_judges_as_well() -> None:
-    gate = RememberingGate(identity(0, cluster_id=CLUSTER_ID))
-    gate.folders[1] = incarnation(1)
-    for to_node, body, complaint, code in (
-        (2, welcome_of(1), "node 1 answered at the address of node 2", RefusalCode.MISDIRECTED),
-        (1, welcome_of(1, incarnation=WIPED), "another data folder", RefusalCode.OTHER_FOLDER),
-        (1, welcome_of(1, cluster_id=RECOVERED_ID), "a new id", RefusalCode.OTHER_CLUSTER),
-        (1, welcome_of(1, incarnation="me"), "32 hexadecimal digits", RefusalCode.OTHER),
-        (1, welcome_of(1, address="nowhere"), 'must be "host:port"', RefusalCode.OTHER),
+def test_dialing_node_validates_reply() -> None:
+    admission = FakePeerAdmission(identity(0, cluster_id=CLUSTER_ID))
+    admission.incarnations[1] = incarnation(1)
+    for to_node, body, expected_error, code in (
+        (2, ack_from(1), "node 1 answered at the address of node 2", RejectionCode.MISDIRECTED),
+        (1, ack_from(1, incarnation=WIPED), "a different data directory", RejectionCode.OTHER_INCARNATION),
+        (1, ack_from(1, cluster_id=RECOVERED_ID), "a new id", RejectionCode.OTHER_CLUSTER),
+        (1, ack_from(1, incarnation="me"), "32 hexadecimal digits", RejectionCode.OTHER),
+        (1, ack_from(1, address="nowhere"), 'must be "host:port"', RejectionCode.OTHER),
     ):
-        with pytest.raises(HandshakeRefused, match=complaint) as caught:
-            gate.handshake.conclude(to_node, body)
+        with pytest.raises(HandshakeError, match=expected_error) as caught:
+            admission.handshake.verify_reply(to_node, body)
         assert caught.value.code is code
-    assert gate.admitted == []
-    assert gate.refusals == [], "nobody refused this node"
+    assert admission.admitted == []
+    assert admission.rejections == [], "the peer did not reject this node"
 
 
-def test_a_peer_that_cannot_be_remembered_is_refused() -> None:
-    class Forgetful(RememberingGate):
+def test_peer_is_rejected_if_its_incarnation_cannot_be_saved() -> None:
+    class DiskFullAdmission(FakePeerAdmission):
+        """Fails every admission with `DiskFullError`."""
+
         def admit(self, peer: PeerIdentity) -> None:
-            raise DiskFull("no space left")
+            raise DiskFullError("no space left")
 
-    forgetful = Forgetful(identity(1)).handshake
-    assert "node 1 cannot save the incarnation of node 0: no space left" in str(refusal(forgetful, hello()))
-    with pytest.raises(HandshakeRefused, match="node 1 cannot save the incarnation of node 0: no space left"):
-        forgetful.conclude(0, welcome_of(0))
-
-
-def test_anybody_may_ask_who_is_there() -> None:
-    gate = RememberingGate(identity(1, cluster_id=CLUSTER_ID), set())
-    nobody = LocalIdentity(cluster="stock", protocol="", node=ANY_NODE, incarnation="", address="")
-    said, portrait = gate.handshake.accept(encode(greet(nobody, ANY_NODE, Purpose.PROBE)))
-    assert said.purpose is Purpose.PROBE
-    assert gate.admitted == []
-    expected = Portrait(WIRE_VERSION, __version__, "orders", CLUSTER_ID, "raft", 1, incarnation(1), identity(1).address)
-    assert conclude_probe(encode(portrait)) == expected
-    with pytest.raises(HandshakeRefused, match="it refused us: too old") as caught:
-        conclude_probe(encode(Unwelcome("too old", RefusalCode.INCOMPATIBLE)))
-    assert caught.value.code is RefusalCode.INCOMPATIBLE
+    handshake = DiskFullAdmission(identity(1)).handshake
+    assert "node 1 cannot save the incarnation of node 0: no space left" in str(expect_rejection(handshake, hello()))
+    with pytest.raises(HandshakeError, match="node 1 cannot save the incarnation of node 0: no space left"):
+        handshake.verify_reply(0, ack_from(0))
 
 
-def test_the_largest_clusters_first_hello_fits_its_frame() -> None:
+def test_probe_does_not_require_membership() -> None:
+    admission = FakePeerAdmission(identity(1, cluster_id=CLUSTER_ID), set())
+    anonymous = LocalIdentity(cluster="stock", protocol="", node=ANY_NODE, incarnation="", address="")
+    message, info = admission.handshake.accept(encode(make_hello(anonymous, ANY_NODE, ConnectionPurpose.PROBE)))
+    assert message.purpose is ConnectionPurpose.PROBE
+    assert admission.admitted == []
+    expected = NodeInfo(WIRE_VERSION, __version__, "orders", CLUSTER_ID, "raft", 1, incarnation(1), identity(1).address)
+    assert parse_probe_reply(encode(info)) == expected
+    with pytest.raises(HandshakeError, match="it rejected this node: too old") as caught:
+        parse_probe_reply(encode(HelloReject("too old", RejectionCode.INCOMPATIBLE)))
+    assert caught.value.code is RejectionCode.INCOMPATIBLE
+
+
+def test_largest_hello_fits_handshake_frame() -> None:
     formation = {node: incarnation(node) for node in range(50)}
     local = identity(0, formation=formation, cluster_id=CLUSTER_ID, address="a" * 255 + ":65535", admin="b" * 261)
-    assert len(encode(greet(local, 1, Purpose.MESSAGES))) < HANDSHAKE_FRAME_BYTES
+    assert len(encode(make_hello(local, 1, ConnectionPurpose.MESSAGES))) < MAX_HANDSHAKE_FRAME_BYTES
 
 
-# --- bytes of all kinds ----------------------------------------------------------------------
+# --- fuzzing ---------------------------------------------------------------------------------
 
 TEXTS = st.text(max_size=40) | st.sampled_from(["orders", "raft", incarnation(0), "10.0.0.1:7400", "hello", "messages"])
 VALUES = (
     st.none() | st.integers(-(1 << 63), (1 << 63) - 1) | TEXTS | st.dictionaries(st.integers(-2, 9), TEXTS, max_size=3)
 )
-PROPER = {
-    "hello": msgspec.to_builtins(greet(identity(0), 1, Purpose.MESSAGES)),
-    "welcome": msgspec.msgpack.decode(welcome_of(1)),
-    "unwelcome": msgspec.msgpack.decode(encode(Unwelcome("no"))),
+VALID_MESSAGES = {
+    "hello": msgspec.to_builtins(make_hello(identity(0), 1, ConnectionPurpose.MESSAGES)),
+    "welcome": msgspec.msgpack.decode(ack_from(1)),
+    "unwelcome": msgspec.msgpack.decode(encode(HelloReject("no"))),
     "portrait": msgspec.msgpack.decode(
-        encode(Portrait(WIRE_VERSION, "0", "orders", "", "raft", 1, incarnation(1), "h:1"))
+        encode(NodeInfo(WIRE_VERSION, "0", "orders", "", "raft", 1, incarnation(1), "h:1"))
     ),
 }
 BODIES = st.binary(max_size=200) | st.one_of(
     [
-        st.dictionaries(st.sampled_from(sorted(proper)), VALUES, max_size=3).map(
-            lambda changes, proper=proper: encode({**proper, **changes})  # type: ignore[misc]
+        st.dictionaries(st.sampled_from(sorted(valid)), VALUES, max_size=3).map(
+            lambda changes, valid=valid: encode({**valid, **changes})  # type: ignore[misc]
         )
-        for proper in PROPER.values()
+        for valid in VALID_MESSAGES.values()
     ]
 )
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(body=BODIES)
-def test_any_bytes_are_understood_or_refused(body: bytes) -> None:
-    gate = RememberingGate(identity(1))
+def test_arbitrary_messages_are_parsed_or_rejected(body: bytes) -> None:
+    admission = FakePeerAdmission(identity(1))
     try:
-        said, answer = gate.handshake.accept(body)
-    except HandshakeRefused as error:
-        assert isinstance(error.code, RefusalCode)
-        assert gate.admitted == []
+        message, reply = admission.handshake.accept(body)
+    except HandshakeError as error:
+        assert isinstance(error.code, RejectionCode)
+        assert admission.admitted == []
     else:
-        assert isinstance(said, Hello)
-        assert isinstance(answer, Portrait) == (said.purpose is Purpose.PROBE)
+        assert isinstance(message, Hello)
+        assert isinstance(reply, NodeInfo) == (message.purpose is ConnectionPurpose.PROBE)
     try:
-        RememberingGate(identity(0)).handshake.conclude(1, body)
-    except HandshakeRefused as error:
-        assert isinstance(error.code, RefusalCode)
+        FakePeerAdmission(identity(0)).handshake.verify_reply(1, body)
+    except HandshakeError as error:
+        assert isinstance(error.code, RejectionCode)
     try:
-        conclude_probe(body)
-    except HandshakeRefused as error:
-        assert isinstance(error.code, RefusalCode)
+        parse_probe_reply(body)
+    except HandshakeError as error:
+        assert isinstance(error.code, RejectionCode)
 
 
 @given(body=st.binary(max_size=200))
-def test_random_bytes_are_refused(body: bytes) -> None:
-    gate = RememberingGate(identity(0))
-    with pytest.raises(HandshakeRefused):
-        gate.handshake.accept(body)
-    with pytest.raises(HandshakeRefused):
-        gate.handshake.conclude(1, body)
-    with pytest.raises(HandshakeRefused):
-        conclude_probe(body)
+def test_random_bytes_are_rejected(body: bytes) -> None:
+    admission = FakePeerAdmission(identity(0))
+    with pytest.raises(HandshakeError):
+        admission.handshake.accept(body)
+    with pytest.raises(HandshakeError):
+        admission.handshake.verify_reply(1, body)
+    with pytest.raises(HandshakeError):
+        parse_probe_reply(body)
 
 
 @settings(deadline=None)
-@given(proper=st.sampled_from(list(PROPER.values())), at=st.integers(0, 400), byte=st.integers(0, 255))
-def test_a_damaged_byte_makes_another_handshake_or_a_refusal(proper: Any, at: int, byte: int) -> None:
-    """Among them texts that are no UTF-8."""
-    body = bytearray(encode(proper))
-    body[at % len(body)] = byte
-    handshake = RememberingGate(identity(1)).handshake
-    for judge in (handshake.accept, lambda body: handshake.conclude(1, body), conclude_probe):
-        with contextlib.suppress(HandshakeRefused):
-            judge(bytes(body))
+@given(valid=st.sampled_from(list(VALID_MESSAGES.values())), offset=st.integers(0, 400), byte=st.integers(0, 255))
+def test_corrupt_byte_raises_only_handshake_error(valid: Any, offset: int, byte: int) -> None:
+    """The corrupted messages include strings that are not valid UTF-8."""
+    body = bytearray(encode(valid))
+    body[offset % len(body)] = byte
+    handshake = FakePeerAdmission(identity(1)).handshake
+    for parse in (handshake.accept, lambda body: handshake.verify_reply(1, body), parse_probe_reply):
+        with contextlib.suppress(HandshakeError):
+            parse(bytes(body))

@@ -1,4 +1,4 @@
-"""Nodes that speak TLS with one another, with real certificates: whose is taken, and whose is not."""
+"""Tests for mutual TLS between nodes, with real certificates."""
 
 from __future__ import annotations
 
@@ -12,93 +12,99 @@ from typing import Any
 import pytest
 
 from quorate.net.peer.connection import Direction
-from quorate.net.peer.handshake_messages import HandshakeRefused
+from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.probe import probe
-from quorate.net.tls.contexts import node_context, server_context
-from quorate.net.tls.credentials import Context, Credentials
-from quorate.security.ca import Authority
-from tests.support.net.fake_peer_admission import RememberingGate, identity
-from tests.unit.net.peer.test_event_loops import HOST, Station, Work, free_ports, on_asyncio, on_uvloop
+from quorate.net.tls.contexts import peer_client_context, server_context
+from quorate.net.tls.credentials import Credentials, TlsContext
+from quorate.security.ca import CertificateAuthority
+from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
+from tests.unit.net.peer.test_event_loops import HOST, PeerEndpoint, Work, free_ports, on_asyncio, on_uvloop
 
 on_real_loops = pytest.mark.parametrize("run", [on_asyncio, on_uvloop])
 
 
 @dataclass
-class Shown:
-    """How one node speaks TLS: `handshake.NodeTls`."""
+class TlsConfig:
+    """A node's TLS configuration. It implements `handshake.NodeTls`."""
 
     credentials: Credentials
-    dialling: Context
+    client_context: TlsContext
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Of nodes 0 and 1 of the cluster, and of all kinds of others."""
-    folder = tmp_path_factory.mktemp("certificates")
-    ours, strangers = Authority.create(folder, "orders", 10), Authority.create(folder / "strangers", "orders", 10)
-    for authority in (ours, strangers):
+    """Return a directory with valid certificates for nodes 0 and 1, and several certificates that peers must reject."""
+    directory = tmp_path_factory.mktemp("certificates")
+    trusted_ca, untrusted_ca = (
+        CertificateAuthority.create(directory, "orders", 10),
+        CertificateAuthority.create(directory / "strangers", "orders", 10),
+    )
+    for authority in (trusted_ca, untrusted_ca):
         for node in "01":
             authority.issue("node", node, [HOST], 10)
-    ours.issue("client", "ann", [HOST], 10)
-    ours.folder = folder / "expired"
-    ours.folder.mkdir()
-    ours.issue("node", "0", [HOST], 0)
-    ours.folder, ours.cluster = folder / "stock", "stock"
-    ours.folder.mkdir()
-    ours.issue("node", "0", [HOST], 10)
-    return folder
+    trusted_ca.issue("client", "ann", [HOST], 10)
+    trusted_ca.directory = directory / "expired"
+    trusted_ca.directory.mkdir()
+    trusted_ca.issue("node", "0", [HOST], 0)
+    trusted_ca.directory, trusted_ca.cluster = directory / "stock", "stock"
+    trusted_ca.directory.mkdir()
+    trusted_ca.issue("node", "0", [HOST], 10)
+    return directory
 
 
-def shown(
-    folder: Path, name: str, *, takes_clear: bool = False, trusts: Callable[[bytes], bool] | None = None
-) -> Shown:
-    """`name`: of the files, without .pem and .key."""
-    certificate, key, ca = folder / f"{name}.pem", folder / f"{name}.key", folder / "ca.pem"
+def load_tls(
+    directory: Path, name: str, *, allows_plaintext: bool = False, trusts: Callable[[bytes], bool] | None = None
+) -> TlsConfig:
+    """Load the certificate `name`.pem and its key `name`.key from `directory`."""
+    certificate, key, ca = directory / f"{name}.pem", directory / f"{name}.key", directory / "ca.pem"
     if not ca.exists():
-        ca = folder.parent / "ca.pem"
-    server = Credentials(server_context(certificate, key, ca), takes_clear=takes_clear)
-    return Shown(server, node_context(certificate, key, ca))
+        ca = directory.parent / "ca.pem"
+    server = Credentials(server_context(certificate, key, ca), allows_plaintext=allows_plaintext)
+    return TlsConfig(server, peer_client_context(certificate, key, ca))
 
 
 @asynccontextmanager
-async def stations(*tls: Shown | None, secret: bytes | None = None) -> AsyncIterator[list[Station]]:
+async def running_endpoints(*tls: TlsConfig | None, secret: bytes | None = None) -> AsyncIterator[list[PeerEndpoint]]:
     ports = free_ports(len(tls))
-    made = [Station(node, ports, one, secret) for node, one in enumerate(tls)]
+    endpoints = [PeerEndpoint(node, ports, config, secret) for node, config in enumerate(tls)]
     try:
-        for station in made:
-            await station.start()
+        for endpoint in endpoints:
+            await endpoint.start()
             for other, port in enumerate(ports):
-                if ports[other] != station.port:
-                    station.links.ensure(other, (HOST, port))
-        yield made
+                if ports[other] != endpoint.port:
+                    endpoint.transport.set_peer(other, (HOST, port))
+        yield endpoints
     finally:
-        for station in made:
-            await station.stop()
+        for endpoint in endpoints:
+            await endpoint.stop()
 
 
-async def say(speaker: Station, hearer: Station, item: Any) -> None:
-    node = speaker.gate.identity.node
-    speaker.links.by_peer[hearer.gate.identity.node].queue(item)
-    speaker.links.flush()
-    await hearer.happened("received", node, [item])
+async def send_and_wait(sender: PeerEndpoint, receiver: PeerEndpoint, item: Any) -> None:
+    node = sender.admission.identity.node
+    sender.transport.links[receiver.admission.identity.node].enqueue(item)
+    sender.transport.flush()
+    await receiver.wait_for("received", node, [item])
 
 
-def is_encrypted(station: Station, peer: int) -> bool:
-    connection = station.links.by_peer[peer]._connection
+def is_encrypted(endpoint: PeerEndpoint, peer: int) -> bool:
+    connection = endpoint.transport.links[peer]._connection
     assert connection is not None and connection.transport is not None
     return connection.transport.get_extra_info("peercert") is not None
 
 
 @on_real_loops
-def test_nodes_with_their_own_certificates_are_linked(run: Callable[[Work], None], certificates: Path) -> None:
+def test_nodes_with_matching_certificates_connect(run: Callable[[Work], None], certificates: Path) -> None:
     async def work() -> None:
-        async with stations(shown(certificates, "node-0"), shown(certificates, "node-1")) as (zero, one):
-            for speaker, hearer in ((zero, one), (one, zero)):
-                await speaker.happened("connected", hearer.gate.identity.node)
-                assert is_encrypted(speaker, hearer.gate.identity.node)
-                await say(speaker, hearer, "hello" * 100_000)
-            asking = RememberingGate(identity(0), tls=shown(certificates, "node-0")).handshake
-            assert (await probe((HOST, one.port), asking, 5)).node == 1
+        async with running_endpoints(load_tls(certificates, "node-0"), load_tls(certificates, "node-1")) as (
+            node0,
+            node1,
+        ):
+            for sender, receiver in ((node0, node1), (node1, node0)):
+                await sender.wait_for("connected", receiver.admission.identity.node)
+                assert is_encrypted(sender, receiver.admission.identity.node)
+                await send_and_wait(sender, receiver, "hello" * 100_000)
+            prober = FakePeerAdmission(identity(0), tls=load_tls(certificates, "node-0")).handshake
+            assert (await probe((HOST, node1.port), prober, 5)).node == 1
 
     run(work)
 
@@ -106,7 +112,7 @@ def test_nodes_with_their_own_certificates_are_linked(run: Callable[[Work], None
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("node-1", "must have the URI quorate://orders/node/0"),
+        ("node-1", "must include the URI quorate://orders/node/0"),
         ("client-ann", "its certificate is for quorate://orders/client/ann"),
         ("stock/node-0", "its certificate is for quorate://stock/node/0"),
         ("strangers/node-0", None),
@@ -114,26 +120,26 @@ def test_nodes_with_their_own_certificates_are_linked(run: Callable[[Work], None
         (None, None),
     ],
 )
-def test_no_other_certificate_serves(
+def test_wrong_certificate_is_rejected(
     certificates: Path,
     name: str | None,
     reason: str | None,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Neither to dial with, nor to be dialled."""
+    """The certificate is rejected on both outgoing and incoming connections."""
     path = None if name is None else certificates / name
-    wrong = None if path is None else shown(path.parent, path.name)
+    invalid_tls = None if path is None else load_tls(path.parent, path.name)
 
     async def work() -> None:
-        async with stations(wrong, shown(certificates, "node-1")) as (zero, one):
-            for station, other in ((zero, 1), (one, 0)):
+        async with running_endpoints(invalid_tls, load_tls(certificates, "node-1")) as (node0, node1):
+            for endpoint, other in ((node0, 1), (node1, 0)):
                 for _ in range(2):
-                    station.events.clear()
-                    await station.happened("troubled", other)
-            assert zero.gate.admitted == one.gate.admitted == []
-            asking = RememberingGate(identity(0), tls=wrong).handshake
-            with pytest.raises((HandshakeRefused, OSError)):
-                await probe((HOST, one.port), asking, 5)
+                    endpoint.events.clear()
+                    await endpoint.wait_for("error", other)
+            assert node0.admission.admitted == node1.admission.admitted == []
+            prober = FakePeerAdmission(identity(0), tls=invalid_tls).handshake
+            with pytest.raises((HandshakeError, OSError)):
+                await probe((HOST, node1.port), prober, 5)
 
     with caplog.at_level(logging.INFO):
         on_uvloop(work)
@@ -142,63 +148,64 @@ def test_no_other_certificate_serves(
 
 
 @on_real_loops
-def test_during_a_move_to_tls_nodes_speak_it_as_soon_as_both_can(
-    run: Callable[[Work], None], certificates: Path
-) -> None:
+def test_migrating_nodes_use_tls_once_both_support_it(run: Callable[[Work], None], certificates: Path) -> None:
     async def work() -> None:
-        moving = [shown(certificates, f"node-{node}", takes_clear=True) for node in range(2)]
+        migrating = [load_tls(certificates, f"node-{node}", allows_plaintext=True) for node in range(2)]
         for secret in (None, b"s" * 32):
-            async with stations(None, moving[1], secret=secret) as (zero, one):
-                for speaker, hearer in ((zero, one), (one, zero)):
-                    await speaker.happened("connected", hearer.gate.identity.node)
-                    assert not is_encrypted(speaker, hearer.gate.identity.node)
-        async with stations(*moving) as (zero, one):
-            await zero.happened("connected", 1)
-            assert is_encrypted(zero, 1)
+            async with running_endpoints(None, migrating[1], secret=secret) as (node0, node1):
+                for sender, receiver in ((node0, node1), (node1, node0)):
+                    await sender.wait_for("connected", receiver.admission.identity.node)
+                    assert not is_encrypted(sender, receiver.admission.identity.node)
+        async with running_endpoints(*migrating) as (node0, node1):
+            await node0.wait_for("connected", 1)
+            assert is_encrypted(node0, 1)
 
     run(work)
 
 
 @on_real_loops
-def test_links_are_made_anew_without_a_gap(run: Callable[[Work], None], certificates: Path) -> None:
+def test_reconnect_replaces_connection_without_disconnect(run: Callable[[Work], None], certificates: Path) -> None:
     async def work() -> None:
-        async with stations(shown(certificates, "node-0"), shown(certificates, "node-1")) as (zero, one):
-            await zero.happened("connected", 1)
+        async with running_endpoints(load_tls(certificates, "node-0"), load_tls(certificates, "node-1")) as (
+            node0,
+            node1,
+        ):
+            await node0.wait_for("connected", 1)
             for _ in range(2):
-                zero.events.clear()
-                zero.links.renew()
-                await zero.happened("connected", 1)
-                assert zero.events == [("renewed", 1, Direction.OUTGOING), ("connected", 1)]
-                await say(zero, one, "still here")
+                node0.events.clear()
+                node0.transport.reconnect_all()
+                await node0.wait_for("connected", 1)
+                assert node0.events == [("renewed", 1, Direction.OUTGOING), ("connected", 1)]
+                await send_and_wait(node0, node1, "still here")
 
     run(work)
 
 
 @on_real_loops
-def test_whose_authority_is_withdrawn_is_closed_and_comes_back_with_a_new_certificate(
+def test_peer_with_untrusted_ca_is_dropped_until_it_has_new_certificate(
     run: Callable[[Work], None], certificates: Path
 ) -> None:
     async def work() -> None:
         old, new = certificates, certificates / "strangers"
-        used = [shown(old, "node-0"), shown(old, "node-1")]
-        async with stations(*used) as (zero, one):
-            await zero.happened("connected", 1)
-            await one.happened("connected", 0)
-            renewed = shown(new, "node-1")
-            used[1].dialling = renewed.dialling
-            used[1].credentials.change(renewed.credentials.context, lambda certificate: False)
-            await one.happened("lost", 0, Direction.INCOMING)
-            one.links.renew()
-            await one.happened("lost", 0, Direction.OUTGOING)
-            for station in (zero, one):
-                station.events.clear()
-            await zero.happened("troubled", 1)
-            assert not zero.links.by_peer[1].connected
-            renewed = shown(new, "node-0")
-            used[0].dialling = renewed.dialling
-            used[0].credentials.change(renewed.credentials.context, lambda certificate: True)
-            await zero.happened("connected", 1)
-            await one.happened("connected", 0)
-            await say(zero, one, "here again")
+        configs = [load_tls(old, "node-0"), load_tls(old, "node-1")]
+        async with running_endpoints(*configs) as (node0, node1):
+            await node0.wait_for("connected", 1)
+            await node1.wait_for("connected", 0)
+            renewed = load_tls(new, "node-1")
+            configs[1].client_context = renewed.client_context
+            configs[1].credentials.update(renewed.credentials.context, lambda certificate: False)
+            await node1.wait_for("lost", 0, Direction.INCOMING)
+            node1.transport.reconnect_all()
+            await node1.wait_for("lost", 0, Direction.OUTGOING)
+            for endpoint in (node0, node1):
+                endpoint.events.clear()
+            await node0.wait_for("error", 1)
+            assert not node0.transport.links[1].is_connected
+            renewed = load_tls(new, "node-0")
+            configs[0].client_context = renewed.client_context
+            configs[0].credentials.update(renewed.credentials.context, lambda certificate: True)
+            await node0.wait_for("connected", 1)
+            await node1.wait_for("connected", 0)
+            await send_and_wait(node0, node1, "here again")
 
     run(work)

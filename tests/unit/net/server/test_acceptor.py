@@ -1,4 +1,4 @@
-"""Who connects is let in, however many come at once."""
+"""Tests for accepting bursts of connections, and for running out of file descriptors."""
 
 from __future__ import annotations
 
@@ -17,41 +17,45 @@ from quorate.net.server.acceptor import listen
 from tests.support.net.raw_grpc_clients import until
 
 HOST = "127.0.0.1"
-CROWD = 200
-"""Loops by themselves have the system keep 100 waiting."""
+CONNECTION_COUNT = 200
+"""Exceeds the event loops' default listen backlog of 100."""
 Run = Callable[[Coroutine[Any, Any, None]], None]
 every_real_loop = pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 
 
-class Guest(asyncio.Protocol):
-    def __init__(self, guests: list[Guest]) -> None:
-        self.guests = guests
-        self.heard = b""
+class RecordingProtocol(asyncio.Protocol):
+    """Adds itself to `connections` and records the data that it receives."""
+
+    def __init__(self, connections: list[RecordingProtocol]) -> None:
+        self.connections = connections
+        self.received = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.guests.append(self)
+        self.connections.append(self)
 
     def data_received(self, data: bytes) -> None:
-        self.heard += data
+        self.received += data
 
 
 @every_real_loop
-def test_a_crowd_is_accepted_in_a_few_turns_of_the_loop(run: Run) -> None:
-    """uvloop alone takes a turn for each."""
+def test_many_connections_are_accepted_in_few_loop_iterations(run: Run) -> None:
+    """By default, uvloop accepts only one connection per iteration."""
 
     async def work() -> None:
-        guests: list[Guest] = []
-        server = await listen(lambda: Guest(guests), HOST, 0)
+        connections: list[RecordingProtocol] = []
+        server = await listen(lambda: RecordingProtocol(connections), HOST, 0)
         address = server.sockets[0].getsockname()
         with ExitStack() as stack:
-            for number in range(CROWD):
+            for number in range(CONNECTION_COUNT):
                 stack.enter_context(socket.create_connection(address, 0.5)).sendall(bytes([number]))
-            turns = 0
-            while sum(len(guest.heard) for guest in guests) < CROWD:
+            iterations = 0
+            while sum(len(connection.received) for connection in connections) < CONNECTION_COUNT:
                 await asyncio.sleep(0)
-                turns += 1
-            assert turns < CROWD / 2
-            assert {guest.heard for guest in guests} == {bytes([number]) for number in range(CROWD)}
+                iterations += 1
+            assert iterations < CONNECTION_COUNT / 2
+            assert {connection.received for connection in connections} == {
+                bytes([number]) for number in range(CONNECTION_COUNT)
+            }
             server.close()
         with pytest.raises(OSError):
             socket.create_connection(address)
@@ -59,27 +63,29 @@ def test_a_crowd_is_accepted_in_a_few_turns_of_the_loop(run: Run) -> None:
     run(work())
 
 
-def test_a_lack_of_descriptors_is_told_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    def refuse(_: socket.socket) -> None:
+def test_descriptor_exhaustion_is_logged_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def failing_accept(_: socket.socket) -> None:
         raise OSError(24, "Too many open files")
 
     async def work() -> None:
-        guests: list[Guest] = []
-        server = await listen(lambda: Guest(guests), HOST, 0)
-        monkeypatch.setattr(socket.socket, "accept", refuse)
+        connections: list[RecordingProtocol] = []
+        server = await listen(lambda: RecordingProtocol(connections), HOST, 0)
+        monkeypatch.setattr(socket.socket, "accept", failing_accept)
         for count in (1, 2):
             with socket.create_connection(server.sockets[0].getsockname()):
-                while len(guests) < count:  # noqa: ASYNC110 (it is no event's)
+                while len(connections) < count:  # noqa: ASYNC110 (there is no event to wait for)
                     await asyncio.sleep(0)
                 await asyncio.sleep(0)
         server.close()
 
     with caplog.at_level(logging.ERROR):
         uvloop.run(work())
-    assert caplog.messages == ["connections cannot be accepted: [Errno 24] Too many open files"]
+    assert caplog.messages == ["cannot accept connections: [Errno 24] Too many open files"]
 
 
-def test_asyncio_reports_a_lack_of_descriptors_once_per_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_asyncio_reports_descriptor_exhaustion_once_per_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     def accept(_: socket.socket) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 

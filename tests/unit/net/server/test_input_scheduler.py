@@ -1,4 +1,4 @@
-"""Who is served when: told as an order of shares, on a clock that the test moves."""
+"""Tests for the order in which `InputScheduler` processes input, using a fake clock."""
 
 from __future__ import annotations
 
@@ -7,25 +7,33 @@ from collections.abc import Callable
 import pytest
 
 from quorate.net.server.errors import ContainedError
-from quorate.net.server.input_scheduler import CLOSED_AT_ONCE, FIRST_SHARE_BYTES, LITTLE_BYTES, TURN_S, Turns
+from quorate.net.server.input_scheduler import (
+    CLOSE_BATCH_SIZE,
+    INITIAL_QUANTUM_BYTES,
+    SMALL_INPUT_BYTES,
+    TIME_BUDGET_S,
+    InputScheduler,
+)
 
-WORK_S = TURN_S / 4
-"""What acting on any input takes here."""
+WORK_S = TIME_BUDGET_S / 4
+"""Default simulated time that processing one input takes."""
 
 
-class Loop:
-    """Turns of a loop, one at a time."""
+class FakeLoop:
+    """A fake event loop and clock that the test advances one iteration at a time."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
         self.ready: list[Callable[[], None]] = []
-        self.turns = Turns(lambda: self.now_s, self.ready.append)
+        self.scheduler = InputScheduler(lambda: self.now_s, self.ready.append)
         self.served: list[tuple[str, int]] = []
-        """(name, bytes) in order, since the turn began."""
+        """The connection name and byte count of each input processed in this iteration. A count of -1 marks an
+        abort.
+        """
         self.all_served: list[tuple[str, int]] = []
 
-    def turn(self) -> list[tuple[str, int]]:
-        """What is served in the next turn."""
+    def run_once(self) -> list[tuple[str, int]]:
+        """Run one iteration and return the inputs that it processed."""
         ready, self.ready[:] = self.ready[:], []
         self.served = []
         for callback in ready:
@@ -33,168 +41,170 @@ class Loop:
         return self.served
 
 
-class Client:
-    def __init__(self, loop: Loop, name: str) -> None:
+class FakeConnection:
+    """A connection that records its processed input and advances the clock by `work_s` each time."""
+
+    def __init__(self, loop: FakeLoop, name: str) -> None:
         self.loop = loop
         self.name = name
-        self.waits = False
-        self.is_read = True
+        self.has_queued_input = False
+        self.is_reading = True
         self.is_new = False
-        self.heard = b""
+        self.processed = b""
         self.work_s = WORK_S
 
-    def bring(self, data: bytes) -> None:
-        assert self.is_read
-        if self.loop.turns.admit(self, data, self.is_new):
-            self.serve(data)
+    def receive(self, data: bytes) -> None:
+        assert self.is_reading
+        if self.loop.scheduler.admit(self, data, self.is_new):
+            self.process_input(data)
 
-    def serve(self, data: bytes) -> None:
-        self.heard += data
+    def process_input(self, data: bytes) -> None:
+        self.processed += data
         self.loop.served.append((self.name, len(data)))
         self.loop.all_served.append((self.name, len(data)))
         self.loop.now_s += self.work_s
         if data == b"fail":
             raise ValueError(data)
 
-    def adjust_reading(self) -> None:
-        self.is_read = not self.waits
+    def update_reading(self) -> None:
+        self.is_reading = not self.has_queued_input
 
     def abort(self) -> None:
         self.loop.served.append((self.name, -1))
         self.loop.all_served.append((self.name, -1))
 
 
-def test_little_is_served_as_it_comes() -> None:
-    loop = Loop()
+def test_small_input_is_processed_immediately() -> None:
+    loop = FakeLoop()
     for name in "abcd":
-        Client(loop, name).bring(b"x")
+        FakeConnection(loop, name).receive(b"x")
     assert loop.served == [("a", 1), ("b", 1), ("c", 1), ("d", 1)]
-    assert loop.turn() == [] and not loop.ready
+    assert loop.run_once() == [] and not loop.ready
 
 
-def test_a_lone_request_costs_the_loop_one_turn() -> None:
-    loop = Loop()
-    client = Client(loop, "client")
+def test_isolated_small_request_needs_no_extra_loop_iteration() -> None:
+    loop = FakeLoop()
+    client = FakeConnection(loop, "client")
     client.work_s = 0.0
-    client.bring(b"x")
-    loop.turn()
-    client.bring(b"x")
+    client.receive(b"x")
+    loop.run_once()
+    client.receive(b"x")
     assert not loop.ready
-    client.bring(bytes(LITTLE_BYTES + 1))
-    assert loop.turn()[0] == ("client", FIRST_SHARE_BYTES)
+    client.receive(bytes(SMALL_INPUT_BYTES + 1))
+    assert loop.run_once()[0] == ("client", INITIAL_QUANTUM_BYTES)
 
 
-def test_who_brings_much_has_a_share_at_a_time_and_delays_nobody() -> None:
-    loop = Loop()
-    heavy, light, other = Client(loop, "heavy"), Client(loop, "light"), Client(loop, "other")
-    data = b"".join(number.to_bytes(4, "big") for number in range(LITTLE_BYTES))
-    heavy.bring(data)
-    other.bring(bytes(LITTLE_BYTES + 1))
-    light.bring(b"x")
+def test_large_input_is_processed_in_quanta_without_delaying_small_input() -> None:
+    loop = FakeLoop()
+    heavy, light, other = FakeConnection(loop, "heavy"), FakeConnection(loop, "light"), FakeConnection(loop, "other")
+    data = b"".join(number.to_bytes(4, "big") for number in range(SMALL_INPUT_BYTES))
+    heavy.receive(data)
+    other.receive(bytes(SMALL_INPUT_BYTES + 1))
+    light.receive(b"x")
     assert loop.served == [("light", 1)]
-    assert not heavy.is_read and light.is_read
-    share = FIRST_SHARE_BYTES
-    assert loop.turn() == [("heavy", share)], "little time, as others are there"
-    assert loop.turn() == [("other", share), ("heavy", share), ("other", share), ("heavy", share)]
-    assert not other.is_read and not heavy.is_read
-    light.bring(b"x")
-    assert loop.served[-1] == ("light", 1), "however long another waits"
+    assert not heavy.is_reading and light.is_reading
+    quantum = INITIAL_QUANTUM_BYTES
+    assert loop.run_once() == [("heavy", quantum)], "the time budget is reduced while other clients are active"
+    assert loop.run_once() == [("other", quantum), ("heavy", quantum), ("other", quantum), ("heavy", quantum)]
+    assert not other.is_reading and not heavy.is_reading
+    light.receive(b"x")
+    assert loop.served[-1] == ("light", 1), "small input must not wait for queued large input"
     while loop.ready:
-        loop.turn()
-    assert heavy.heard == data and heavy.is_read
+        loop.run_once()
+    assert heavy.processed == data and heavy.is_reading
 
 
-def test_when_the_time_of_a_turn_is_up_who_comes_waits_for_the_next() -> None:
-    loop = Loop()
-    clients = [Client(loop, name) for name in "abcdefghijk"]
+def test_input_is_deferred_when_time_budget_is_used_up() -> None:
+    loop = FakeLoop()
+    clients = [FakeConnection(loop, name) for name in "abcdefghijk"]
     for client in clients:
-        client.bring(b"x")
+        client.receive(b"x")
     assert [name for name, _ in loop.served] == [*"abcd"]
-    assert [name for name, _ in loop.turn()] == [*"efgh"]
-    assert [name for name, _ in loop.turn()] == [*"ijk"]
-    assert not any(client.waits for client in clients)
+    assert [name for name, _ in loop.run_once()] == [*"efgh"]
+    assert [name for name, _ in loop.run_once()] == [*"ijk"]
+    assert not any(client.has_queued_input for client in clients)
 
 
-def test_a_crowd_that_is_new_delays_nobody_else() -> None:
-    loop = Loop()
-    crowd = [Client(loop, "new") for _ in range(20)]
-    for client in crowd:
+def test_many_new_connections_do_not_delay_established_ones() -> None:
+    loop = FakeLoop()
+    new_clients = [FakeConnection(loop, "new") for _ in range(20)]
+    for client in new_clients:
         client.is_new = True
-        client.bring(b"x")
-    other = Client(loop, "other")
-    other.bring(b"x")
+        client.receive(b"x")
+    other = FakeConnection(loop, "other")
+    other.receive(b"x")
     assert loop.served == [("new", 1)] * 4
-    assert loop.turn()[0] == ("other", 1)
+    assert loop.run_once()[0] == ("other", 1)
     while loop.ready:
-        loop.turn()
-    assert loop.all_served.count(("new", 1)) == 20 and all(client.is_read for client in crowd)
+        loop.run_once()
+    assert loop.all_served.count(("new", 1)) == 20 and all(client.is_reading for client in new_clients)
 
 
-def test_new_clients_get_as_much_time_as_connected_ones_that_fill_every_turn() -> None:
-    loop = Loop()
+def test_new_connections_get_equal_time_under_load() -> None:
+    loop = FakeLoop()
     for _ in range(20):
-        Client(loop, "connected").bring(b"x")
+        FakeConnection(loop, "connected").receive(b"x")
     for _ in range(20):
-        client = Client(loop, "new")
+        client = FakeConnection(loop, "new")
         client.is_new = True
-        client.bring(b"x")
-    assert loop.turn().count(("new", 1)) >= 4
+        client.receive(b"x")
+    assert loop.run_once().count(("new", 1)) >= 4
 
 
-def test_who_is_new_does_not_wait_for_all_who_bring_much() -> None:
-    loop = Loop()
+def test_new_connection_is_not_starved_by_large_inputs() -> None:
+    loop = FakeLoop()
     for _ in range(20):
-        Client(loop, "heavy").bring(bytes(10 * LITTLE_BYTES))
+        FakeConnection(loop, "heavy").receive(bytes(10 * SMALL_INPUT_BYTES))
     for name in "abcd":
-        Client(loop, name).bring(b"x")
-    new = Client(loop, "new")
+        FakeConnection(loop, name).receive(b"x")
+    new = FakeConnection(loop, "new")
     new.is_new = True
-    new.bring(b"x")
-    assert ("new", 1) in loop.turn()
+    new.receive(b"x")
+    assert ("new", 1) in loop.run_once()
 
 
-def test_what_is_brought_while_more_waits_comes_behind_it() -> None:
-    loop = Loop()
-    client = Client(loop, "a")
-    client.bring(bytes(LITTLE_BYTES) + b"1")
-    client.is_read = True  # a loop may have read more before it heard that it should not
-    client.bring(b"2")
+def test_new_input_is_appended_to_queued_input() -> None:
+    loop = FakeLoop()
+    client = FakeConnection(loop, "a")
+    client.receive(bytes(SMALL_INPUT_BYTES) + b"1")
+    client.is_reading = True  # An event loop may deliver more data before the pause takes effect.
+    client.receive(b"2")
     while loop.ready:
-        loop.turn()
-    assert client.heard == bytes(LITTLE_BYTES) + b"12"
+        loop.run_once()
+    assert client.processed == bytes(SMALL_INPUT_BYTES) + b"12"
 
 
-def test_who_is_gone_or_fails_does_not_hold_up_the_others() -> None:
-    loop = Loop()
-    busy = [Client(loop, "busy") for _ in range(4)]
+def test_removed_or_failing_connection_does_not_block_others() -> None:
+    loop = FakeLoop()
+    busy = [FakeConnection(loop, "busy") for _ in range(4)]
     for client in busy:
-        client.bring(b"x")
-    gone, failing, last = Client(loop, "gone"), Client(loop, "failing"), Client(loop, "last")
-    gone.bring(b"x")
-    failing.bring(b"fail")
-    last.bring(b"x")
-    loop.turns.forget(gone)
+        client.receive(b"x")
+    removed, failing, last = FakeConnection(loop, "gone"), FakeConnection(loop, "failing"), FakeConnection(loop, "last")
+    removed.receive(b"x")
+    failing.receive(b"fail")
+    last.receive(b"x")
+    loop.scheduler.remove(removed)
     with pytest.raises(ContainedError, match="ValueError"):
-        loop.turn()
+        loop.run_once()
     assert loop.served == [("failing", 4), ("failing", -1)]
-    assert loop.turn() == [("last", 1)]
+    assert loop.run_once() == [("last", 1)]
 
 
-def test_shares_fit_what_they_cost() -> None:
-    loop = Loop()
-    quick, costly = Client(loop, "quick"), Client(loop, "costly")
-    quick.work_s, costly.work_s = 0.0, TURN_S
+def test_quantum_adapts_to_processing_cost() -> None:
+    loop = FakeLoop()
+    quick, costly = FakeConnection(loop, "quick"), FakeConnection(loop, "costly")
+    quick.work_s, costly.work_s = 0.0, TIME_BUDGET_S
     for client in (quick, costly):
-        client.bring(bytes(20 * FIRST_SHARE_BYTES))
+        client.receive(bytes(20 * INITIAL_QUANTUM_BYTES))
     while loop.ready:
-        loop.turn()
+        loop.run_once()
     sizes = {client: [size for name, size in loop.all_served if name == client.name] for client in (quick, costly)}
-    assert sizes[quick][:4] == [FIRST_SHARE_BYTES << doublings for doublings in range(4)]
-    assert sizes[costly][:4] == [FIRST_SHARE_BYTES, FIRST_SHARE_BYTES // 2, 512, 512]
+    assert sizes[quick][:4] == [INITIAL_QUANTUM_BYTES << doublings for doublings in range(4)]
+    assert sizes[costly][:4] == [INITIAL_QUANTUM_BYTES, INITIAL_QUANTUM_BYTES // 2, 512, 512]
 
 
-class Leaving:
-    """The transport of a connection whose client has gone."""
+class FakeTransport:
+    """A transport that records whether it was closed."""
 
     is_closed = False
 
@@ -202,30 +212,30 @@ class Leaving:
         self.is_closed = True
 
 
-def test_connections_whose_clients_go_together_are_closed_a_few_at_a_time() -> None:
-    loop = Loop()
-    crowd = [Leaving() for _ in range(2 * CLOSED_AT_ONCE + 1)]
-    for transport in crowd:
-        assert loop.turns.close_soon(transport)
+def test_connections_are_closed_in_batches() -> None:
+    loop = FakeLoop()
+    transports = [FakeTransport() for _ in range(2 * CLOSE_BATCH_SIZE + 1)]
+    for transport in transports:
+        assert loop.scheduler.close_soon(transport)
     closed = []
     while loop.ready:
-        loop.turn()
-        closed.append(sum(transport.is_closed for transport in crowd))
-    assert closed == [CLOSED_AT_ONCE, 2 * CLOSED_AT_ONCE, len(crowd)]
+        loop.run_once()
+        closed.append(sum(transport.is_closed for transport in transports))
+    assert closed == [CLOSE_BATCH_SIZE, 2 * CLOSE_BATCH_SIZE, len(transports)]
 
 
-def test_who_has_held_much_for_longest_is_closed_when_too_much_waits() -> None:
-    loop = Loop()
-    loop.turns.held.most_bytes = 5 * LITTLE_BYTES
+def test_oldest_backlog_is_aborted_when_over_budget() -> None:
+    loop = FakeLoop()
+    loop.scheduler.backlog_budget.max_bytes = 5 * SMALL_INPUT_BYTES
     for _ in range(3):
-        served, gone = Client(loop, "served"), Client(loop, "gone")
-        for client in (served, gone):
-            client.bring(bytes(2 * LITTLE_BYTES))
-        loop.turns.forget(gone)
+        served, removed = FakeConnection(loop, "served"), FakeConnection(loop, "gone")
+        for client in (served, removed):
+            client.receive(bytes(2 * SMALL_INPUT_BYTES))
+        loop.scheduler.remove(removed)
         while loop.ready:
-            loop.turn()
-    assert all(size > 0 for _, size in loop.all_served), "what was served or forgotten counts no more"
-    loop.turn()
+            loop.run_once()
+    assert all(size > 0 for _, size in loop.all_served), "processed or removed input must not count toward the budget"
+    loop.run_once()
     for name in "abc":
-        Client(loop, name).bring(bytes(2 * LITTLE_BYTES))
+        FakeConnection(loop, name).receive(bytes(2 * SMALL_INPUT_BYTES))
     assert loop.served == [("a", -1)]

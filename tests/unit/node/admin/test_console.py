@@ -1,4 +1,4 @@
-"""The console's side of the admin listener: who gets in, what the nodes tell it, and the words of its page."""
+"""Tests for the web console: browser sessions, the event stream, static files and translations."""
 
 from __future__ import annotations
 
@@ -11,22 +11,24 @@ from typing import Any, cast
 
 import pytest
 
-from quorate.net.http1.messages import Answer, Request, Stream
+from quorate.net.http1.messages import Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
-from quorate.node.replication.messages import Look, Report
-from quorate.node.security.authorizer import Gate, Right
-from quorate.node.security.bearer_tokens import Tokens
-from quorate.node.security.browser_sessions import LINK_S, STAY_S, Badges, make_link
+from quorate.node.replication.messages import StatusRequest, StatusResponse
+from quorate.node.security.authorizer import Authorizer, Permission
+from quorate.node.security.bearer_tokens import TokenFile
+from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessions, create_login_link
 from quorate.simulation.harness.cluster import SERVICE_GROUP
-from quorate.web import POLICY, read_page
-from tests.support.node.simulated_cluster import WholeNodes
+from quorate.web import CONTENT_SECURITY_POLICY, load_page
+from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.paths import ROOT
 
-PAGES = ROOT / "src" / "quorate" / "web"
+WEB_DIR = ROOT / "src" / "quorate" / "web"
 HEADERS = {"host": "127.0.0.1:4181", "content-type": "application/json"}
 
 
 class Clock:
+    """A wall clock that the test advances manually."""
+
     now_s = 1_800_000_000.0
 
     def __call__(self) -> float:
@@ -34,60 +36,64 @@ class Clock:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def token_dir(tmp_path: Path) -> Path:
     for name, token in {"operators": "ann secret-of-ann-001", "observers": "secret-of-observers"}.items():
         (tmp_path / name).write_text(token)
         (tmp_path / name).chmod(0o600)
     return tmp_path
 
 
-# --- links, cookies, keys ------------------------------------------------------------------------
+# --- browser sessions ------------------------------------------------------------------------------------
 
 
-def badges(folder: Path, clock: Clock) -> Badges:
-    return Badges(
+def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessions:
+    return BrowserSessions(
         {
-            "operator": Tokens("admin.operator_token_file", "operator", folder / "operators"),
-            "observer": Tokens("admin.observer_token_file", "observer", folder / "observers"),
+            "operator": TokenFile("admin.operator_token_file", "operator", token_dir / "operators"),
+            "observer": TokenFile("admin.observer_token_file", "observer", token_dir / "observers"),
         },
         clock,
     )
 
 
-def test_a_link_logs_in_once_and_in_time(folder: Path) -> None:
+def test_login_link_is_single_use_and_expires(token_dir: Path) -> None:
     clock = Clock()
-    known = badges(folder, clock)
-    link = make_link("secret-of-ann-001", clock())
-    login = known.log_in(link, "")
+    sessions = make_sessions(token_dir, clock)
+    link = create_login_link("secret-of-ann-001", clock())
+    login = sessions.log_in(link, "")
     assert login is not None
-    assert [known.log_in(again, "") for again in (link, f"{link}!")] == [None, None]
-    assert badges(folder, clock).holder_of(login.cookie, login.change) == ("operator", "ann", False), "another node"
-    late = make_link("secret-of-ann-001", clock())
-    clock.now_s += LINK_S + 1
-    assert known.log_in(late, "") is None
-    clock.now_s += STAY_S
-    assert known.holder_of(login.cookie, login.change) is None
+    assert [sessions.log_in(reused, "") for reused in (link, f"{link}!")] == [None, None]
+    assert make_sessions(token_dir, clock).authenticate(login.cookie, login.write_key) == ("operator", "ann", False), (
+        "the session must also be valid on another node"
+    )
+    expired_link = create_login_link("secret-of-ann-001", clock())
+    clock.now_s += LINK_TTL_S + 1
+    assert sessions.log_in(expired_link, "") is None
+    clock.now_s += SESSION_TTL_S
+    assert sessions.authenticate(login.cookie, login.write_key) is None
 
 
-def test_a_cookie_needs_its_key(folder: Path) -> None:
-    known = badges(folder, Clock())
-    ann, observer = known.log_in("", "secret-of-ann-001"), known.log_in("", "secret-of-observers")
+def test_cookie_is_valid_only_with_its_own_key(token_dir: Path) -> None:
+    sessions = make_sessions(token_dir, Clock())
+    ann, observer = sessions.log_in("", "secret-of-ann-001"), sessions.log_in("", "secret-of-observers")
     assert ann is not None and observer is not None
-    assert known.holder_of(ann.cookie, ann.look) == ("operator", "ann", True)
-    assert known.holder_of(observer.cookie, observer.change) == ("observer", "observer", False)
+    assert sessions.authenticate(ann.cookie, ann.read_key) == ("operator", "ann", True)
+    assert sessions.authenticate(observer.cookie, observer.write_key) == ("observer", "observer", False)
     for cookie, key in [
         (ann.cookie, ""),
-        (ann.cookie, observer.change),
-        ("", ann.change),
+        (ann.cookie, observer.write_key),
+        ("", ann.write_key),
         ("ä", "ä"),
-        (ann.look, ann.look),
+        (ann.read_key, ann.read_key),
     ]:
-        assert known.holder_of(cookie, key) is None
-    assert [known.log_in(*given) for given in (("", ""), ("", "secret"), (ann.cookie, ""), ("ä", "ä"))] == [None] * 4
+        assert sessions.authenticate(cookie, key) is None
+    assert [
+        sessions.log_in(*credentials) for credentials in (("", ""), ("", "secret"), (ann.cookie, ""), ("ä", "ä"))
+    ] == [None] * 4
 
 
-def test_who_loses_his_token_is_out(folder: Path) -> None:
-    gate = Gate(
+def test_revoking_a_token_ends_its_browser_sessions(token_dir: Path) -> None:
+    authorizer = Authorizer(
         make_config(
             {
                 "cluster": "lab",
@@ -96,165 +102,175 @@ def test_who_loses_his_token_is_out(folder: Path) -> None:
                 "members": {"0": "127.0.0.1:3181"},
                 "admin": {"operator_token_file": "operators"},
             },
-            folder=folder,
+            directory=token_dir,
         )
     )
-    login = gate.badges.log_in("", "secret-of-ann-001")
+    login = authorizer.browser_sessions.log_in("", "secret-of-ann-001")
     assert login is not None
 
-    def right(key: str, port: int = 4181) -> Right:
-        shown = {"host": f"127.0.0.1:{port}", "cookie": f"x=1; quorate-4181={login.cookie}", "quorate-key": key}
-        return gate.enter(Request("GET", "/status", headers=shown)).right
+    def permission(key: str, port: int = 4181) -> Permission:
+        headers = {"host": f"127.0.0.1:{port}", "cookie": f"x=1; quorate-4181={login.cookie}", "quorate-key": key}
+        return authorizer.authenticate(Request("GET", "/status", headers=headers)).permission
 
-    assert (right(login.look), right(login.change), right(login.change, 4182)) == (Right.LOOK, Right.CHANGE, Right.NONE)
-    (folder / "operators").write_text("another-secret-of-ann")
-    gate.refresh()
-    assert right(login.change) is Right.NONE
+    assert (permission(login.read_key), permission(login.write_key), permission(login.write_key, 4182)) == (
+        Permission.READ,
+        Permission.WRITE,
+        Permission.NONE,
+    )
+    (token_dir / "operators").write_text("another-secret-of-ann")
+    authorizer.refresh()
+    assert permission(login.write_key) is Permission.NONE
 
 
-# --- what it is told -----------------------------------------------------------------------------
+# --- event stream ----------------------------------------------------------------------------------------
 
 
-class Page:
-    """One that is open, in a simulated browser."""
+class ConsolePage:
+    """Reads a node's event stream, as an open console page does."""
 
-    def __init__(self, cluster: WholeNodes, node: int) -> None:
-        reply = cluster.nodes[node].admin_pages.answer(Request("GET", "/-/stream", headers=HEADERS))
-        assert isinstance(reply, Stream)
+    def __init__(self, cluster: ZooKeeperCluster, node: int) -> None:
+        response = cluster.nodes[node].admin_router.handle(Request("GET", "/-/stream", headers=HEADERS))
+        assert isinstance(response, StreamingResponse)
         self._cluster = cluster
-        self._chunks = cast(AsyncGenerator[bytes, None], reply.chunks)
+        self._chunks = cast(AsyncGenerator[bytes, None], response.chunks)
 
-    def next(self, name: str) -> Any:
-        """The data of the next event of this name."""
+    def next_event(self, name: str) -> Any:
+        """Return the data of the next event with the given name."""
 
-        async def hear() -> Any:
+        async def receive() -> Any:
             async for chunk in self._chunks:
                 event, data = chunk.decode().splitlines()[:2]
                 if event == f"event: {name}":
                     return json.loads(data.removeprefix("data: "))
             raise AssertionError("the stream has ended")
 
-        return self._cluster.run(hear())
+        return self._cluster.run(receive())
 
     def close(self) -> None:
         self._cluster.run(self._chunks.aclose())
 
 
-def test_the_page_hears_at_once_that_a_leader_was_lost_and_who_leads_now() -> None:
-    cluster = WholeNodes(3)
+def test_stream_promptly_reports_leader_loss_and_the_new_leader() -> None:
+    cluster = ZooKeeperCluster(3)
     leader = cluster.start_all()
-    looking, third = [node for node in range(3) if node != leader]
-    page = Page(cluster, looking)
-    assert page.next("hello")["may_change"]
-    assert {*page.next("history")} == {"0", "1", "2"}
-    assert {*page.next("now")["reports"]} == {"0", "1", "2"}
+    viewer_node, third = [node for node in range(3) if node != leader]
+    page = ConsolePage(cluster, viewer_node)
+    assert page.next_event("hello")["may_change"]
+    assert {*page.next_event("history")} == {"0", "1", "2"}
+    assert {*page.next_event("now")["reports"]} == {"0", "1", "2"}
     before_s = cluster.simulation.now_s
     cluster.kill(leader)
-    while str(leader) in page.next("now")["reports"]:
+    while str(leader) in page.next_event("now")["reports"]:
         pass
     assert cluster.simulation.now_s - before_s < 1.0
     successor = cluster.wait_for_leader()
-    events = page.next("events")
+    events = page.next_event("events")
     while not (
-        led := [event for event in events[str(third)] if event["what"] == "led" and event.get("former") == leader]
+        elections := [event for event in events[str(third)] if event["what"] == "led" and event.get("former") == leader]
     ):
-        events = page.next("events")
-    assert {(event["node"], event["why"]) for event in led if event["service"] == "zookeeper"} == {(successor, "lost")}
+        events = page.next_event("events")
+    assert {(event["node"], event["why"]) for event in elections if event["service"] == "zookeeper"} == {
+        (successor, "lost")
+    }
     page.close()
 
 
-def test_nobody_is_asked_while_nobody_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = WholeNodes(3)
+def test_peers_are_polled_only_while_a_page_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = ZooKeeperCluster(3)
     cluster.start_all()
-    asked: list[object] = []
-    heard = cluster.nodes[1].lookout.hear
+    messages: list[object] = []
+    original = cluster.nodes[1].status_stream.on_message
 
-    def hear(peer: int, message: Look | Report) -> None:
-        asked.append(message)
-        heard(peer, message)
+    def record_message(peer: int, message: StatusRequest | StatusResponse) -> None:
+        messages.append(message)
+        original(peer, message)
 
-    monkeypatch.setattr(cluster.nodes[1].lookout, "hear", hear)
+    monkeypatch.setattr(cluster.nodes[1].status_stream, "on_message", record_message)
     cluster.pass_time(5.0)
-    assert not asked
-    page = Page(cluster, 0)
-    page.next("now")
-    assert asked
+    assert not messages
+    page = ConsolePage(cluster, 0)
+    page.next_event("now")
+    assert messages
     page.close()
     cluster.pass_time(2.0)
-    asked.clear()
+    messages.clear()
     cluster.pass_time(5.0)
-    assert not asked
+    assert not messages
 
 
-def test_another_node_leads_if_an_operator_wants_it() -> None:
-    cluster = WholeNodes(3)
+def test_operator_can_transfer_leadership_through_a_follower() -> None:
+    cluster = ZooKeeperCluster(3)
     leader = cluster.start_all()
-    asked, other = [node for node in range(3) if node != leader]
-    group = cluster.group(asked)
+    contacted, other = [node for node in range(3) if node != leader]
+    group = cluster.group(contacted)
     assert group is not None
-    assert cluster.nodes[asked].ask_leader(group, leader, other)
+    assert cluster.nodes[contacted].request_leader_transfer(group, leader, other)
     cluster.wait_for(lambda: cluster.leader(SERVICE_GROUP) == other or None)
-    handed = [event for event in cluster.nodes[leader].chronicle.happenings if event.what == "handed"]
-    assert [(event.service, event.node, event.why) for event in handed] == [("zookeeper", other, "request")]
+    transfers = [event for event in cluster.nodes[leader].event_log.events if event.kind == "handed"]
+    assert [(event.service, event.node, event.reason) for event in transfers] == [("zookeeper", other, "request")]
 
 
-# --- files ---------------------------------------------------------------------------------------
+# --- static files ----------------------------------------------------------------------------------------
 
 
-def test_strangers_get_the_page_and_nothing_else(folder: Path) -> None:
-    cluster = WholeNodes(1)
+def test_static_files_are_public_but_data_requires_a_known_host(token_dir: Path) -> None:
+    cluster = ZooKeeperCluster(1)
     cluster.start_all()
-    pages = cluster.nodes[0].admin_pages
+    router = cluster.nodes[0].admin_router
     for path in ("/", "/-/console.js"):
-        reply = pages.answer(Request("GET", path))
-        assert isinstance(reply, Answer)
-        assert dict(reply.headers)["content-security-policy"] == POLICY
-    # A name that is not this node's: a page from elsewhere has had its name changed to this address.
-    reply = pages.answer(Request("GET", "/-/data", headers={"host": "evil.example"}))
-    assert isinstance(reply, Answer) and reply.status is HTTPStatus.MISDIRECTED_REQUEST
+        response = router.handle(Request("GET", path))
+        assert isinstance(response, Response)
+        assert dict(response.headers)["content-security-policy"] == CONTENT_SECURITY_POLICY
+    # An unknown host name indicates DNS rebinding: another site has pointed its name at this node's address.
+    response = router.handle(Request("GET", "/-/data", headers={"host": "evil.example"}))
+    assert isinstance(response, Response) and response.status is HTTPStatus.MISDIRECTED_REQUEST
 
 
 @pytest.mark.parametrize("name", ["console", "objects"])
-def test_pages_hold_no_scripts_and_load_nothing_from_elsewhere(name: str) -> None:
-    files = read_page(name)
+def test_pages_have_no_inline_scripts_or_external_resources(name: str) -> None:
+    files = load_page(name)
     page = files["/"].body.decode()
     assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=", page)
     for source in re.findall(r'(?:src|href)="([^"]+)"', page):
         assert source in files or source == "/openapi.json"
-    for path, answer in files.items():
+    for path, response in files.items():
         if path.endswith(".js"):
             assert not re.search(
-                r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(", answer.body.decode()
+                r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(", response.body.decode()
             ), path
 
 
-# --- words ---------------------------------------------------------------------------------------
+# --- translations ----------------------------------------------------------------------------------------
 
 
-def words(language: str) -> Mapping[str, str]:
-    table = json.loads((PAGES / "console" / f"words.{language}.json").read_text(encoding="utf-8"))
+def load_translations(language: str) -> Mapping[str, str]:
+    table = json.loads((WEB_DIR / "console" / f"words.{language}.json").read_text(encoding="utf-8"))
     assert isinstance(table, dict)
     return table
 
 
-def test_both_languages_have_all_words() -> None:
-    english, chinese = words("en"), words("zh")
+def test_translations_have_the_same_keys_and_placeholders() -> None:
+    english, chinese = load_translations("en"), load_translations("zh")
     assert english.keys() == chinese.keys()
 
-    def names(text: str) -> list[str]:
+    def placeholders(text: str) -> list[str]:
         return sorted(re.findall(r"\{(\w+)\}", text))
 
-    assert {key: names(text) for key, text in english.items()} == {key: names(text) for key, text in chinese.items()}
+    assert {key: placeholders(text) for key, text in english.items()} == {
+        key: placeholders(text) for key, text in chinese.items()
+    }
 
 
-def test_every_word_is_there_and_used() -> None:
-    known, used, beginnings = words("en").keys(), set[str](), set[str]()
-    for file in (PAGES / "console").glob("*.js"):
+def test_every_translation_key_is_defined_and_used() -> None:
+    defined, used, prefixes = load_translations("en").keys(), set[str](), set[str]()
+    for file in (WEB_DIR / "console").glob("*.js"):
         text = file.read_text(encoding="utf-8")
         used |= {*re.findall(r'"([a-z][\w.-]*)"', text)}
-        beginnings |= {*re.findall(r"t\(`([\w.]*)\$", text)}
-        assert {*re.findall(r'\bt\("([^"]+)"', text)} <= known, file.name
+        prefixes |= {*re.findall(r"t\(`([\w.]*)\$", text)}
+        assert {*re.findall(r'\bt\("([^"]+)"', text)} <= defined, file.name
     unused = {
-        key for key in known if key.removesuffix(".one") not in used and not key.startswith(tuple(beginnings - {""}))
+        key for key in defined if key.removesuffix(".one") not in used and not key.startswith(tuple(prefixes - {""}))
     }
-    assert unused <= {"remove", "remove.do", "remove.text"}, "these are made of a change's name"
+    assert unused <= {"remove", "remove.do", "remove.text"}, (
+        "only the keys that are built from a membership change's name may appear unused"
+    )

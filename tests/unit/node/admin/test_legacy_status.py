@@ -1,4 +1,4 @@
-"""Status documents keep their earlier field names between nodes."""
+"""Tests that status documents keep their legacy field names when they are sent between nodes."""
 
 from __future__ import annotations
 

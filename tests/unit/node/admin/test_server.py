@@ -1,4 +1,4 @@
-"""The admin listener: what its pages say, and what it does with bad requests and slow clients."""
+"""Tests for the admin listener: its endpoints, health probes, and handling of bad requests and slow clients."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.http1.messages import Answer, BadRequest, Reply, Request, Stream, json_answer
+from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
 from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz
-from quorate.node.admin.server import OPTIONS, AdminListener, AdminPages, Body, Kept, observing_pages
+from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
-from quorate.node.security.authorizer import Gate
+from quorate.node.security.authorizer import Authorizer
 from quorate.simulation.runtime.scheduler import Simulation
-from tests.support.node.simulated_cluster import WholeNodes
+from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.status_documents import FORMING, group, member, status
 
 T = TypeVar("T")
-OPEN = Gate(make_config({"cluster": "lab", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}}))
-"""Nobody can say who he is, so everybody may do everything."""
+ALLOW_ALL = Authorizer(make_config({"cluster": "lab", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}}))
+"""No authentication method is configured, so every request is allowed."""
 PORT = 4181
 
 
-class Backup:
-    """Chunks without end, or until they fail; knows how many were taken and whether it was closed."""
+class FakeBackup:
+    """A backup stream, endless by default, that counts the chunks it produces and records whether it was closed."""
 
     def __init__(self, chunks: int | None = None, error: Exception | None = None) -> None:
         self.chunks = chunks
         self.error = error
-        self.taken = 0
+        self.produced = 0
         self.closed = False
 
     async def __call__(self) -> AsyncIterator[bytes]:
         try:
-            while self.chunks is None or self.taken < self.chunks:
-                self.taken += 1
-                assert self.taken < 5_000, "nobody holds it back"
-                yield bytes([65 + self.taken % 26]) * 10_000
+            while self.chunks is None or self.produced < self.chunks:
+                self.produced += 1
+                assert self.produced < 5_000, "no backpressure was applied"
+                yield bytes([65 + self.produced % 26]) * 10_000
                 await asyncio.sleep(0)
             if self.error is not None:
                 raise self.error
@@ -50,73 +50,82 @@ class Backup:
             self.closed = True
 
 
-async def decide(body: Body) -> Answer:
-    """An action that takes its time, as one that waits for consensus."""
+async def slow_action(body: Body) -> Response:
+    """Respond after a delay, like a handler that waits for consensus."""
     await asyncio.sleep(2)
     if body is None or "change" not in body:
-        raise BadRequest('"change" is missing')
-    return json_answer({"done": body["change"]})
+        raise BadRequestError('"change" is missing')
+    return json_response({"done": body["change"]})
 
 
-def fail(body: Body) -> Answer:
+def fail(body: Body) -> Response:
     raise RuntimeError("a bug")
 
 
-async def fail_later(body: Body) -> Answer:
+async def fail_later(body: Body) -> Response:
     await asyncio.sleep(1)
     raise RuntimeError("a bug")
 
 
-def pages(backup: Backup | None = None, **changes: Any) -> AdminPages:
-    backup = backup or Backup(3)
-    return AdminPages(
+def make_router(backup: FakeBackup | None = None, **changes: Any) -> AdminRouter:
+    backup = backup or FakeBackup(3)
+    return AdminRouter(
         {
-            **observing_pages(lambda: status(**changes), lambda: b"quorate_up 1\n"),
-            ("POST", "/members"): decide,
-            ("POST", "/snapshot"): lambda _: json_answer({"started": [1]}),
+            **read_only_routes(lambda: status(**changes), lambda: b"quorate_up 1\n"),
+            ("POST", "/members"): slow_action,
+            ("POST", "/snapshot"): lambda _: json_response({"started": [1]}),
             ("POST", "/fail"): fail,
             ("POST", "/fail-later"): fail_later,
-            ("GET", "/backup"): lambda _: Stream("application/octet-stream", backup()),
+            ("GET", "/backup"): lambda _: StreamingResponse("application/octet-stream", backup()),
         },
-        OPEN,
+        ALLOW_ALL,
     )
 
 
-def answer(method: str, path: str, body: bytes = b"", **changes: Any) -> tuple[HTTPStatus, str]:
+def call_router(method: str, path: str, body: bytes = b"", **changes: Any) -> tuple[HTTPStatus, str]:
     headers = {"host": "localhost", "content-type": "application/json"}
-    reply = pages(**changes).answer(Request(method, path, headers=headers, body=body))
-    assert isinstance(reply, Answer)
-    return reply.status, reply.body.decode()
+    response = make_router(**changes).handle(Request(method, path, headers=headers, body=body))
+    assert isinstance(response, Response)
+    return response.status, response.body.decode()
 
 
-# --- pages ------------------------------------------------------------------------------------
+# --- endpoints -------------------------------------------------------------------------------------------
 
 
 def test_status_is_json() -> None:
-    code, body = answer("GET", "/status")
+    code, body = call_router("GET", "/status")
     assert code == HTTPStatus.OK
     assert json.loads(body) == status()
 
 
-def test_members_are_a_part_of_the_status() -> None:
-    told = json.loads(answer("GET", "/members")[1])
-    assert told.keys() == {"cluster", "cluster_id", "version", "pending_groups", "members"}
-    assert (told["version"], told["pending_groups"], told["members"][3]["voter"]) == (4, {"1": 3}, False)
+def test_members_endpoint_returns_the_membership_from_the_status() -> None:
+    document = json.loads(call_router("GET", "/members")[1])
+    assert document.keys() == {"cluster", "cluster_id", "version", "pending_groups", "members"}
+    assert (document["version"], document["pending_groups"], document["members"][3]["voter"]) == (4, {"1": 3}, False)
 
 
 def test_metrics_are_prometheus_text() -> None:
-    reply = pages().answer(Request("GET", "/metrics"))
-    assert isinstance(reply, Answer)
-    assert (reply.content_type, reply.body) == ("text/plain; version=0.0.4; charset=utf-8", b"quorate_up 1\n")
+    response = make_router().handle(Request("GET", "/metrics"))
+    assert isinstance(response, Response)
+    assert (response.content_type, response.body) == ("text/plain; version=0.0.4; charset=utf-8", b"quorate_up 1\n")
 
 
-def test_what_is_not_there_is_said_with_what_is() -> None:
-    code, body = answer("GET", "/stats")
+def test_unknown_path_or_method_lists_the_valid_ones() -> None:
+    code, body = call_router("GET", "/stats")
     assert code == HTTPStatus.NOT_FOUND and "/metrics" in body and "/backup" in body
-    assert answer("GET", "/snapshot") == (HTTPStatus.METHOD_NOT_ALLOWED, "/snapshot takes POST\n")
-    assert answer("POST", "/status") == (HTTPStatus.METHOD_NOT_ALLOWED, "/status takes GET\n")
-    assert answer("DELETE", "/members") == (HTTPStatus.METHOD_NOT_ALLOWED, "/members takes GET or POST\n")
-    assert json.loads(answer("POST", "/snapshot")[1]) == {"started": [1]}
+    assert call_router("GET", "/snapshot") == (
+        HTTPStatus.METHOD_NOT_ALLOWED,
+        "method not allowed: /snapshot accepts POST\n",
+    )
+    assert call_router("POST", "/status") == (
+        HTTPStatus.METHOD_NOT_ALLOWED,
+        "method not allowed: /status accepts GET\n",
+    )
+    assert call_router("DELETE", "/members") == (
+        HTTPStatus.METHOD_NOT_ALLOWED,
+        "method not allowed: /members accepts GET or POST\n",
+    )
+    assert json.loads(call_router("POST", "/snapshot")[1]) == {"started": [1]}
 
 
 @pytest.mark.parametrize(
@@ -130,8 +139,8 @@ def test_what_is_not_there_is_said_with_what_is() -> None:
         (b"[" * 30_000, "not JSON"),
     ],
 )
-def test_a_body_that_is_garbage_is_told(body: bytes, problem: str) -> None:
-    code, text = answer("POST", "/members", body)
+def test_malformed_body_returns_400_with_the_reason(body: bytes, problem: str) -> None:
+    code, text = call_router("POST", "/members", body)
     assert code == HTTPStatus.BAD_REQUEST
     assert problem in json.loads(text)["problem"]
 
@@ -139,39 +148,39 @@ def test_a_body_that_is_garbage_is_told(body: bytes, problem: str) -> None:
 # --- health -----------------------------------------------------------------------------------
 
 
-def test_a_healthy_node() -> None:
+def test_healthy_node_passes_all_probes() -> None:
     for path in ("/health", "/livez", "/readyz"):
-        assert answer("GET", path)[0] == HTTPStatus.OK
-    assert json.loads(answer("GET", "/readyz")[1]) == {"ready": True, "reasons": []}
+        assert call_router("GET", path)[0] == HTTPStatus.OK
+    assert json.loads(call_router("GET", "/readyz")[1]) == {"ready": True, "reasons": []}
 
 
 @pytest.mark.parametrize(
-    ("changes", "healthy", "ready", "why"),
+    ("changes", "healthy", "ready", "reason"),
     [
         ({"groups": [group(role="follower", leader=None)]}, False, False, "zookeeper: no leader is known"),
         ({"groups": [group(), group("cluster", role="follower", leader=None)]}, False, True, ""),
-        ({"disk_full": True}, False, False, "the disk is full: writes are refused"),
+        ({"disk_full": True}, False, False, "the disk is full: writes are rejected"),
         (FORMING, False, False, "the node is forming: node 2 (127.0.0.1:3183) has not been met yet"),
         ({"state": "joining"}, False, False, "the node is joining"),
-        ({"groups": [group(ready=False)]}, True, False, "zookeeper: this node leads and is not ready yet"),
+        ({"groups": [group(ready=False)]}, True, False, "zookeeper: this node is the leader but is not ready yet"),
         ({"groups": [group(role="follower", leader=1, ready=False)]}, True, True, ""),
         (
             {"groups": [group(role="follower", leader=1, ready=False, serving=False)]},
             True,
             False,
-            "zookeeper: what was committed before the start is not applied yet",
+            "zookeeper: still applying the entries that were committed before startup",
         ),
         (
             {"groups": [group(role="follower", leader=1, ready=False, serving=False, frontend={"code_hash": 0})]},
             True,
             False,
-            "zookeeper: the code of its objects is not loaded; if that lasts, the log says why",
+            "zookeeper: the object code is not loaded; if this persists, check the node's log",
         ),
         (
             {"members": [member(0, resyncing=True), member(1)]},
             True,
             False,
-            "the node lost its data and is being refilled from its peers",
+            "the node lost its data and is resyncing from its peers",
         ),
         ({"members": [member(0), member(1, resyncing=True)]}, True, True, ""),
         (
@@ -186,28 +195,30 @@ def test_a_healthy_node() -> None:
             {"groups": [group(divergent_voters=[0, 2])]},
             False,
             False,
-            "zookeeper: this node's data differs from that of others",
+            "zookeeper: this node's data differs from that of other voters",
         ),
     ],
 )
-def test_what_makes_a_node_unhealthy_or_unready(changes: dict[str, Any], healthy: bool, ready: bool, why: str) -> None:
+def test_health_and_readiness_follow_the_status(
+    changes: dict[str, Any], healthy: bool, ready: bool, reason: str
+) -> None:
     document = status(**changes)
     assert health(document)[0] == healthy
-    assert readyz(document) == (ready, {"ready": ready, "reasons": [why] if why else []})
-    # To start such a node again would help nobody.
+    assert readyz(document) == (ready, {"ready": ready, "reasons": [reason] if reason else []})
+    # Restarting the node would not help in any of these cases, so the liveness probe passes.
     assert livez(document)[0]
 
 
-def test_a_node_that_failed_is_not_alive() -> None:
+def test_failed_node_fails_all_probes() -> None:
     document = status(failure="LogSyncFailed: EIO")
     assert livez(document) == (False, {"live": False, "reasons": ["LogSyncFailed: EIO"]})
     assert not readyz(document)[0] and not health(document)[0]
 
 
-def test_a_real_nodes_status_has_all_that_the_pages_ask_for() -> None:
-    cluster = WholeNodes(1)
+def test_endpoints_work_with_the_status_of_a_real_node() -> None:
+    cluster = ZooKeeperCluster(1)
     cluster.start_all()
-    cluster.pass_time(2.0)  # the cluster's own group has its own election
+    cluster.pass_time(2.0)  # The cluster group holds a separate election.
     address = cluster.nodes[0].config.listen.admin
 
     async def get(path: str) -> bytes:
@@ -217,29 +228,29 @@ def test_a_real_nodes_status_has_all_that_the_pages_ask_for() -> None:
 
     for path in ("/livez", "/readyz", "/health", "/members", "/metrics"):
         assert cluster.run(get(path)).startswith(b"HTTP/1.1 200 OK"), path
-    assert json.loads(content(cluster.run(get("/members"))))["members"][0]["voter"]
-    page = content(cluster.run(get("/metrics"))).decode()
+    assert json.loads(parse_body(cluster.run(get("/members"))))["members"][0]["voter"]
+    page = parse_body(cluster.run(get("/metrics"))).decode()
     assert 'quorate_is_leader{service="zookeeper"} 1.0' in page
     assert 'quorate_elections_total{outcome="won",service="cluster"} 1.0' in page
     assert "process_" not in page
 
 
-def test_a_page_that_takes_long_is_made_ten_times_a_second_at_most() -> None:
-    made = iter((b"first", b"second"))
+def test_cached_response_is_rebuilt_at_most_ten_times_per_second() -> None:
+    bodies = iter((b"first", b"second"))
     times = iter((5, 50, 104, 105))
-    kept = Kept(lambda: next(made), lambda: next(times))
-    assert [kept() for _ in range(4)] == [b"first", b"first", b"first", b"second"]
+    cached = CachedResponse(lambda: next(bodies), lambda: next(times))
+    assert [cached() for _ in range(4)] == [b"first", b"first", b"first", b"second"]
 
 
 # --- over sockets -----------------------------------------------------------------------------
 
 
-def over_network(served: AdminPages, client: Callable[[AdminListener], Awaitable[T]]) -> T:
-    """Run a client on the listener's machine, on a simulated network with a simulated clock."""
+def run_with_listener(router: AdminRouter, client: Callable[[AdminListener], Awaitable[T]]) -> T:
+    """Start a listener on a simulated network, run `client` on the same machine, and return its result."""
     simulation = Simulation()
 
     async def exchange() -> T:
-        listener = AdminListener(served)
+        listener = AdminListener(router)
         await listener.start("127.0.0.1", PORT)
         try:
             return await client(listener)
@@ -249,24 +260,24 @@ def over_network(served: AdminPages, client: Callable[[AdminListener], Awaitable
     return simulation.run(simulation.boot("10.0.0.1"), exchange())
 
 
-def ask(raw: bytes, served: AdminPages | None = None, end: bool = False) -> bytes:
-    """All that comes back; `end` closes the client's side behind the request."""
+def send_raw(raw: bytes, router: AdminRouter | None = None, half_close: bool = False) -> bytes:
+    """Send raw bytes and return everything received. With `half_close`, close the sending side after the request."""
 
     async def client(_: AdminListener) -> bytes:
         reader, writer = await asyncio.open_connection("127.0.0.1", PORT)
         writer.write(raw)
-        if end:
+        if half_close:
             writer.write_eof()
-        answer = bytearray()
+        response = bytearray()
         try:
             while data := await reader.read(65536):
-                answer += data
+                response += data
         except ConnectionResetError:
-            answer += b"<reset>"
+            response += b"<reset>"
         writer.close()
-        return bytes(answer)
+        return bytes(response)
 
-    return over_network(served or pages(), client)
+    return run_with_listener(router or make_router(), client)
 
 
 def post(path: str, body: bytes) -> bytes:
@@ -274,8 +285,10 @@ def post(path: str, body: bytes) -> bytes:
     return head % (path.encode(), len(body)) + body
 
 
-def content(raw: bytes) -> bytes:
-    """The body, as an HTTP client takes it.  Raises h11.RemoteProtocolError where its end is missing."""
+def parse_body(raw: bytes) -> bytes:
+    """Parse a response as an HTTP client would and return its body. Raises `h11.RemoteProtocolError` if it is
+    truncated.
+    """
     http = h11.Connection(h11.CLIENT)
     http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
     http.send(h11.EndOfMessage())
@@ -289,26 +302,26 @@ def content(raw: bytes) -> bytes:
     return bytes(body)
 
 
-def test_a_request_over_a_socket() -> None:
-    assert ask(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").startswith(b"HTTP/1.1 200")
-    head = ask(b"HEAD /health HTTP/1.1\r\nHost: x\r\n\r\n")
+def test_get_and_head_work_over_a_socket() -> None:
+    assert send_raw(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").startswith(b"HTTP/1.1 200")
+    head = send_raw(b"HEAD /health HTTP/1.1\r\nHost: x\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200") and head.endswith(b"\r\n\r\n")
 
 
-def test_an_action_that_takes_time_is_awaited() -> None:
+def test_async_handler_is_awaited() -> None:
     request = post("/members", b'{"change": "add"}')
-    assert json.loads(content(ask(request))) == {"done": "add"}
-    assert json.loads(content(ask(request, end=True))) == {"done": "add"}
-    assert ask(post("/members", b"{}")).startswith(b"HTTP/1.1 400")
+    assert json.loads(parse_body(send_raw(request))) == {"done": "add"}
+    assert json.loads(parse_body(send_raw(request, half_close=True))) == {"done": "add"}
+    assert send_raw(post("/members", b"{}")).startswith(b"HTTP/1.1 400")
 
 
-def test_a_handler_that_fails_is_answered_for() -> None:
+def test_handler_error_returns_500_without_details() -> None:
     for path in ("/fail", "/fail-later"):
-        answer = ask(post(path, b""))
-        assert answer.startswith(b"HTTP/1.1 500") and b"a bug" not in answer
+        response = send_raw(post(path, b""))
+        assert response.startswith(b"HTTP/1.1 500") and b"a bug" not in response
 
 
-def test_a_client_that_goes_takes_its_action_along() -> None:
+def test_client_disconnect_cancels_its_handler() -> None:
     started, cancelled = asyncio.Event(), asyncio.Event()
 
     async def client(_: AdminListener) -> bool:
@@ -319,7 +332,7 @@ def test_a_client_that_goes_takes_its_action_along() -> None:
         await asyncio.wait_for(cancelled.wait(), 5)
         return True
 
-    async def wait(_: Body) -> Reply:
+    async def wait(_: Body) -> AnyResponse:
         started.set()
         try:
             await asyncio.sleep(60)
@@ -327,49 +340,49 @@ def test_a_client_that_goes_takes_its_action_along() -> None:
             cancelled.set()
         raise AssertionError
 
-    assert over_network(AdminPages({("POST", "/wait"): wait}, OPEN), client)
+    assert run_with_listener(AdminRouter({("POST", "/wait"): wait}, ALLOW_ALL), client)
 
 
-def test_a_backup_is_streamed() -> None:
-    answer = ask(b"GET /backup HTTP/1.1\r\nHost: localhost\r\n\r\n")
-    assert b"transfer-encoding: chunked" in answer.lower()
-    assert content(answer) == b"B" * 10_000 + b"C" * 10_000 + b"D" * 10_000
-    old = ask(b"GET /backup HTTP/1.0\r\nHost: localhost\r\n\r\n")
-    assert old.partition(b"\r\n\r\n")[2] == b"B" * 10_000 + b"C" * 10_000 + b"D" * 10_000
-    backup = Backup()
-    head = ask(b"HEAD /backup HTTP/1.1\r\nHost: localhost\r\n\r\n", pages(backup))
-    assert head.startswith(b"HTTP/1.1 200") and head.endswith(b"\r\n\r\n") and backup.taken == 0
+def test_backup_is_streamed() -> None:
+    response = send_raw(b"GET /backup HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    assert b"transfer-encoding: chunked" in response.lower()
+    assert parse_body(response) == b"B" * 10_000 + b"C" * 10_000 + b"D" * 10_000
+    http10_response = send_raw(b"GET /backup HTTP/1.0\r\nHost: localhost\r\n\r\n")
+    assert http10_response.partition(b"\r\n\r\n")[2] == b"B" * 10_000 + b"C" * 10_000 + b"D" * 10_000
+    backup = FakeBackup()
+    head = send_raw(b"HEAD /backup HTTP/1.1\r\nHost: localhost\r\n\r\n", make_router(backup))
+    assert head.startswith(b"HTTP/1.1 200") and head.endswith(b"\r\n\r\n") and backup.produced == 0
 
 
-def test_a_backup_that_fails_is_told_from_a_whole_one() -> None:
-    backup = Backup(3, OSError("the disk gave an error"))
-    answer = ask(b"GET /backup HTTP/1.1\r\nHost: localhost\r\n\r\n", pages(backup))
-    assert answer.endswith(b"<reset>")
+def test_failed_backup_is_distinguishable_from_a_complete_one() -> None:
+    backup = FakeBackup(3, OSError("the disk gave an error"))
+    response = send_raw(b"GET /backup HTTP/1.1\r\nHost: localhost\r\n\r\n", make_router(backup))
+    assert response.endswith(b"<reset>")
     with pytest.raises(h11.RemoteProtocolError):
-        content(answer.removesuffix(b"<reset>"))
+        parse_body(response.removesuffix(b"<reset>"))
 
 
-def test_a_slow_reader_holds_a_backup_back_and_a_deaf_one_is_cut_off() -> None:
-    backup = Backup()
+def test_backup_applies_backpressure_and_drops_a_stalled_reader() -> None:
+    backup = FakeBackup()
 
     async def client(_: AdminListener) -> tuple[int, int]:
         reader, writer = await asyncio.open_connection("127.0.0.1", PORT, limit=1024)
         writer.write(b"GET /backup HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await asyncio.sleep(OPTIONS.drain_s / 2)
-        early = backup.taken
-        while backup.taken < early + 500:
+        await asyncio.sleep(HTTP_OPTIONS.drain_timeout_s / 2)
+        initial = backup.produced
+        while backup.produced < initial + 500:
             await reader.read(65536)
-        slow = backup.taken
-        await asyncio.sleep(2 * OPTIONS.drain_s)
-        return slow, backup.taken
+        after_reading = backup.produced
+        await asyncio.sleep(2 * HTTP_OPTIONS.drain_timeout_s)
+        return after_reading, backup.produced
 
-    slow, deaf = over_network(pages(backup), client)
-    # What the buffers between the two hold, and no more.
-    assert slow < 1000 and deaf - slow < 100
+    after_reading, after_stall = run_with_listener(make_router(backup), client)
+    # The backup runs ahead of the client only by as much as the buffers between them hold.
+    assert after_reading < 1000 and after_stall - after_reading < 100
     assert backup.closed
 
 
-def test_a_client_that_never_reads_its_answer_holds_no_connection() -> None:
+def test_client_that_never_reads_its_response_is_disconnected() -> None:
     async def client(listener: AdminListener) -> int:
         loop = asyncio.get_running_loop()
         transport, _ = await loop.create_connection(asyncio.Protocol, "127.0.0.1", PORT)
@@ -377,49 +390,49 @@ def test_a_client_that_never_reads_its_answer_holds_no_connection() -> None:
         transport.write(b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n")
         await asyncio.sleep(1)
         assert len(listener.connections) == 1
-        await asyncio.sleep(OPTIONS.drain_s)
+        await asyncio.sleep(HTTP_OPTIONS.drain_timeout_s)
         return len(listener.connections)
 
-    assert over_network(pages(words="x" * 4_000_000), client) == 0
+    assert run_with_listener(make_router(words="x" * 4_000_000), client) == 0
 
 
-def test_connections_are_bounded_and_silent_ones_keep_nobody_out() -> None:
+def test_connections_are_limited_and_idle_ones_are_evicted() -> None:
     async def client(listener: AdminListener) -> list[bytes]:
-        async def ask(request: bytes) -> asyncio.StreamReader:
+        async def connect_and_send(request: bytes) -> asyncio.StreamReader:
             reader, writer = await asyncio.open_connection("127.0.0.1", PORT)
             writers.append(writer)
             writer.write(request)
             return reader
 
         writers: list[asyncio.StreamWriter] = []
-        silent = [await ask(b"") for _ in range(OPTIONS.max_connections)]
-        taken = await (await ask(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")).read()
+        idle = [await connect_and_send(b"") for _ in range(HTTP_OPTIONS.max_connections)]
+        accepted = await (await connect_and_send(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")).read()
         with pytest.raises(ConnectionResetError):
-            await silent[0].read()
-        for _ in range(OPTIONS.max_connections):
-            await ask(post("/members", b"{}"))
+            await idle[0].read()
+        for _ in range(HTTP_OPTIONS.max_connections):
+            await connect_and_send(post("/members", b"{}"))
         await asyncio.sleep(0.1)
-        assert len(listener.connections) == OPTIONS.max_connections
-        return [taken, await (await ask(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")).read()]
+        assert len(listener.connections) == HTTP_OPTIONS.max_connections
+        return [accepted, await (await connect_and_send(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")).read()]
 
-    taken, refused = over_network(pages(), client)
-    assert taken.startswith(b"HTTP/1.1 200") and refused.startswith(b"HTTP/1.1 503")
+    accepted, rejected = run_with_listener(make_router(), client)
+    assert accepted.startswith(b"HTTP/1.1 200") and rejected.startswith(b"HTTP/1.1 503")
 
 
-def test_bad_requests_get_an_answer_and_silence_none() -> None:
-    assert b"400" in ask(b"nonsense\r\n\r\n")
-    assert b"431" in ask(b"GET /status HTTP/1.1\r\nX: " + b"x" * 20_000)
-    assert ask(b"") == b"<reset>"
-    assert ask(b"POST /members HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{").startswith(b"HTTP/1.1 408")
-    assert b"413" in ask(post("/members", b" " * (OPTIONS.max_body_bytes + 1)))
+def test_bad_requests_get_error_responses_and_idle_connections_are_reset() -> None:
+    assert b"400" in send_raw(b"nonsense\r\n\r\n")
+    assert b"431" in send_raw(b"GET /status HTTP/1.1\r\nX: " + b"x" * 20_000)
+    assert send_raw(b"") == b"<reset>"
+    assert send_raw(b"POST /members HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{").startswith(b"HTTP/1.1 408")
+    assert b"413" in send_raw(post("/members", b" " * (HTTP_OPTIONS.max_body_bytes + 1)))
 
 
 @given(raw=st.binary(min_size=1, max_size=200))
-def test_random_bytes_harm_nothing(raw: bytes) -> None:
-    answer = ask(raw)
-    assert answer == b"" or answer.startswith(b"HTTP/1.1 ")
+def test_random_bytes_get_an_http_response_or_none(raw: bytes) -> None:
+    response = send_raw(raw)
+    assert response == b"" or response.startswith(b"HTTP/1.1 ")
 
 
 @given(body=st.binary(max_size=200))
-def test_random_bodies_harm_nothing(body: bytes) -> None:
-    assert ask(post("/members", body)).startswith((b"HTTP/1.1 400", b"HTTP/1.1 200"))
+def test_random_bodies_cause_no_server_error(body: bytes) -> None:
+    assert send_raw(post("/members", body)).startswith((b"HTTP/1.1 400", b"HTTP/1.1 200"))

@@ -1,4 +1,4 @@
-"""Settings of a node: what is read, what is refused and how it is said."""
+"""Tests for parsing, validating and rendering a node's configuration, including the error messages."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def minimal(**changes: Any) -> dict[str, Any]:
     return {**tomllib.loads(MINIMAL), **changes}
 
 
-def problems(settings: Mapping[str, Any]) -> tuple[str, ...]:
+def config_problems(settings: Mapping[str, Any]) -> tuple[str, ...]:
     with pytest.raises(ConfigError) as caught:
         make_config(settings)
     return caught.value.problems
 
 
-def test_a_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
+def test_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL)
     config = load_config(file)
@@ -72,7 +72,7 @@ def test_a_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     assert config.storage.snapshot_threshold_bytes == 64 << 20
 
 
-def test_overrides_win_over_the_file(tmp_path: Path) -> None:
+def test_overrides_take_precedence_over_the_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL)
     config = load_config(file, {"node": 2, "listen.zookeeper": "[::1]:99", "timing.election_timeout_ms": 1000})
@@ -82,8 +82,8 @@ def test_overrides_win_over_the_file(tmp_path: Path) -> None:
     assert config.timing.election_timeout_ms == 1000
 
 
-def test_every_problem_is_reported_at_once() -> None:
-    found = problems(
+def test_all_problems_are_reported_together() -> None:
+    reported = config_problems(
         {
             "node": 7,
             "data": "x",
@@ -92,7 +92,7 @@ def test_every_problem_is_reported_at_once() -> None:
             "storrage": {},
         }
     )
-    assert [problem.split()[0].rstrip(":") for problem in found] == [
+    assert [problem.split()[0].rstrip(":") for problem in reported] == [
         "storrage",
         "cluster",
         "members.0",
@@ -101,7 +101,7 @@ def test_every_problem_is_reported_at_once() -> None:
     ]
 
 
-def test_the_message_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
+def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL + '[listen]\nadmin = "x"\n[timing]\nheartbeat_interval_ms = 0\n')
     with pytest.raises(ConfigError) as caught:
@@ -116,64 +116,67 @@ def test_the_message_names_the_file_and_lists_the_problems(tmp_path: Path) -> No
     [
         ({"cluster": "two words"}, 'cluster = "two words": must be 1 to 64 letters'),
         ({"node": 5}, "node = 5: is not in [members], which lists 0, 1, 2"),
-        ({"node": True}, "node = true: must be a whole number"),
-        ({"data": ""}, 'data = "": must be the path of a folder'),
-        ({"protocol": "paxso"}, "protocol = \"paxso\": 'paxso' is no protocol: there are raft, paxos, zab"),
+        ({"node": True}, "node = true: must be an integer"),
+        ({"data": ""}, 'data = "": must be the path of a directory'),
+        ({"protocol": "paxso"}, "protocol = \"paxso\": unknown protocol 'paxso': expected raft, paxos, zab"),
         (
             {"protocol": "paxos:2+1"},
-            'protocol = "paxos:2+1": quorums of 2 nodes for phase 1 and 1 for phase 2 need not',
+            'protocol = "paxos:2+1": quorums of 2 nodes for phase 1 and 1 for phase 2 may not intersect',
         ),
         ({"protocol": 7}, "protocol = 7: must be one of raft, paxos, zab, or a list"),
         ({"members": {}}, "members has 0 nodes"),
-        ({"members": {"one": "a:1"}, "node": 0}, 'members.one = "a:1": a node\'s id must be a whole number'),
+        ({"members": {"one": "a:1"}, "node": 0}, 'members.one = "a:1": a node ID must be an integer'),
         ({"members": {"1": "0.0.0.0:3181"}}, "must be an address that the other nodes can connect to"),
-        ({"members": {"1": "node1..example:3181"}}, 'members.1 = "node1..example:3181": there can be no host'),
-        ({"members": {"0": "a:1", "1": "a:1"}}, "is the address of members.0 already"),
+        ({"members": {"1": "node1..example:3181"}}, 'members.1 = "node1..example:3181": invalid host name'),
+        ({"members": {"0": "a:1", "1": "a:1"}}, "is already the address of members.0"),
         ({"listen": {"zookeeper": "2181"}}, 'listen.zookeeper = "2181": must be "host:port"'),
         ({"listen": {"zookeeper": 2181}}, 'listen.zookeeper = 2181: must be "host:port"'),
         ({"listen": {"zookeeper": "h:70000"}}, "with a port from 1 to 65535"),
-        ({"listen": {"zookeeper": "127.0.0.1:4181"}}, "is taken by listen.admin (127.0.0.1:4181)"),
-        ({"listen": {"zookeeper": "0.0.0.0:3181"}}, "is taken by listen.peer (10.0.0.2:3181)"),
+        ({"listen": {"zookeeper": "127.0.0.1:4181"}}, "conflicts with listen.admin (127.0.0.1:4181)"),
+        ({"listen": {"zookeeper": "0.0.0.0:3181"}}, "conflicts with listen.peer (10.0.0.2:3181)"),
         ({"listen": 3}, "listen = 3: must be a section, [listen]"),
         ({"listen": {"zookeper": "h:1"}}, "listen.zookeper: no such setting; did you mean listen.zookeeper?"),
         ({"election_timeout": 400}, "no such setting; did you mean timing.election_timeout_ms?"),
         ({"timing": {"max_connections": 4}}, "no such setting; did you mean limits.max_connections?"),
-        ({"timing": {"qqq": 4}}, "known are timing.election_timeout_ms, timing.max_election_timeout_ms"),
+        ({"timing": {"qqq": 4}}, "valid settings are timing.election_timeout_ms, timing.max_election_timeout_ms"),
         ({"timing": {"heartbeat_interval_ms": 101}}, "must be at most a third of timing.election_timeout_ms (300)"),
-        ({"timing": {"election_timeout_ms": 400.5}}, "timing.election_timeout_ms = 400.5: must be a whole number"),
-        ({"limits": {"max_connections": 0}}, "limits.max_connections = 0: must be a whole number from 1 to 1000000"),
-        ({"limits": {"max_connections": "9"}}, 'limits.max_connections = "9": must be a whole number'),
+        ({"timing": {"election_timeout_ms": 400.5}}, "timing.election_timeout_ms = 400.5: must be an integer"),
+        ({"limits": {"max_connections": 0}}, "limits.max_connections = 0: must be an integer from 1 to 1000000"),
+        ({"limits": {"max_connections": "9"}}, 'limits.max_connections = "9": must be an integer'),
         ({"limits": {"max_request_bytes": 8 << 20}}, "limits.max_output_buffer_bytes = 4194304: must be at least"),
         ({"services": []}, "services = []: must be a list of at least one of: zookeeper, etcd"),
         ({"services": 3}, "services = 3: must be a list of at least one of: zookeeper, etcd"),
-        ({"services": ["etcd", "consul"]}, '"consul" is no service: there are zookeeper, etcd'),
-        ({"services": [["etcd"]]}, "is no service"),
+        ({"services": ["etcd", "consul"]}, 'unknown service "consul": expected one of zookeeper, etcd'),
+        ({"services": [["etcd"]]}, "unknown service"),
         ({"service": ["etcd"]}, "service: no such setting; did you mean services?"),
-        ({"listen": {"etcd": "127.0.0.1:2181"}}, "is taken by listen.zookeeper (127.0.0.1:2181)"),
-        ({"services": ["objects"]}, "objects.code is not set: name the Python file"),
-        ({"listen": {"objects": "127.0.0.1:8000"}}, "is for objects, which are not served: run `quorate serve FILE`"),
+        ({"listen": {"etcd": "127.0.0.1:2181"}}, "conflicts with listen.zookeeper (127.0.0.1:2181)"),
+        ({"services": ["objects"]}, "objects.code is not set: specify the Python file"),
+        (
+            {"listen": {"objects": "127.0.0.1:8000"}},
+            "is set, but the objects service is not enabled: run `quorate serve FILE`",
+        ),
         (
             {"objects": {"code": "a.py", "call_timeout_ms": 9}},
-            "objects.call_timeout_ms = 9: must be a whole number from 100",
+            "objects.call_timeout_ms = 9: must be an integer from 100",
         ),
-        ({"etcd": {"quota_bytes": 5}}, "etcd.quota_bytes = 5: must be a whole number from 1048576"),
+        ({"etcd": {"quota_bytes": 5}}, "etcd.quota_bytes = 5: must be an integer from 1048576"),
         ({"etcd": {"quota-bytes": 5}}, "etcd.quota-bytes: no such setting; did you mean etcd.quota_bytes?"),
         (
             {"etcd": {"max_request_bytes": 64 << 20}, "limits": {"max_uncommitted_bytes": 32 << 20}},
             "must be at least etcd",
         ),
-        ({"tls": {"cert": "a"}}, "tls.key is not set: a node that speaks TLS needs its private key"),
+        ({"tls": {"cert": "a"}}, "tls.key is not set: TLS requires the node's private key"),
         ({"tls": {"client_ca": "a"}}, "tls.cert is not set"),
         ({"tls": {"cert": 3, "key": "b"}}, "tls.cert = 3: must be the path of a PEM file"),
-        ({"tls": {"certificate": "a"}}, "tls.certificate: no such setting; known are tls.cert, tls.key"),
+        ({"tls": {"certificate": "a"}}, "tls.certificate: no such setting; valid settings are tls.cert, tls.key"),
         ({"storage": {"segment_bytes": 64 << 20}}, "must be at least twice storage.segment_bytes"),
         ({"log": {"level": "debug"}}, 'log.level = "debug": must be one of info, warning, error'),
         ({"log": {"format": ["json"]}}, 'log.format = ["json"]: must be one of text, json'),
     ],
 )
-def test_a_wrong_setting_is_named_with_what_is_allowed(changes: dict[str, Any], expected: str) -> None:
-    found = problems(minimal(**changes))
-    assert any(expected in problem for problem in found), found
+def test_error_names_the_invalid_setting_and_its_allowed_values(changes: dict[str, Any], expected: str) -> None:
+    reported = config_problems(minimal(**changes))
+    assert any(expected in problem for problem in reported), reported
 
 
 def test_session_timeout_range_is_configurable_and_validated() -> None:
@@ -181,28 +184,30 @@ def test_session_timeout_range_is_configurable_and_validated() -> None:
     assert (
         make_config(minimal(), {"zookeeper.max_session_timeout_ms": 90_000}).zookeeper.max_session_timeout_ms == 90_000
     )
-    assert problems(minimal(zookeeper={"max_session_timeout_ms": 3_000})) == (
+    assert config_problems(minimal(zookeeper={"max_session_timeout_ms": 3_000})) == (
         "zookeeper.max_session_timeout_ms = 3000: must be at least zookeeper.min_session_timeout_ms (4000)",
     )
 
 
-def test_services_come_in_one_order_however_they_are_named() -> None:
+def test_services_are_normalized_to_a_fixed_order() -> None:
     assert make_config(minimal(services=["etcd", "zookeeper"])).services == ("zookeeper", "etcd")
     assert make_config(minimal(), {"services": "etcd"}).services == ("etcd",)
 
 
-def test_only_the_listeners_of_services_that_are_on_can_collide() -> None:
+def test_only_listeners_of_enabled_services_can_conflict() -> None:
     listen = {"zookeeper": "127.0.0.1:2000", "etcd": "127.0.0.1:2000"}
-    assert make_config(minimal(services=["etcd"], listen=listen)).clients() == {"etcd": Address("127.0.0.1", 2000)}
-    assert any("is taken by" in problem for problem in problems(minimal(listen=listen)))
+    assert make_config(minimal(services=["etcd"], listen=listen)).client_listeners() == {
+        "etcd": Address("127.0.0.1", 2000)
+    }
+    assert any("conflicts with" in problem for problem in config_problems(minimal(listen=listen)))
 
 
-def test_no_two_services_have_one_group() -> None:
+def test_each_service_has_its_own_group_and_listener() -> None:
     assert len({0, *SERVICE_GROUPS.values()}) == len(SERVICE_GROUPS) + 1
     assert {f"listen.{service}" for service in SERVICE_GROUPS} <= {f"listen.{s.name}" for s in fields(ListenConfig)}
 
 
-def test_tls_files_are_beside_the_settings(tmp_path: Path) -> None:
+def test_tls_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL + '[tls]\ncert = "a.pem"\nkey = "/etc/b.pem"\n')
     assert load_config(file).tls == TlsConfig(tmp_path / "a.pem", Path("/etc/b.pem"))
@@ -210,7 +215,7 @@ def test_tls_files_are_beside_the_settings(tmp_path: Path) -> None:
     assert load_config(file).tls == TlsConfig(tmp_path / "a.pem", tmp_path / "b.pem", tmp_path / "c.pem")
 
 
-def test_keys_of_tokens_are_beside_the_settings_too(tmp_path: Path) -> None:
+def test_jwt_key_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL + '[etcd]\nauth_token = "jwt,sign-method=RS256,priv-key=jwt.key,pub-key=/etc/jwt.pem"\n')
     expected = f"jwt,sign-method=RS256,priv-key={tmp_path}/jwt.key,pub-key=/etc/jwt.pem"
@@ -218,10 +223,10 @@ def test_keys_of_tokens_are_beside_the_settings_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("missing", ["cluster", "node", "data"])
-def test_a_missing_setting_is_named(missing: str) -> None:
+def test_error_names_the_missing_setting(missing: str) -> None:
     settings = minimal()
     del settings[missing]
-    (problem,) = problems(settings)
+    (problem,) = config_problems(settings)
     assert problem.startswith(f"{missing} is not set: ")
 
 
@@ -232,9 +237,9 @@ def test_two_hosts_may_use_the_same_port() -> None:
 
 @pytest.mark.parametrize(
     ("content", "expected"),
-    [(None, "there is no such file"), (b"node = ", "is not TOML"), (b"\xff\xfe", "is not TOML")],
+    [(None, "file not found"), (b"node = ", "is not valid TOML"), (b"\xff\xfe", "is not valid TOML")],
 )
-def test_a_file_that_cannot_be_read(tmp_path: Path, content: bytes | None, expected: str) -> None:
+def test_missing_or_malformed_file_is_rejected(tmp_path: Path, content: bytes | None, expected: str) -> None:
     file = tmp_path / "node.toml"
     if content is not None:
         file.write_bytes(content)
@@ -243,13 +248,13 @@ def test_a_file_that_cannot_be_read(tmp_path: Path, content: bytes | None, expec
 
 
 @pytest.mark.parametrize("text", ["", ":1", "h:", "h:0", "h:65536", "h h:1", "::1:5", "[::1]", "h:１", "h:1\n", "*:1"])
-def test_bad_addresses(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="must be"):
         parse_address(text)
 
 
 @pytest.mark.parametrize("text", ["localhost:1", "127.0.0.1:65535", "[fe80::1]:2181", "node-1.example.org:80"])
-def test_addresses_read_back(text: str) -> None:
+def test_address_round_trips(text: str) -> None:
     assert str(parse_address(text)) == text
 
 
@@ -257,9 +262,9 @@ def test_addresses_read_back(text: str) -> None:
 def configs(draw: st.DrawFn) -> NodeConfig:
     ids = draw(st.lists(st.integers(0, 99), min_size=1, max_size=9, unique=True))
 
-    def section(shape: type[Any], *names: str) -> dict[str, int]:
-        defaults = shape()
-        highest: dict[str, int] = {s.name: s.metadata["high"] for s in fields(shape) if s.name in names}
+    def section(config_type: type[Any], *names: str) -> dict[str, int]:
+        defaults = config_type()
+        highest: dict[str, int] = {s.name: s.metadata["high"] for s in fields(config_type) if s.name in names}
         return {name: draw(st.integers(getattr(defaults, name), highest[name])) for name in names}
 
     return make_config(
@@ -286,12 +291,12 @@ def configs(draw: st.DrawFn) -> NodeConfig:
 
 
 @given(configs())
-def test_what_is_written_reads_back_the_same(config: NodeConfig) -> None:
+def test_rendered_config_round_trips(config: NodeConfig) -> None:
     assert make_config(tomllib.loads(render_config(config))) == config
 
 
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=3))
-def test_values_of_any_type_are_refused_and_never_crash(value: Any) -> None:
+def test_arbitrary_values_raise_only_config_errors(value: Any) -> None:
     for name in ("cluster", "node", "data", "protocol", "services", "members", "listen", "timing", "etcd", "tls"):
         try:
             make_config(minimal(**{name: value}))
@@ -303,7 +308,7 @@ def test_values_of_any_type_are_refused_and_never_crash(value: Any) -> None:
 def test_renamed_key_is_rejected_with_its_new_name(old: str, new: str) -> None:
     section, _, key = old.rpartition(".")
     in_file = {section: {key: 1}} if section else {key: 1}
-    assert problems(minimal(**in_file)) == (f"{old}: this setting was renamed to {new}",)
+    assert config_problems(minimal(**in_file)) == (f"{old}: this setting was renamed to {new}",)
 
     with pytest.raises(ConfigError, match=f"was renamed to {new}"):
         make_config(minimal(), {old: "1"})

@@ -1,4 +1,4 @@
-"""What nodes log, as `[log]` says."""
+"""Tests for the log level and format that the `[log]` section configures."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-SPEAKER = """
+LOGGING_SCRIPT = """
 import logging
-from quorate.runtime.log_config import LogConfig, set_up_logging
-set_up_logging(LogConfig("warning", "%s"), 2)
+from quorate.runtime.log_config import LogConfig, configure_logging
+configure_logging(LogConfig("warning", "%s"), 2)
 log = logging.getLogger("quorate.node.disk")
 log.info("nothing new")
 log.warning("%%d ms\\nfor a sync", 75)
@@ -23,15 +23,17 @@ except KeyError:
 
 
 @pytest.mark.parametrize("format_", ["text", "json"])
-def test_lines(format_: str) -> None:
-    said = subprocess.run([sys.executable, "-c", SPEAKER % format_], capture_output=True, text=True, check=True)
-    assert not said.stdout
+def test_log_output_follows_the_configured_level_and_format(format_: str) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", LOGGING_SCRIPT % format_], capture_output=True, text=True, check=True
+    )
+    assert not result.stdout
     if format_ == "text":
-        assert " WARNING node-2 quorate.node.disk: 75 ms\nfor a sync\n" in said.stderr
-        assert "nothing new" not in said.stderr
+        assert " WARNING node-2 quorate.node.disk: 75 ms\nfor a sync\n" in result.stderr
+        assert "nothing new" not in result.stderr
         return
-    slow, broken = map(json.loads, said.stderr.splitlines())
-    assert slow.pop("time").endswith("Z")
-    assert slow == {"level": "warning", "node": 2, "logger": "quorate.node.disk", "message": "75 ms\nfor a sync"}
-    assert (broken["level"], broken["message"]) == ("error", "broken")
-    assert broken["stacktrace"].endswith("KeyError: 'key'")
+    warning, error = map(json.loads, result.stderr.splitlines())
+    assert warning.pop("time").endswith("Z")
+    assert warning == {"level": "warning", "node": 2, "logger": "quorate.node.disk", "message": "75 ms\nfor a sync"}
+    assert (error["level"], error["message"]) == ("error", "broken")
+    assert error["stacktrace"].endswith("KeyError: 'key'")

@@ -1,4 +1,4 @@
-"""More clients than file descriptors are never let in."""
+"""Tests that a node never accepts more clients than its file descriptor limit allows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig
 from quorate.node.config.security import TlsConfig
-from quorate.node.host.fd_limit import connections_within, fit_connections
+from quorate.node.host.fd_limit import fit_connections_to_fd_limit, max_connections_for
 
 CONFIG = NodeConfig(
     "paris",
@@ -26,47 +26,47 @@ CONFIG = NodeConfig(
 
 @pytest.fixture
 def limits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The process's soft and hard limit, pretended."""
-    pretended = [1024, 4096]
+    """Fake the process's file descriptor limits, and return them as a mutable [soft, hard] list."""
+    fake_limits = [1024, 4096]
 
     def set_limit(_: int, pair: tuple[int, int]) -> None:
-        assert pair[1] == pretended[1]
-        if resource.RLIM_INFINITY != pretended[1] < pair[0]:
+        assert pair[1] == fake_limits[1]
+        if resource.RLIM_INFINITY != fake_limits[1] < pair[0]:
             raise ValueError("current limit exceeds maximum limit")
-        pretended[0] = pair[0]
+        fake_limits[0] = pair[0]
 
-    monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(pretended))
+    monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(fake_limits))
     monkeypatch.setattr(resource, "setrlimit", set_limit)
-    return pretended
+    return fake_limits
 
 
 def with_connections(count: int) -> NodeConfig:
     return dataclasses.replace(CONFIG, limits=LimitsConfig(max_connections=count))
 
 
-def test_the_limit_is_raised_until_all_connections_fit(limits: list[int]) -> None:
+def test_soft_limit_is_raised_until_all_connections_fit(limits: list[int]) -> None:
     limits[1] = 1 << 20
     config = with_connections(10_000)
-    assert fit_connections(config) is config
+    assert fit_connections_to_fd_limit(config) is config
     assert limits == [65_536, 1 << 20]
     config = with_connections(500_000)
-    assert fit_connections(config) is config
+    assert fit_connections_to_fd_limit(config) is config
     assert limits == [500_384, 1 << 20]
     config = with_connections(100)
-    assert fit_connections(config) is config
+    assert fit_connections_to_fd_limit(config) is config
     assert limits == [500_384, 1 << 20]
 
 
 @pytest.mark.parametrize("soft", [1024, resource.RLIM_INFINITY])
-def test_no_limit_fits_everybody(limits: list[int], soft: int) -> None:
+def test_unlimited_hard_limit_leaves_the_config_unchanged(limits: list[int], soft: int) -> None:
     limits[:] = [soft, resource.RLIM_INFINITY]
     config = with_connections(1_000_000)
-    assert fit_connections(config) is config
+    assert fit_connections_to_fd_limit(config) is config
 
 
-def test_what_does_not_fit_is_not_let_in_and_said(limits: list[int], caplog: pytest.LogCaptureFixture) -> None:
+def test_max_connections_is_lowered_with_a_warning(limits: list[int], caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
-        fitted = fit_connections(with_connections(10_000))
+        fitted = fit_connections_to_fd_limit(with_connections(10_000))
     assert limits == [4096, 4096]
     assert fitted == with_connections(3712)
     (line,) = caplog.messages
@@ -74,49 +74,47 @@ def test_what_does_not_fit_is_not_let_in_and_said(limits: list[int], caplog: pyt
         assert part in line
 
 
-def test_each_service_has_room_for_its_clients(limits: list[int], caplog: pytest.LogCaptureFixture) -> None:
+def test_descriptors_are_divided_among_services(limits: list[int], caplog: pytest.LogCaptureFixture) -> None:
     config = dataclasses.replace(with_connections(10_000), services=("zookeeper", "etcd"))
     with caplog.at_level(logging.WARNING):
-        assert fit_connections(config).limits.max_connections == 1856
+        assert fit_connections_to_fd_limit(config).limits.max_connections == 1856
     assert "20384" in caplog.text
     limits[1] = 20_384
-    assert fit_connections(config) is config
+    assert fit_connections_to_fd_limit(config) is config
 
 
-def test_each_listener_has_room_for_handshakes(limits: list[int]) -> None:
-    """Strangers can begin a thousand at each, and would take the log's files."""
+def test_descriptors_are_reserved_for_tls_handshakes(limits: list[int]) -> None:
+    """Unauthenticated clients can start 1,000 handshakes per listener, which could leave no descriptors for the WAL."""
     tls = TlsConfig(Path("cert"), Path("key"), ca=Path("ca"))
     limits[1] = 20_000
-    for settings, fitting in (({"tls_of": {"peer": tls}}, 20_000 - 1_384), ({"tls": tls}, 20_000 - 3_384)):
+    for settings, expected in (({"tls_of": {"peer": tls}}, 20_000 - 1_384), ({"tls": tls}, 20_000 - 3_384)):
         config = dataclasses.replace(with_connections(50_000), **settings)
-        assert fit_connections(config).limits.max_connections == fitting
+        assert fit_connections_to_fd_limit(config).limits.max_connections == expected
 
 
-def test_a_limit_that_cannot_be_raised_is_lived_with(limits: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(_: int, pair: tuple[int, int]) -> None:
+def test_current_limit_is_used_if_it_cannot_be_raised(limits: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    def reject(_: int, pair: tuple[int, int]) -> None:
         raise ValueError("current limit exceeds maximum limit")
 
-    monkeypatch.setattr(resource, "setrlimit", refuse)
-    assert fit_connections(with_connections(10_000)) == with_connections(640)
+    monkeypatch.setattr(resource, "setrlimit", reject)
+    assert fit_connections_to_fd_limit(with_connections(10_000)) == with_connections(640)
     assert limits == [1024, 4096]
 
 
-def test_a_tiny_limit_is_shared() -> None:
-    assert [connections_within(limit) for limit in (2, 64, 256, 1024)] == [1, 32, 128, 640]
+def test_clients_get_half_of_a_very_low_limit() -> None:
+    assert [max_connections_for(limit) for limit in (2, 64, 256, 1024)] == [1, 32, 128, 640]
 
 
-def test_a_limit_that_the_system_does_not_tell_is_found_by_trying(
-    limits: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """macOS: the hard limit is unlimited, and more than 10,240 are refused."""
+def test_unreported_system_limit_is_found_by_probing(limits: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    """On macOS the hard limit is reported as unlimited, but values above 10,240 are rejected."""
     limits[:] = [256, resource.RLIM_INFINITY]
-    allow = resource.setrlimit
+    original = resource.setrlimit
 
-    def refuse_many(what: int, pair: tuple[int, int]) -> None:
+    def reject_high_limit(resource_id: int, pair: tuple[int, int]) -> None:
         if pair[0] > 10_240:
             raise ValueError("current limit exceeds maximum limit")
-        allow(what, pair)
+        original(resource_id, pair)
 
-    monkeypatch.setattr(resource, "setrlimit", refuse_many)
-    assert fit_connections(with_connections(10_000)) == with_connections(8192 - 384)
+    monkeypatch.setattr(resource, "setrlimit", reject_high_limit)
+    assert fit_connections_to_fd_limit(with_connections(10_000)) == with_connections(8192 - 384)
     assert limits[0] == 8192

@@ -1,4 +1,4 @@
-"""A node frees every reference cycle, and its routine collections skip the long-lived state."""
+"""Tests that a node frees every reference cycle, and that its routine collections skip long-lived state."""
 
 from __future__ import annotations
 
@@ -13,25 +13,27 @@ import pytest
 
 from quorate.node.host.gc_tuning import (
     FREEZE_AFTER_S,
+    GEN0_THRESHOLD,
     MIN_FULL_INTERVAL_S,
     OLD_INTERVAL_S,
-    YOUNG_OBJECTS,
-    Collector,
-    collect_if_crowded,
+    GcScheduler,
+    collect_young_if_large,
     tune_collector,
 )
 from quorate.simulation.runtime.scheduler import Simulation
-from tests.support.node.simulated_cluster import WholeNodes
+from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
 class Cycle:
+    """An object that refers to itself, so that only the cycle collector can free it."""
+
     def __init__(self) -> None:
         self.itself = self
 
 
 @pytest.fixture
 def manual_gc() -> Iterator[None]:
-    """Freeze the test process's own objects, and let only the `Collector` collect."""
+    """Freeze the test process's own objects, and let only the `GcScheduler` collect."""
     gc.freeze()
     gc.disable()
     yield
@@ -49,7 +51,7 @@ def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
     async def scenario() -> None:
         # Only the second collection is slow enough to freeze its survivors.
         cpu_times_s = itertools.chain([0.0] * 3, itertools.repeat(2 * FREEZE_AFTER_S))
-        running = asyncio.create_task(Collector(before_pause, cpu_times_s.__next__).run())
+        running = asyncio.create_task(GcScheduler(before_pause, cpu_times_s.__next__).run())
         cycles = [Cycle(), Cycle()]
         frozen, old = map(weakref.ref, cycles)
         await asyncio.sleep(1.5 * OLD_INTERVAL_S)
@@ -69,23 +71,23 @@ def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
     simulation.run(simulation.boot("10.0.0.1"), scenario())
 
 
-def test_the_young_generations_stay_small_while_as_many_objects_go_as_come() -> None:
+def test_young_generations_stay_small_when_allocations_balance_frees() -> None:
     before = gc.get_threshold()
-    alive: deque[list[int]] = deque(([] for _ in range(8 * YOUNG_OBJECTS)), maxlen=8 * YOUNG_OBJECTS)
+    alive: deque[list[int]] = deque(([] for _ in range(8 * GEN0_THRESHOLD)), maxlen=8 * GEN0_THRESHOLD)
     gc.collect(1)
     tune_collector()
     try:
         for _ in range(16):
-            alive.extend([] for _ in range(YOUNG_OBJECTS // 2))
-            collect_if_crowded()
-            assert len(gc.get_objects(0)) + len(gc.get_objects(1)) < 5 * YOUNG_OBJECTS
+            alive.extend([] for _ in range(GEN0_THRESHOLD // 2))
+            collect_young_if_large()
+            assert len(gc.get_objects(0)) + len(gc.get_objects(1)) < 5 * GEN0_THRESHOLD
     finally:
         gc.set_threshold(*before)
 
 
 @pytest.mark.parametrize(("pause_s", "is_transferred"), [(0.05, False), (0.5, True)])
 def test_leader_transfers_leadership_only_before_a_long_pause(pause_s: float, is_transferred: bool) -> None:
-    cluster = WholeNodes()
+    cluster = ZooKeeperCluster()
     leader = cluster.start_all()
     cluster.simulation.run(cluster.machine(leader), cluster.nodes[leader].prepare_for_pause(pause_s))
     assert (cluster.wait_for_leader() != leader) == is_transferred

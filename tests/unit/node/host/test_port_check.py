@@ -1,4 +1,4 @@
-"""A node says which of its settings names an address that it cannot have, before it does anything else."""
+"""Tests that a node checks its listen addresses first at startup, and names the setting of any that it cannot bind."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.host.port_check import address_problem, listener_problems
 
 HOST = "127.0.0.1"
-FREE = Address(HOST, 0)
-"""The system chooses one."""
+ANY_PORT = Address(HOST, 0)
+"""With port 0, the operating system chooses a free port."""
 
 
 @pytest.fixture
-def taken() -> Iterator[Address]:
-    """An address at which another program listens."""
+def used_address() -> Iterator[Address]:
+    """Yield an address on which another socket is already listening."""
     with closing(socket.create_server((HOST, 0))) as server:
         yield Address(*server.getsockname())
 
 
-def config(folder: Path, **listen: Address) -> NodeConfig:
-    everywhere = ListenConfig(FREE, FREE, FREE, FREE)
-    return NodeConfig("lab", 0, folder, {0: FREE}, replace(everywhere, **listen), services=("etcd",))
+def config(data_dir: Path, **listen: Address) -> NodeConfig:
+    defaults = ListenConfig(ANY_PORT, ANY_PORT, ANY_PORT, ANY_PORT)
+    return NodeConfig("lab", 0, data_dir, {0: ANY_PORT}, replace(defaults, **listen), services=("etcd",))
 
 
 @pytest.mark.parametrize("listener", ["peer", "admin", "etcd"])
-def test_a_taken_address_is_named_by_its_setting_and_decides_nothing(
-    tmp_path: Path, taken: Address, listener: str, caplog: pytest.LogCaptureFixture
+def test_address_in_use_fails_startup_before_any_data_is_written(
+    tmp_path: Path, used_address: Address, listener: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    code = asyncio.run(main._run(config(tmp_path, **{listener: taken})))
+    code = asyncio.run(main._run(config(tmp_path, **{listener: used_address})))
     assert code == main.EXIT_FAILED
-    assert f"cannot start: listen.{listener} = {taken} is in use by another program" in caplog.text
+    assert f"cannot start: listen.{listener} = {used_address} is in use by another program" in caplog.text
     assert not (tmp_path / "identity.json").exists() and not (tmp_path / "log").exists()
 
 
-def test_a_service_that_is_off_needs_no_address(tmp_path: Path, taken: Address) -> None:
-    assert listener_problems(config(tmp_path, zookeeper=taken)) == []
+def test_address_of_a_disabled_service_is_not_checked(tmp_path: Path, used_address: Address) -> None:
+    assert listener_problems(config(tmp_path, zookeeper=used_address)) == []
 
 
-def test_every_interface_includes_the_one_that_is_taken(taken: Address) -> None:
-    assert address_problem(Address("0.0.0.0", taken.port)) == "is in use by another program"
+def test_wildcard_address_conflicts_with_a_port_in_use(used_address: Address) -> None:
+    assert address_problem(Address("0.0.0.0", used_address.port)) == "is in use by another program"
 
 
 @pytest.mark.parametrize("host", ["a..b", "192.0.2.1"])
-def test_an_address_that_this_machine_cannot_have(host: str) -> None:
+def test_invalid_or_non_local_address_is_reported(host: str) -> None:
     assert (address_problem(Address(host, 2181)) or "").startswith("cannot be used: ")

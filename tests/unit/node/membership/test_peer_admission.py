@@ -1,4 +1,4 @@
-"""What a node that is no member can do at the port for peers, said by hand to whole nodes: simulated."""
+"""Tests for what a non-member can do on the peer port, using hand-built messages sent to simulated nodes."""
 
 from __future__ import annotations
 
@@ -10,94 +10,98 @@ import msgspec
 import pytest
 
 from quorate.net.framing import FrameEncoder
-from quorate.net.peer.connection import HANDSHAKE_FRAME_BYTES, SILENCE_LIMIT_S, read_frame
-from quorate.net.peer.handshake import greet
-from quorate.net.peer.handshake_messages import Purpose, RefusalCode, Unwelcome, Welcome
-from quorate.net.peer.listener import STRANGERS_FRAME_BYTES
+from quorate.net.peer.connection import IDLE_TIMEOUT_S, MAX_HANDSHAKE_FRAME_BYTES, read_frame
+from quorate.net.peer.handshake import make_hello
+from quorate.net.peer.handshake_messages import ConnectionPurpose, HelloAck, HelloReject, RejectionCode
+from quorate.net.peer.listener import MAX_NON_MEMBER_FRAME_BYTES
 from quorate.node.replication.messages import Batch, Forward
-from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, host_of
-from tests.support.node.simulated_cluster import WholeNodes
+from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
+from tests.support.node.simulated_cluster import ZooKeeperCluster
 
-STRANGER, FOLDER = 9, "f" * 32
+NON_MEMBER, UNKNOWN_INCARNATION = 9, "f" * 32
 
 
-class Visited(WholeNodes):
-    """Somebody with the cluster's id, and nothing else of it, comes to node 0."""
+class ProbedCluster(ZooKeeperCluster):
+    """A cluster whose node 0 can be dialed by an outside peer that knows only the cluster ID."""
 
     def __init__(self) -> None:
         super().__init__()
         self.start_all()
-        self.wait_for(lambda: self.settled(1) or None)
-        self.visitor: asyncio.StreamReader
+        self.wait_for(lambda: self.is_settled(1) or None)
+        self.peer_reader: asyncio.StreamReader
 
-    def visit(self, **changes: Any) -> Welcome | Unwelcome:
-        local = replace(self.nodes[0].local_identity(), node=STRANGER, incarnation=FOLDER, address="10.0.9.9:1")
+    def handshake(self, **changes: Any) -> HelloAck | HelloReject:
+        local = replace(
+            self.nodes[0].local_identity(), node=NON_MEMBER, incarnation=UNKNOWN_INCARNATION, address="10.0.9.9:1"
+        )
 
-        async def knock() -> Welcome | Unwelcome:
-            self.visitor, writer = await asyncio.open_connection(host_of(0), PEER_PORT)
-            writer.write(FrameEncoder().encode(greet(replace(local, **changes), 0, Purpose.MESSAGES)))
+        async def send_hello() -> HelloAck | HelloReject:
+            self.peer_reader, writer = await asyncio.open_connection(node_host(0), PEER_PORT)
+            writer.write(FrameEncoder().encode(make_hello(replace(local, **changes), 0, ConnectionPurpose.MESSAGES)))
             return msgspec.msgpack.decode(
-                await read_frame(self.visitor, HANDSHAKE_FRAME_BYTES), type=Welcome | Unwelcome
+                await read_frame(self.peer_reader, MAX_HANDSHAKE_FRAME_BYTES), type=HelloAck | HelloReject
             )
 
-        return self.run(knock())
+        return self.run(send_hello())
 
-    def leaderless(self) -> bool:
-        door = self.nodes[0].cluster_door
-        return door is not None and door.leadership.leader is None
+    def is_leaderless(self) -> bool:
+        frontend = self.nodes[0].cluster_frontend
+        return frontend is not None and frontend.leadership.leader is None
 
 
-def test_only_members_with_their_folders_are_let_in() -> None:
-    cluster = Visited()
+def test_only_members_with_a_known_incarnation_are_admitted() -> None:
+    cluster = ProbedCluster()
     other = cluster.nodes[1].local_identity()
     for changes in ({}, {"node": 1}, {"node": 1, "address": other.address}):
-        answer = cluster.visit(**changes)
-        assert isinstance(answer, Unwelcome) and answer.code is RefusalCode.UNKNOWN
-        assert "is no member of cluster simulated with the data folder that it has" in answer.reason
-    assert isinstance(cluster.visit(node=1, incarnation=other.incarnation), Welcome)
+        reply = cluster.handshake(**changes)
+        assert isinstance(reply, HelloReject) and reply.code is RejectionCode.UNKNOWN
+        assert "is not a member of cluster simulated with its current data directory" in reply.reason
+    assert isinstance(cluster.handshake(node=1, incarnation=other.incarnation), HelloAck)
     cluster.close()
 
 
-def test_who_may_bring_news_is_sent_away_once_there_is_a_leader() -> None:
-    """A node that has slept cannot tell a new member from a stranger."""
-    cluster = Visited()
+def test_non_member_is_admitted_only_while_there_is_no_leader() -> None:
+    """A node with an outdated membership cannot distinguish a new member from a non-member."""
+    cluster = ProbedCluster()
     cluster.kill(1)
     cluster.kill(2)
-    cluster.wait_for(lambda: cluster.leaderless() or None)
-    came_s = cluster.simulation.now_s
-    assert isinstance(cluster.visit(), Welcome)
-    limits = [connection.decoder.max_frame_bytes for connection in cluster.nodes[0]._listener._open]
-    assert limits == [STRANGERS_FRAME_BYTES]
-    assert STRANGER in cluster.nodes[0]._roster.addresses()
+    cluster.wait_for(lambda: cluster.is_leaderless() or None)
+    connected_s = cluster.simulation.now_s
+    assert isinstance(cluster.handshake(), HelloAck)
+    limits = [connection.decoder.max_frame_bytes for connection in cluster.nodes[0]._listener._connections]
+    assert limits == [MAX_NON_MEMBER_FRAME_BYTES]
+    assert NON_MEMBER in cluster.nodes[0]._admission.addresses()
     for node in (1, 2):
         cluster.start(node)
-    cluster.wait_for(lambda: (cluster.settled(1) and not cluster.leaderless()) or None)
+    cluster.wait_for(lambda: (cluster.is_settled(1) and not cluster.is_leaderless()) or None)
 
     with pytest.raises(ConnectionResetError):
-        cluster.run(cluster.visitor.read())
-    assert cluster.simulation.now_s - came_s < SILENCE_LIMIT_S, "not for its silence"
-    assert STRANGER not in cluster.nodes[0]._roster.addresses()
+        cluster.run(cluster.peer_reader.read())
+    assert cluster.simulation.now_s - connected_s < IDLE_TIMEOUT_S, (
+        "the connection must not have been closed by the idle timeout"
+    )
+    assert NON_MEMBER not in cluster.nodes[0]._admission.addresses()
     cluster.close()
 
 
-def test_who_is_no_member_writes_nothing() -> None:
-    cluster = Visited()
+def test_writes_forwarded_by_a_non_member_are_ignored() -> None:
+    cluster = ProbedCluster()
     leader = cluster.wait_for_leader()
     group = cluster.group(leader)
     assert group is not None
-    generation = group.leadership.generation
+    term = group.leadership.term
 
-    def last_position_after(sender: int) -> int:
-        forward = Forward(generation, Batch(sender, 1, 1, [b"whatever"]))
-        cluster.run(hand_up(sender, forward))
+    def last_index_after_forward(sender: int) -> int:
+        forward = Forward(term, Batch(sender, 1, 1, [b"whatever"]))
+        cluster.run(deliver(sender, forward))
         cluster.pass_time(1.0)
         assert group is not None
-        return group.replica.status().last_position
+        return group.replica.status().last_index
 
-    async def hand_up(sender: int, forward: Forward) -> None:
-        cluster.nodes[leader].received(sender, [(SERVICE_GROUP, forward)])
+    async def deliver(sender: int, forward: Forward) -> None:
+        cluster.nodes[leader].on_messages(sender, [(SERVICE_GROUP, forward)])
 
-    before = group.replica.status().last_position
-    assert last_position_after(STRANGER) == before
-    assert last_position_after((leader + 1) % 3) == before + 1
+    before = group.replica.status().last_index
+    assert last_index_after_forward(NON_MEMBER) == before
+    assert last_index_after_forward((leader + 1) % 3) == before + 1
     cluster.close()

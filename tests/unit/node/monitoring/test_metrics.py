@@ -1,4 +1,6 @@
-"""The page for Prometheus: a real parser reads it, and docs/operations.md explains all of it and nothing else."""
+"""Tests for the Prometheus metrics: the official parser reads them, and docs/operations.md lists exactly these
+metrics.
+"""
 
 from __future__ import annotations
 
@@ -14,37 +16,39 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import REGISTRY
 
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.node.monitoring.metrics import HANDOVER_REASONS, Histogram, Metrics, MetricsPage
-from quorate.node.monitoring.stall_detector import Stall
+from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, Metrics, PrometheusExporter
+from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import Store
 from tests.support.node.status_documents import FORMING, group, member, status
 from tests.support.paths import DOCS
 
-OPERATIONS = DOCS / "operations.md"
+OPERATIONS_DOC = DOCS / "operations.md"
 
 
-def counted() -> Metrics:
+def make_metrics() -> Metrics:
     return Metrics(["zookeeper", "cluster"])
 
 
-class Page:
-    """A rendered page, read back."""
+class MetricsPage:
+    """Renders the metrics page and parses it with the Prometheus client library."""
 
     def __init__(self, status_: dict[str, Any] | None = None, metrics: Metrics | None = None, process: bool = False):
-        page = MetricsPage(lambda: status() if status_ is None else status_, metrics or counted(), process)
-        self.text = page.render().decode()
+        exporter = PrometheusExporter(
+            lambda: status() if status_ is None else status_, metrics or make_metrics(), process
+        )
+        self.text = exporter.render().decode()
         self.families = list(text_string_to_metric_families(self.text))
 
     def __call__(self, name: str, /, **labels: str) -> float | None:
-        """The value of a sample; None where there is none."""
-        found = [s.value for family in self.families for s in family.samples if (s.name, s.labels) == (name, labels)]
-        assert len(found) <= 1, (name, labels, found)
-        return found[0] if found else None
+        """Return the value of a sample, or `None` if there is no such sample."""
+        values = [s.value for family in self.families for s in family.samples if (s.name, s.labels) == (name, labels)]
+        assert len(values) <= 1, (name, labels, values)
+        return values[0] if values else None
 
 
-def test_numbers_of_the_status() -> None:
-    page = Page()
+def test_status_values_are_exported() -> None:
+    page = MetricsPage()
     assert page("quorate_build_info", version="0.1.0", protocol="raft") == 1
     assert page("quorate_wal_size_bytes") == 99
     assert page("quorate_disk_full") == 0
@@ -67,29 +71,29 @@ def test_numbers_of_the_status() -> None:
 
 def test_each_member_has_one_role() -> None:
     members = [member(0), member(1, voter=False), member(2, voter=False, resyncing=True), member(3, leaving=True)]
-    page = Page(status(members=members))
+    page = MetricsPage(status(members=members))
     for role in ("voter", "learner", "resyncing", "leaving"):
         assert page("quorate_members", role=role) == 1
 
 
-def test_peers_are_the_leaders_to_judge() -> None:
-    page = Page(status(groups=[group(role="follower")]))
+def test_follower_does_not_export_peer_lag() -> None:
+    page = MetricsPage(status(groups=[group(role="follower")]))
     assert page("quorate_is_leader", service="zookeeper") == 0
     assert page("quorate_peer_lag_entries", service="zookeeper", peer="2") is None
 
 
-def test_a_node_without_a_cluster_has_a_page() -> None:
-    page = Page(status(**FORMING))
+def test_metrics_are_available_before_the_cluster_forms() -> None:
+    page = MetricsPage(status(**FORMING))
     assert (page("quorate_state", state="forming"), page("quorate_state", state="member")) == (1, 0)
     assert page("quorate_commit_index", service="zookeeper") is None
     assert page("quorate_elections_total", service="zookeeper", outcome="won") == 0
 
 
-def test_histograms() -> None:
-    metrics = counted()
+def test_histogram_exports_buckets_count_and_sum() -> None:
+    metrics = make_metrics()
     for value_s in (0.0001, 0.00011, 0.3, 99.0):
-        metrics.log_sync.observe(value_s)
-    page = Page(metrics=metrics)
+        metrics.wal_fsync.observe(value_s)
+    page = MetricsPage(metrics=metrics)
     assert page("quorate_wal_fsync_duration_seconds_bucket", le="0.0001") == 1
     assert page("quorate_wal_fsync_duration_seconds_bucket", le="0.00025") == 2
     assert page("quorate_wal_fsync_duration_seconds_bucket", le="0.5") == 3
@@ -99,7 +103,7 @@ def test_histograms() -> None:
     assert page("quorate_event_loop_stalls_total") == 0
 
 
-def test_a_histogram_counts_what_equals_a_bound_below_it() -> None:
+def test_histogram_bucket_bounds_are_inclusive() -> None:
     histogram = Histogram([1.0, 2.0])
     histogram.observe(1.0)
     histogram.observe(2.5)
@@ -112,76 +116,86 @@ PRE_CANDIDATE = Leadership(Role.CANDIDATE, None, 1)
 CANDIDATE = Leadership(Role.CANDIDATE, None, 2)
 NEW_LEADER = Leadership(Role.LEADER, 0, 2)
 LEADER = Leadership(Role.LEADER, 0, 2, ready=True)
-BEHIND_1 = Leadership(Role.FOLLOWER, 1, 3)
+FOLLOWER_OF_1 = Leadership(Role.FOLLOWER, 1, 3)
 
 
 @pytest.mark.parametrize(
-    ("story", "won", "lost", "changes"),
+    ("states", "won", "lost", "changes"),
     [
         pytest.param([FOLLOWER, PRE_CANDIDATE, CANDIDATE, NEW_LEADER, LEADER], 1, 0, 1, id="elected"),
-        pytest.param([FOLLOWER, NEW_LEADER, LEADER], 1, 0, 1, id="alone"),
-        pytest.param([FOLLOWER, PRE_CANDIDATE, FOLLOWER], 0, 0, 0, id="only asked"),
-        pytest.param([FOLLOWER, PRE_CANDIDATE, CANDIDATE, BEHIND_1], 0, 1, 1, id="beaten"),
+        pytest.param([FOLLOWER, NEW_LEADER, LEADER], 1, 0, 1, id="single voter"),
+        pytest.param([FOLLOWER, PRE_CANDIDATE, FOLLOWER], 0, 0, 0, id="pre-vote only"),
+        pytest.param([FOLLOWER, PRE_CANDIDATE, CANDIDATE, FOLLOWER_OF_1], 0, 1, 1, id="lost"),
         pytest.param(
-            [FOLLOWER, CANDIDATE, Leadership(Role.CANDIDATE, None, 3), BEHIND_1], 0, 2, 1, id="nobody won, then beaten"
+            [FOLLOWER, CANDIDATE, Leadership(Role.CANDIDATE, None, 3), FOLLOWER_OF_1],
+            0,
+            2,
+            1,
+            id="split vote, then lost",
         ),
-        pytest.param([LEADER, FOLLOWER, LEADER], 1, 0, 1, id="the same leader again"),
-        pytest.param([LEADER, BEHIND_1, Leadership(Role.FOLLOWER, None, 4), BEHIND_1], 0, 0, 1, id="lost sight of it"),
+        pytest.param([LEADER, FOLLOWER, LEADER], 1, 0, 1, id="same leader re-elected"),
+        pytest.param(
+            [LEADER, FOLLOWER_OF_1, Leadership(Role.FOLLOWER, None, 4), FOLLOWER_OF_1],
+            0,
+            0,
+            1,
+            id="leader temporarily unknown",
+        ),
     ],
 )
-def test_elections(story: list[Leadership], won: int, lost: int, changes: int) -> None:
-    metrics = counted()
-    for before, after in pairwise(story):
-        metrics.leadership_changed("zookeeper", before, after)
-    page = Page(metrics=metrics)
+def test_elections_and_leader_changes_are_counted(states: list[Leadership], won: int, lost: int, changes: int) -> None:
+    metrics = make_metrics()
+    for before, after in pairwise(states):
+        metrics.on_leadership_changed("zookeeper", before, after)
+    page = MetricsPage(metrics=metrics)
     assert page("quorate_elections_total", service="zookeeper", outcome="won") == won
     assert page("quorate_elections_total", service="zookeeper", outcome="lost") == lost
     assert page("quorate_leader_changes_total", service="zookeeper") == changes
 
 
-def test_hand_overs_have_a_reason() -> None:
-    assert {stall.value for stall in Stall} <= set(HANDOVER_REASONS)
-    metrics = counted()
-    metrics.handed_over("disk")
-    page = Page(metrics=metrics)
+def test_leadership_transfers_are_counted_by_reason() -> None:
+    assert {stall.value for stall in StallCause} <= set(TRANSFER_REASONS)
+    metrics = make_metrics()
+    metrics.record_transfer("disk")
+    page = MetricsPage(metrics=metrics)
     assert (
         page("quorate_leader_transfers_total", reason="disk"),
         page("quorate_leader_transfers_total", reason="stop"),
     ) == (1, 0)
 
 
-def test_the_process_is_measured_where_it_is_one() -> None:
-    own = Page(process=True)("process_resident_memory_bytes")
-    assert own is not None and own > 1 << 20
-    assert Page()("process_resident_memory_bytes") is None
+def test_process_metrics_are_exported_only_if_enabled() -> None:
+    resident_bytes = MetricsPage(process=True)("process_resident_memory_bytes")
+    assert resident_bytes is not None and resident_bytes > 1 << 20
+    assert MetricsPage()("process_resident_memory_bytes") is None
 
 
-def test_stores_say_nothing_that_breaks_the_page() -> None:
-    """Two samples of one name and labels would have Prometheus refuse all of it."""
-    groups = [group(store=Store().summary()), group("cluster", store=ClusterStore().summary())]
+def test_store_stats_produce_no_duplicate_samples() -> None:
+    """Prometheus would reject the whole page if two samples had the same name and labels."""
+    groups = [group(store=Store().stats()), group("cluster", store=ClusterStore().stats())]
     seen = set()
-    for family in Page(status(groups=groups), process=True).families:
+    for family in MetricsPage(status(groups=groups), process=True).families:
         for sample in family.samples:
             key = (sample.name, *sorted(sample.labels.items()))
             assert key not in seen
             seen.add(key)
 
 
-def test_nothing_is_kept_where_all_nodes_of_a_process_share_it() -> None:
+def test_exporter_does_not_use_the_global_registry() -> None:
     before = {family.name for family in REGISTRY.collect()}
-    Page()
-    Page()
+    MetricsPage()
+    MetricsPage()
     assert {family.name for family in REGISTRY.collect()} == before
 
 
-# --- the documents ----------------------------------------------------------------------------
+# --- documentation ---------------------------------------------------------------------------------------
 
 
-def documented() -> dict[str, tuple[str, tuple[str, ...]]]:
-    """Name -> (type, labels), from the table of metrics in docs/operations.md."""
+def documented_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
+    """Return the type and labels of each metric in the table in docs/operations.md, by name."""
     rows = re.findall(
         r"^\| `((?:quorate|process)_\w+)(?:\{([\w,]+)\})?` \| (gauge|counter|histogram) \| [^|]{10,}\|",
-        OPERATIONS.read_text(encoding="utf-8"),
+        OPERATIONS_DOC.read_text(encoding="utf-8"),
         re.MULTILINE,
     )
     table = {name: (kind, tuple(sorted(filter(None, labels.split(","))))) for name, labels, kind in rows}
@@ -189,34 +203,34 @@ def documented() -> dict[str, tuple[str, tuple[str, ...]]]:
     return table
 
 
-def exposed() -> dict[str, tuple[str, tuple[str, ...]]]:
-    shown = {}
-    outstanding = group(frontend={"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1})
-    for family in Page(status(groups=[outstanding]), process=True).families:
+def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
+    exported = {}
+    busy_group = group(frontend={"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1})
+    for family in MetricsPage(status(groups=[busy_group]), process=True).families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         assert family.documentation.endswith("."), family
-        shown[name] = (family.type, tuple(sorted(labels)))
-    return shown
+        exported[name] = (family.type, tuple(sorted(labels)))
+    return exported
 
 
 def test_every_metric_is_documented_and_none_is_stale() -> None:
-    assert documented() == exposed()
+    assert documented_metrics() == exported_metrics()
 
 
 def test_names_follow_the_conventions() -> None:
-    for name, (kind, _) in exposed().items():
+    for name, (kind, _) in exported_metrics().items():
         assert (kind == "counter") == name.endswith("_total"), name
         assert not re.search(r"_(ms|millis\w*|kb|s)(_|$)", name), name
 
 
-# --- costs ------------------------------------------------------------------------------------
+# --- import cost -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "module", ["quorate", "quorate.cli.main", "quorate.cli.ops.status", "quorate.node.monitoring.metrics"]
 )
-def test_importing_does_not_import_the_library(module: str) -> None:
+def test_prometheus_client_is_imported_lazily(module: str) -> None:
     check = f"import sys, {module}; sys.exit('prometheus_client' in sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True, env=dict(os.environ))

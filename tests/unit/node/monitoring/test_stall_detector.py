@@ -1,329 +1,336 @@
-"""When a node says that it stalls, and when it hands over for it.  Times are scripts; T is 400 ms."""
+"""Tests for when a node logs a stall and when it transfers leadership because of one.
+
+The tests control the clock, and the election timeout is 400 ms.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
 
-from quorate.node.monitoring.loop_lag import LoopWatch
+from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.monitoring.metrics import Metrics
 from quorate.node.monitoring.stall_detector import (
-    AFTER_ELECTION_MS,
-    AFTER_HAND_OVER_MS,
-    MAX_AFTER_HAND_OVER_MS,
+    ELECTION_COOLDOWN_MS,
+    MAX_TRANSFER_COOLDOWN_MS,
+    TRANSFER_COOLDOWN_MS,
     WINDOW_MS,
-    HandOver,
-    Stall,
+    StallCause,
     StallDetector,
+    TransferAdvice,
 )
 
 TICK_MS = 50
 
 
-class Script:
-    """A detector and the time.  Lines that it wants logged gather in `lines`."""
+class DetectorHarness:
+    """Drives a `StallDetector` with a manual clock and collects its warnings in `lines`."""
 
     def __init__(self) -> None:
         self.metrics = Metrics(["zookeeper"])
-        self.stalls = StallDetector(400, self.metrics)
+        self.detector = StallDetector(400, self.metrics)
         self.now_ms = 1_000
         self.lines: list[str] = []
         self.tick()
 
     def tick(self) -> None:
-        self.lines += self.stalls.tick(self.now_ms)
+        self.lines += self.detector.tick(self.now_ms)
 
-    def turn_for(self, duration_ms: int) -> None:
-        """The loop turns, with ticks on time."""
+    def run_for(self, duration_ms: int) -> None:
+        """Simulate a healthy event loop whose ticks arrive on time."""
         for _ in range(duration_ms // TICK_MS):
             self.now_ms += TICK_MS
             self.tick()
 
-    def stop_for(self, stop_ms: int) -> None:
-        """The loop stands still; then the watch's timer rings, and the node's tick comes."""
-        self.now_ms += stop_ms
-        self.stalls.loop_stopped(self.now_ms, stop_ms)
+    def stall_for(self, stall_ms: int) -> None:
+        """Simulate an event loop stall, followed by the lag monitor's report and the node's next tick."""
+        self.now_ms += stall_ms
+        self.detector.on_loop_stall(self.now_ms, stall_ms)
         self.tick()
 
     def sync_inline(self, duration_ms: int) -> None:
         self.now_ms += duration_ms
-        self.stalls.sync_ended(self.now_ms, duration_ms)
+        self.detector.on_sync_finished(self.now_ms, duration_ms)
         if duration_ms >= 50:
-            self.stalls.loop_stopped(self.now_ms, duration_ms)
+            self.detector.on_loop_stall(self.now_ms, duration_ms)
         self.tick()
 
-    def sync_aside(self, duration_ms: int) -> None:
-        self.stalls.sync_began(self.now_ms)
-        self.turn_for(duration_ms)
-        self.stalls.sync_ended(self.now_ms, duration_ms)
+    def sync_in_thread(self, duration_ms: int) -> None:
+        self.detector.on_sync_started(self.now_ms)
+        self.run_for(duration_ms)
+        self.detector.on_sync_finished(self.now_ms, duration_ms)
         self.tick()
 
-    def asked(self, others_go_on: bool = True) -> HandOver | None:
-        return self.stalls.should_hand_over(self.now_ms, others_go_on)
+    def advice(self, peers_progressing: bool = True) -> TransferAdvice | None:
+        return self.detector.advise_transfer(self.now_ms, peers_progressing)
 
-    def stop_twice(self) -> None:
-        self.stop_for(300)
-        self.turn_for(1_000)
-        self.stop_for(300)
-
-
-# --- what is logged ---------------------------------------------------------------------------
+    def stall_twice(self) -> None:
+        self.stall_for(300)
+        self.run_for(1_000)
+        self.stall_for(300)
 
 
-def test_a_stop_of_the_loop_is_one_line() -> None:
-    script = Script()
-    script.stop_for(312)
-    assert script.lines == ["the loop stood still for 312 ms"]
-    script.turn_for(20_000)
-    assert len(script.lines) == 1
+# --- warnings --------------------------------------------------------------------------------------------
 
 
-def test_short_stops_are_counted_and_not_told() -> None:
-    script = Script()
-    script.stop_for(60)
-    assert script.lines == []
-    assert script.metrics.loop_stall.count == 1
+def test_loop_stall_is_logged_once() -> None:
+    harness = DetectorHarness()
+    harness.stall_for(312)
+    assert harness.lines == ["the event loop stalled for 312 ms"]
+    harness.run_for(20_000)
+    assert len(harness.lines) == 1
 
 
-def test_further_stops_wait_and_are_summed_up() -> None:
-    script = Script()
-    for stop_ms in (312, 200, 1_800, 110):
-        script.stop_for(stop_ms)
-        script.turn_for(1_000)
-    assert len(script.lines) == 1
-    script.turn_for(10_000)
-    assert script.lines[1:] == ["the loop stood still 3 times since the last such line, 1.8 s at the longest"]
+def test_short_stalls_are_counted_but_not_logged() -> None:
+    harness = DetectorHarness()
+    harness.stall_for(60)
+    assert harness.lines == []
+    assert harness.metrics.loop_stall.count == 1
 
 
-def test_a_slow_inline_sync_is_the_disks_and_not_the_loops() -> None:
-    script = Script()
-    script.sync_inline(1_800)
-    assert script.lines == ["the disk took 1.8 s for one sync of the log"]
-    assert (script.metrics.slow_syncs, script.metrics.loop_stall.count, script.metrics.log_sync.count) == (1, 1, 1)
+def test_repeated_stalls_are_summarized_in_one_warning() -> None:
+    harness = DetectorHarness()
+    for stall_ms in (312, 200, 1_800, 110):
+        harness.stall_for(stall_ms)
+        harness.run_for(1_000)
+    assert len(harness.lines) == 1
+    harness.run_for(10_000)
+    assert harness.lines[1:] == ["the event loop stalled 3 times since the last warning, for up to 1.8 s"]
 
 
-def test_what_the_loop_did_beside_a_slow_inline_sync_is_its_own() -> None:
-    script = Script()
-    script.stalls.sync_ended(script.now_ms, 150)
-    script.stop_for(900)
-    assert script.lines == ["the loop stood still for 900 ms", "the disk took 150 ms for one sync of the log"]
+def test_slow_inline_sync_is_attributed_to_the_disk() -> None:
+    harness = DetectorHarness()
+    harness.sync_inline(1_800)
+    assert harness.lines == ["slow disk: a WAL fsync took 1.8 s"]
+    assert (harness.metrics.slow_syncs, harness.metrics.loop_stall.count, harness.metrics.wal_fsync.count) == (1, 1, 1)
 
 
-def test_a_slow_inline_sync_does_not_excuse_a_later_stop() -> None:
-    script = Script()
-    script.stalls.sync_ended(script.now_ms, 400)  # no stop told: the watch is off, or was late
-    script.turn_for(1_000)
-    script.stop_for(400)
-    assert "the loop stood still for 400 ms" in script.lines
+def test_stall_longer_than_an_inline_sync_is_logged_separately() -> None:
+    harness = DetectorHarness()
+    harness.detector.on_sync_finished(harness.now_ms, 150)
+    harness.stall_for(900)
+    assert harness.lines == ["the event loop stalled for 900 ms", "slow disk: a WAL fsync took 150 ms"]
 
 
-def test_a_sync_that_hangs_is_told_of_once_before_it_ends() -> None:
-    script = Script()
-    script.stalls.sync_began(script.now_ms)
-    script.turn_for(5_000)
-    assert script.lines == ["the disk has not finished a sync of the log that began 1.0 s ago"]
-    script.stalls.sync_ended(script.now_ms, 5_000)
-    script.tick()
-    assert script.lines[1:] == ["the disk took 5.0 s for one sync of the log"]
+def test_later_stall_is_not_attributed_to_an_earlier_sync() -> None:
+    harness = DetectorHarness()
+    harness.detector.on_sync_finished(harness.now_ms, 400)  # No stall is reported: the monitor is off or late.
+    harness.run_for(1_000)
+    harness.stall_for(400)
+    assert "the event loop stalled for 400 ms" in harness.lines
 
 
-def test_slow_syncs_are_summed_up() -> None:
-    script = Script()
+def test_hanging_sync_is_logged_once_before_it_finishes() -> None:
+    harness = DetectorHarness()
+    harness.detector.on_sync_started(harness.now_ms)
+    harness.run_for(5_000)
+    assert harness.lines == ["slow disk: a WAL fsync that started 1.0 s ago has not finished"]
+    harness.detector.on_sync_finished(harness.now_ms, 5_000)
+    harness.tick()
+    assert harness.lines[1:] == ["slow disk: a WAL fsync took 5.0 s"]
+
+
+def test_repeated_slow_syncs_are_summarized_in_one_warning() -> None:
+    harness = DetectorHarness()
     for _ in range(4):
-        script.sync_aside(150)
-    script.turn_for(10_000)
-    assert script.lines == [
-        "the disk took 150 ms for one sync of the log",
-        "the disk was slow in 3 syncs of the log since the last such line, 150 ms for the slowest",
+        harness.sync_in_thread(150)
+    harness.run_for(10_000)
+    assert harness.lines == [
+        "slow disk: a WAL fsync took 150 ms",
+        "slow disk: 3 slow WAL fsyncs since the last warning, the slowest took 150 ms",
     ]
 
 
-def test_a_loop_that_stood_still_does_not_make_the_disk_slow() -> None:
-    """The completion of a sync aside waited for the loop, whichever the loop tells first."""
-    for watch_first in (True, False):
-        script = Script()
-        script.stalls.sync_began(script.now_ms)
-        script.turn_for(50)
-        script.now_ms += 900
-        if watch_first:
-            script.stalls.loop_stopped(script.now_ms, 900)
-        script.tick()
-        assert script.asked() is None
-        script.stalls.sync_ended(script.now_ms, 950)
-        if not watch_first:
-            script.stalls.loop_stopped(script.now_ms, 900)
-        script.turn_for(50)
-        assert not any("for 950 ms" in line or "disk took 9" in line for line in script.lines), script.lines
-        assert script.asked() is None
+def test_loop_stall_is_not_attributed_to_the_disk() -> None:
+    """A stall delays the completion callback of a sync in a thread. The two can be reported in either order."""
+    for monitor_first in (True, False):
+        harness = DetectorHarness()
+        harness.detector.on_sync_started(harness.now_ms)
+        harness.run_for(50)
+        harness.now_ms += 900
+        if monitor_first:
+            harness.detector.on_loop_stall(harness.now_ms, 900)
+        harness.tick()
+        assert harness.advice() is None
+        harness.detector.on_sync_finished(harness.now_ms, 950)
+        if not monitor_first:
+            harness.detector.on_loop_stall(harness.now_ms, 900)
+        harness.run_for(50)
+        assert not any("for 950 ms" in line or "fsync took 9" in line for line in harness.lines), harness.lines
+        assert harness.advice() is None
 
 
-# --- the loop -----------------------------------------------------------------------------------
+# --- transfers caused by the event loop ------------------------------------------------------------------
 
 
-def test_one_stop_however_long_is_no_reason() -> None:
-    script = Script()
-    script.stop_for(9_000)
-    assert script.asked() is None
-    script.turn_for(30_000)
-    assert script.asked() is None
+def test_single_stall_does_not_trigger_a_transfer() -> None:
+    harness = DetectorHarness()
+    harness.stall_for(9_000)
+    assert harness.advice() is None
+    harness.run_for(30_000)
+    assert harness.advice() is None
 
 
-def test_two_dangerous_stops_within_the_window_are() -> None:
-    script = Script()
-    script.stop_twice()
-    wanted = script.asked()
-    assert wanted == HandOver(Stall.LOOP, "the loop stood still 2 times in 10 s, 300 ms at the longest")
-    # Whatever the disks do.
-    assert script.asked(others_go_on=False) == wanted
+def test_two_long_stalls_within_the_window_trigger_a_transfer() -> None:
+    harness = DetectorHarness()
+    harness.stall_twice()
+    advice = harness.advice()
+    assert advice == TransferAdvice(StallCause.LOOP, "the event loop stalled 2 times in 10 s, for up to 300 ms")
+    # The advice does not depend on whether the peers' disks make progress.
+    assert harness.advice(peers_progressing=False) == advice
 
 
-def test_stops_below_half_the_election_timeout_are_not() -> None:
-    script = Script()
+def test_stalls_below_half_the_election_timeout_do_not_trigger_a_transfer() -> None:
+    harness = DetectorHarness()
     for _ in range(20):
-        script.stop_for(190)
-        script.turn_for(200)
-    assert script.asked() is None
+        harness.stall_for(190)
+        harness.run_for(200)
+    assert harness.advice() is None
 
 
-def test_stops_that_are_far_apart_are_not() -> None:
-    script = Script()
+def test_stalls_far_apart_do_not_trigger_a_transfer() -> None:
+    harness = DetectorHarness()
     for _ in range(3):
-        script.stop_for(300)
-        script.turn_for(WINDOW_MS)
-        assert script.asked() is None
+        harness.stall_for(300)
+        harness.run_for(WINDOW_MS)
+        assert harness.advice() is None
 
 
-def test_two_dangerous_inline_syncs_are_the_disks_fault() -> None:
-    script = Script()
+def test_two_long_inline_syncs_trigger_a_transfer_with_cause_disk() -> None:
+    harness = DetectorHarness()
     for _ in range(2):
-        script.sync_inline(300)
-        script.turn_for(500)
-    wanted = script.asked(others_go_on=False)
-    assert wanted is not None and wanted.stall is Stall.DISK
+        harness.sync_inline(300)
+        harness.run_for(500)
+    advice = harness.advice(peers_progressing=False)
+    assert advice is not None and advice.cause is StallCause.DISK
 
 
-# --- the disk -----------------------------------------------------------------------------------
+# --- transfers caused by the disk ------------------------------------------------------------------------
 
 
-def test_a_sync_under_way_for_too_long_is_a_reason_while_others_go_on() -> None:
-    script = Script()
-    script.stalls.sync_began(script.now_ms)
-    script.turn_for(200)
-    assert script.asked() is None
-    script.turn_for(50)
-    assert script.asked() == HandOver(Stall.DISK, "the disk has not finished a sync of the log after 250 ms")
-    assert script.asked(others_go_on=False) is None
-    script.stalls.sync_ended(script.now_ms, 250)
-    assert script.asked() is None
+def test_overdue_sync_triggers_a_transfer_only_if_peers_progress() -> None:
+    harness = DetectorHarness()
+    harness.detector.on_sync_started(harness.now_ms)
+    harness.run_for(200)
+    assert harness.advice() is None
+    harness.run_for(50)
+    assert harness.advice() == TransferAdvice(StallCause.DISK, "a WAL fsync has not finished after 250 ms")
+    assert harness.advice(peers_progressing=False) is None
+    harness.detector.on_sync_finished(harness.now_ms, 250)
+    assert harness.advice() is None
 
 
-def sync_while_others_go_on(script: Script, sync_ms: int, others_ms: int) -> HandOver | None:
-    """A sync, of which another voter has its own done after `others_ms`; the first reason in that time."""
-    script.stalls.sync_began(script.now_ms)
+def sync_while_peers_progress(harness: DetectorHarness, sync_ms: int, peer_sync_ms: int) -> TransferAdvice | None:
+    """Simulate a sync that another voter finishes after `peer_sync_ms`. Return the first advice given during it, if
+    any.
+    """
+    harness.detector.on_sync_started(harness.now_ms)
     reasons = []
-    for turned_ms in range(TICK_MS, sync_ms + TICK_MS, TICK_MS):
-        script.turn_for(TICK_MS)
-        reasons.append(script.asked(others_go_on=turned_ms >= others_ms))
-    script.stalls.sync_ended(script.now_ms, sync_ms)
+    for elapsed_ms in range(TICK_MS, sync_ms + TICK_MS, TICK_MS):
+        harness.run_for(TICK_MS)
+        reasons.append(harness.advice(peers_progressing=elapsed_ms >= peer_sync_ms))
+    harness.detector.on_sync_finished(harness.now_ms, sync_ms)
     return next((reason for reason in reasons if reason is not None), None)
 
 
-def test_a_disk_that_others_wait_for_most_of_the_time_is_a_reason() -> None:
-    script, syncs, wanted = Script(), 0, None
-    while wanted is None:
+def test_disk_that_usually_lags_behind_peers_triggers_a_transfer() -> None:
+    harness, syncs, advice = DetectorHarness(), 0, None
+    while advice is None:
         syncs += 1
-        wanted = sync_while_others_go_on(script, 200, 50)
-    # 34 times 150 ms are more than half of 10 s.
-    assert (wanted.stall, syncs) == (Stall.DISK, 35)
-    assert wanted.text == "others waited 5.1 s of 10 s for the disk, in 34 slow syncs of the log"
+        advice = sync_while_peers_progress(harness, 200, 50)
+    # 34 syncs that each lag by 150 ms add up to more than half of the 10 s window.
+    assert (advice.cause, syncs) == (StallCause.DISK, 35)
+    assert (
+        advice.message == "this node's disk lagged behind its peers for 5.1 s of the last 10 s, in 34 slow WAL fsyncs"
+    )
 
 
-def test_disks_that_are_all_slow_alike_are_not() -> None:
-    """Now one of them takes longer, and now another."""
-    script = Script()
-    sync_while_others_go_on(script, 400, 400)
+def test_equally_slow_disks_do_not_trigger_a_transfer() -> None:
+    """The local disk and the peer's disk alternate in being the slower one."""
+    harness = DetectorHarness()
+    sync_while_peers_progress(harness, 400, 400)
     for _ in range(100):
-        assert sync_while_others_go_on(script, 200, 400) is None
-        assert sync_while_others_go_on(script, 500, 200) is None
+        assert sync_while_peers_progress(harness, 200, 400) is None
+        assert sync_while_peers_progress(harness, 500, 200) is None
 
 
-def test_some_slow_syncs_are_not() -> None:
-    script = Script()
+def test_occasional_slow_syncs_do_not_trigger_a_transfer() -> None:
+    harness = DetectorHarness()
     for _ in range(100):
-        assert sync_while_others_go_on(script, 150, 50) is None
-        script.turn_for(200)
+        assert sync_while_peers_progress(harness, 150, 50) is None
+        harness.run_for(200)
 
 
-# --- no circles ---------------------------------------------------------------------------------
+# --- cooldowns -------------------------------------------------------------------------------------------
 
 
-def test_a_new_leader_keeps_the_leadership_for_a_while() -> None:
-    script = Script()
-    script.stalls.leadership_gained(script.now_ms)
-    script.stop_twice()
-    assert script.asked() is None
-    while script.now_ms < 1_000 + AFTER_ELECTION_MS:
-        script.stop_twice()
-    assert script.asked() is not None
+def test_new_leader_does_not_transfer_during_the_election_cooldown() -> None:
+    harness = DetectorHarness()
+    harness.detector.on_leadership_gained(harness.now_ms)
+    harness.stall_twice()
+    assert harness.advice() is None
+    while harness.now_ms < 1_000 + ELECTION_COOLDOWN_MS:
+        harness.stall_twice()
+    assert harness.advice() is not None
 
 
-def quiet_times() -> Iterator[int]:
-    """How long a node on which everything is slow keeps quiet after each time it has handed over."""
-    script = Script()
+def cooldowns_ms() -> Iterator[int]:
+    """Yield how long a constantly stalling node waits after each transfer before it advises the next one."""
+    harness = DetectorHarness()
     while True:
-        script.stop_twice()
-        if script.asked() is not None:
-            script.stalls.handed_over(script.now_ms)
-            handed_over_ms = script.now_ms
-            while script.asked() is None:
-                script.stop_twice()
-            yield script.now_ms - handed_over_ms
+        harness.stall_twice()
+        if harness.advice() is not None:
+            harness.detector.on_transfer_attempted(harness.now_ms)
+            transferred_ms = harness.now_ms
+            while harness.advice() is None:
+                harness.stall_twice()
+            yield harness.now_ms - transferred_ms
 
 
-def test_each_hand_over_is_followed_by_a_longer_quiet() -> None:
-    quiet = quiet_times()
-    for wanted_ms in (30_000, 60_000, 120_000, 240_000, 480_000, MAX_AFTER_HAND_OVER_MS, MAX_AFTER_HAND_OVER_MS):
-        assert wanted_ms <= next(quiet) < wanted_ms + 5_000
+def test_cooldown_doubles_after_each_transfer() -> None:
+    cooldowns = cooldowns_ms()
+    for expected_ms in (30_000, 60_000, 120_000, 240_000, 480_000, MAX_TRANSFER_COOLDOWN_MS, MAX_TRANSFER_COOLDOWN_MS):
+        assert expected_ms <= next(cooldowns) < expected_ms + 5_000
 
 
-def test_a_long_good_time_makes_the_quiet_shorter_again() -> None:
-    script = Script()
+def test_cooldown_resets_after_a_long_healthy_period() -> None:
+    harness = DetectorHarness()
     for _ in range(3):
-        script.stalls.handed_over(script.now_ms)
-    script.turn_for(10 * MAX_AFTER_HAND_OVER_MS)
-    script.stalls.handed_over(script.now_ms)
-    script.turn_for(AFTER_HAND_OVER_MS - 2_000)
-    script.stop_twice()
-    assert script.asked() is None
-    script.turn_for(2_000)
-    assert script.asked() is not None
+        harness.detector.on_transfer_attempted(harness.now_ms)
+    harness.run_for(10 * MAX_TRANSFER_COOLDOWN_MS)
+    harness.detector.on_transfer_attempted(harness.now_ms)
+    harness.run_for(TRANSFER_COOLDOWN_MS - 2_000)
+    harness.stall_twice()
+    assert harness.advice() is None
+    harness.run_for(2_000)
+    assert harness.advice() is not None
 
 
-def test_what_led_to_a_hand_over_counts_once() -> None:
-    script = Script()
-    script.stop_twice()
-    script.stalls.handed_over(script.now_ms)
-    script.stop_for(AFTER_HAND_OVER_MS)
-    assert script.asked() is None
+def test_stalls_before_a_transfer_are_not_counted_again() -> None:
+    harness = DetectorHarness()
+    harness.stall_twice()
+    harness.detector.on_transfer_attempted(harness.now_ms)
+    harness.stall_for(TRANSFER_COOLDOWN_MS)
+    assert harness.advice() is None
 
 
-# --- the watch ----------------------------------------------------------------------------------
+# --- loop lag monitor ------------------------------------------------------------------------------------
 
 
-def test_the_watch_tells_of_a_stop_of_a_real_loop() -> None:
-    stops: list[float] = []
+def test_monitor_detects_a_stall_of_a_real_event_loop() -> None:
+    stalls_ms: list[float] = []
 
-    async def stand_still() -> None:
+    async def block_loop() -> None:
         loop = asyncio.get_running_loop()
-        watch = LoopWatch(stops.append)
-        watch.start()
+        monitor = LoopLagMonitor(stalls_ms.append)
+        monitor.start()
         await asyncio.sleep(0.02)
         until_s = loop.time() + 0.12
         while loop.time() < until_s:
             pass
         await asyncio.sleep(0.02)
-        watch.stop()
-        assert watch.longest_stop_ms == max(stops)
+        monitor.stop()
+        assert monitor.max_stall_ms == max(stalls_ms)
 
-    asyncio.run(stand_still())
-    assert max(stops) >= 100
+    asyncio.run(block_loop())
+    assert max(stalls_ms) >= 100

@@ -1,11 +1,11 @@
-"""A node's next large command waits for nodes that are slower with the last one."""
+"""Tests that a node delays its next large command until slower nodes have applied the previous one."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from quorate.node.replication.apply_lag import MAX_FOLLOWING_MS, Following
+from quorate.node.replication.apply_lag import MAX_APPLY_WAIT_MS, ApplyLagGate
 from quorate.node.replication.messages import Batch
 from quorate.services.api import LARGE_COMMAND_BYTES
 
@@ -14,50 +14,50 @@ LARGE = bytes(LARGE_COMMAND_BYTES)
 
 
 @dataclass
-class Host:
-    """Of `GroupHost` what is needed; a replica with three voters, too."""
+class FakeHost:
+    """A minimal stand-in for both `GroupHost` and a replica with three voters."""
 
     voters: tuple[int, ...] = (NODE, PEER, SLOW)
     now: int = 1_000
     applied: dict[int, int] = field(default_factory=dict)
-    told: list[int] = field(default_factory=list)
+    notified: list[int] = field(default_factory=list)
 
-    def configuration(self) -> Host:
+    def configuration(self) -> FakeHost:
         return self
 
     def now_ms(self) -> int:
         return self.now
 
-    def tell_applied(self, to: int) -> None:
-        self.told.append(to)
+    def send_applied_indexes(self, to: int) -> None:
+        self.notified.append(to)
 
-    def have_applied(self, group_id: int, position: int, nodes: tuple[int, ...]) -> bool:
-        return group_id == 7 and all(self.applied[node] >= position for node in nodes if node in self.applied)
-
-
-def following(host: Host) -> Following:
-    return Following(7, NODE, cast(Any, host), cast(Any, host))
+    def have_applied(self, group_id: int, index: int, nodes: tuple[int, ...]) -> bool:
+        return group_id == 7 and all(self.applied[node] >= index for node in nodes if node in self.applied)
 
 
-def test_it_waits_until_all_have_applied_it_or_take_too_long() -> None:
-    host = Host(applied={PEER: 4, SLOW: 4})
-    mine = following(host)
-    assert mine.is_over() and not mine.has_ended()
-    assert mine.begin(5, [Batch(NODE, 1, 1, [b"small", LARGE])]) == []
+def make_gate(host: FakeHost) -> ApplyLagGate:
+    return ApplyLagGate(7, NODE, cast(Any, host), cast(Any, host))
+
+
+def test_gate_opens_when_all_peers_have_applied_or_after_a_timeout() -> None:
+    host = FakeHost(applied={PEER: 4, SLOW: 4})
+    gate = make_gate(host)
+    assert gate.followers_caught_up() and not gate.just_caught_up()
+    assert gate.before_apply(5, [Batch(NODE, 1, 1, [b"small", LARGE])]) == []
     host.applied[PEER] = 5
-    assert not mine.has_ended()
+    assert not gate.just_caught_up()
     host.applied[SLOW] = 6
-    assert mine.has_ended() and mine.is_over() and not mine.has_ended()
-    mine.begin(7, [Batch(NODE, 1, 2, [LARGE])])
-    host.now += MAX_FOLLOWING_MS - 1
-    assert not mine.is_over()
+    assert gate.just_caught_up() and gate.followers_caught_up() and not gate.just_caught_up()
+    gate.before_apply(7, [Batch(NODE, 1, 2, [LARGE])])
+    host.now += MAX_APPLY_WAIT_MS - 1
+    assert not gate.followers_caught_up()
     host.now += 1
-    assert mine.is_over()
+    assert gate.followers_caught_up()
 
 
-def test_who_sent_a_large_command_is_told_that_it_is_applied() -> None:
-    host = Host()
+def test_origin_of_a_large_command_is_notified_when_it_is_applied() -> None:
+    host = FakeHost()
     batches = [Batch(PEER, 1, 1, [LARGE]), Batch(SLOW, 1, 1, [b"small"] * 10_000), Batch(SLOW, 1, 2, [])]
-    mine = following(host)
-    mine.tell(mine.begin(5, batches))
-    assert host.told == [PEER] and mine.is_over()
+    gate = make_gate(host)
+    gate.notify_applied(gate.before_apply(5, batches))
+    assert host.notified == [PEER] and gate.followers_caught_up()

@@ -1,4 +1,8 @@
-"""Who waits for news of a commit gets them at once; the others with the next entry, or a little later."""
+"""Tests for when followers are notified of a commit.
+
+A follower with a waiting client is notified immediately. The others are notified with the next entry or after a short
+delay.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +10,14 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.node.replication import outbox
-from tests.support.node.simulated_cluster import WholeNodes, endpoint_of
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
-LATE_S = 0.05
+DELAY_S = 0.05
 
 
-def test_news_of_a_commit_wait_only_where_nobody_waits_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "NEWS_DELAY_S", LATE_S)
-    cluster = WholeNodes()
+def test_commit_notification_is_delayed_only_if_no_client_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "COMMIT_NOTIFICATION_DELAY_S", DELAY_S)
+    cluster = ZooKeeperCluster()
     leader = cluster.start_all()
     follower = (leader + 1) % 3
     cluster.pass_time(1.0)
@@ -22,12 +26,12 @@ def test_news_of_a_commit_wait_only_where_nobody_waits_for_them(monkeypatch: pyt
         durations_s = []
         async with ZooKeeperClient([endpoint_of(node)], cluster.random, timeout_ms=4_000) as client:
             for number in range(20):
-                began_s = cluster.simulation.now_s
+                start_s = cluster.simulation.now_s
                 await client.create(f"/{node}-{number}")
-                durations_s.append(cluster.simulation.now_s - began_s)
+                durations_s.append(cluster.simulation.now_s - start_s)
         return max(durations_s)
 
-    assert cluster.run(longest_write_s(follower)) < LATE_S / 2
-    assert cluster.run(longest_write_s(leader)) < LATE_S / 2
-    # Nothing follows, and the followers hear of the last commits all the same.
-    cluster.wait_for(lambda: len(cluster.store_digests()) == 1 or None, 2 * LATE_S)
+    assert cluster.run(longest_write_s(follower)) < DELAY_S / 2
+    assert cluster.run(longest_write_s(leader)) < DELAY_S / 2
+    # The followers learn of the last commits even though no further entry follows.
+    cluster.wait_for(lambda: len(cluster.store_digests()) == 1 or None, 2 * DELAY_S)

@@ -1,7 +1,7 @@
-"""Whole simulated nodes: leaders lose their power, and nothing that was acknowledged is lost.
+"""Tests that no acknowledged write is lost when the leaders of a simulated cluster lose power.
 
-This is the proof that a node takes nothing from the machine but the loop, the disk and what
-its environment hands in.  The full simulator stands on the same seams.
+They also show that a node depends only on the event loop, the disk and its injected environment. The full simulator
+relies on the same interfaces.
 """
 
 from __future__ import annotations
@@ -15,42 +15,42 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, NoNode
 from tests.support.marks import thorough
-from tests.support.node.simulated_cluster import WholeNodes, endpoint_of, retry
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of, retry
 
 ALL_HOSTS = [endpoint_of(node) for node in range(3)]
 
 
 @pytest.fixture(params=[1, *thorough(2, 3)])
-def cluster(request: pytest.FixtureRequest) -> Iterator[WholeNodes]:
-    built = WholeNodes(3, seed=request.param)
-    built.start_all()
-    yield built
-    built.close()
+def cluster(request: pytest.FixtureRequest) -> Iterator[ZooKeeperCluster]:
+    cluster = ZooKeeperCluster(3, seed=request.param)
+    cluster.start_all()
+    yield cluster
+    cluster.close()
 
 
-def client_of(cluster: WholeNodes, *nodes: int) -> ZooKeeperClient:
+def make_client(cluster: ZooKeeperCluster, *nodes: int) -> ZooKeeperClient:
     hosts = [ALL_HOSTS[node] for node in nodes] or ALL_HOSTS
     return ZooKeeperClient(hosts, Random(cluster.random.getrandbits(32)), timeout_ms=4_000)
 
 
-def test_a_write_through_any_node_is_read_through_every_node(cluster: WholeNodes) -> None:
+def test_write_through_one_node_is_readable_through_the_others(cluster: ZooKeeperCluster) -> None:
     async def work() -> None:
         for node in range(3):
-            async with client_of(cluster, node) as writer:
+            async with make_client(cluster, node) as writer:
                 await writer.create(f"/from-{node}", b"hello")
         for node in range(3):
-            async with client_of(cluster, node) as reader:
+            async with make_client(cluster, node) as reader:
                 await reader.sync()
                 assert (await reader.get(f"/from-{(node + 1) % 3}"))[0] == b"hello"
 
     cluster.run(work())
 
 
-def test_leaders_lose_power_under_load_and_nothing_acknowledged_is_lost(cluster: WholeNodes) -> None:
+def test_acknowledged_writes_survive_repeated_leader_power_loss(cluster: ZooKeeperCluster) -> None:
     acknowledged: list[int] = []
     in_doubt: list[int] = []
 
-    async def write_on(client: ZooKeeperClient, numbers: Iterator[int]) -> None:
+    async def write_continuously(client: ZooKeeperClient, numbers: Iterator[int]) -> None:
         for number in numbers:
             try:
                 await client.create(f"/n-{number}", str(number).encode())
@@ -59,9 +59,9 @@ def test_leaders_lose_power_under_load_and_nothing_acknowledged_is_lost(cluster:
                 in_doubt.append(number)
 
     async def begin() -> tuple[ZooKeeperClient, asyncio.Task[None]]:
-        client = client_of(cluster)
+        client = make_client(cluster)
         await client.start()
-        return client, asyncio.get_running_loop().create_task(write_on(client, iter(range(100_000))))
+        return client, asyncio.get_running_loop().create_task(write_continuously(client, iter(range(100_000))))
 
     client, writing = cluster.run(begin())
     for _ in range(3):
@@ -76,21 +76,21 @@ def test_leaders_lose_power_under_load_and_nothing_acknowledged_is_lost(cluster:
     async def end() -> set[int]:
         writing.cancel()
         await client.sync()
-        found = {int(name.removeprefix("n-")) for name in await client.get_children("/") if name.startswith("n-")}
+        stored = {int(name.removeprefix("n-")) for name in await client.get_children("/") if name.startswith("n-")}
         await client.close()
-        return found
+        return stored
 
-    found = cluster.run(end())
+    stored = cluster.run(end())
     assert len(acknowledged) > 150
-    assert set(acknowledged) <= found
-    assert found <= {*acknowledged, *in_doubt, max(acknowledged) + 1}
-    cluster.wait_for(lambda: len({cluster.applied(node) for node in cluster.nodes}) == 1 or None)
+    assert set(acknowledged) <= stored
+    assert stored <= {*acknowledged, *in_doubt, max(acknowledged) + 1}
+    cluster.wait_for(lambda: len({cluster.applied_index(node) for node in cluster.nodes}) == 1 or None)
     assert len(cluster.store_digests()) == 1
 
 
-def test_a_session_survives_its_node_and_its_ephemerals_with_it(cluster: WholeNodes) -> None:
+def test_session_and_its_ephemeral_znodes_survive_failover(cluster: ZooKeeperCluster) -> None:
     async def begin() -> ZooKeeperClient:
-        client = client_of(cluster)
+        client = make_client(cluster)
         await client.start()
         await client.create("/mine", b"", ephemeral=True)
         return client
@@ -101,48 +101,48 @@ def test_a_session_survives_its_node_and_its_ephemerals_with_it(cluster: WholeNo
     cluster.wait_for_leader()
     cluster.pass_time(6)
 
-    async def look() -> None:
+    async def check() -> None:
         await retry(client.sync, ConnectionLoss)
         stat = await client.exists("/mine")
         assert stat is not None and stat.ephemeral_owner == client.session_id
         client.abandon()
 
-    cluster.run(look())
+    cluster.run(check())
     cluster.pass_time(10)
 
-    async def look_again() -> None:
-        async with client_of(cluster, *(node for node in cluster.nodes)) as other:
+    async def check_expired() -> None:
+        async with make_client(cluster, *(node for node in cluster.nodes)) as other:
             await other.sync()
             with pytest.raises(NoNode):
                 await other.get("/mine")
 
-    cluster.run(look_again())
+    cluster.run(check_expired())
 
 
-def test_a_node_that_missed_much_is_caught_up_by_snapshot(cluster: WholeNodes) -> None:
-    away = next(node for node in cluster.nodes if node != cluster.leader())
-    cluster.lose_power(away)
+def test_lagging_node_catches_up_from_a_snapshot(cluster: ZooKeeperCluster) -> None:
+    lagging = next(node for node in cluster.nodes if node != cluster.leader())
+    cluster.lose_power(lagging)
 
-    async def write_much() -> None:
-        client = client_of(cluster, *cluster.nodes)
+    async def write_many() -> None:
+        client = make_client(cluster, *cluster.nodes)
         await client.start()
         await client.create("/big", b"")
         for number in range(3_000):
             await client.set("/big", bytes(1_000) + str(number).encode())
         await client.close()
 
-    cluster.run(write_much())
+    cluster.run(write_many())
     leader = cluster.wait_for_leader()
     assert cluster.nodes[leader].status()["groups"][0]["snapshot_index"] > 1
-    tail = cluster.nodes[leader].status()["groups"][0]
-    cluster.start_and_wait(away)
-    cluster.wait_for(lambda: cluster.applied(away) >= tail["applied_index"] or None, limit_s=60)
+    leader_status = cluster.nodes[leader].status()["groups"][0]
+    cluster.start_and_wait(lagging)
+    cluster.wait_for(lambda: cluster.applied_index(lagging) >= leader_status["applied_index"] or None, timeout_s=60)
     assert len(cluster.store_digests()) == 1
 
 
-def test_all_nodes_lose_power_at_once(cluster: WholeNodes) -> None:
+def test_writes_survive_power_loss_on_all_nodes(cluster: ZooKeeperCluster) -> None:
     async def write() -> None:
-        async with client_of(cluster) as client:
+        async with make_client(cluster) as client:
             for number in range(50):
                 await client.create(f"/n-{number}", b"")
 
@@ -152,21 +152,21 @@ def test_all_nodes_lose_power_at_once(cluster: WholeNodes) -> None:
     cluster.start_all()
 
     async def read() -> None:
-        async with client_of(cluster) as client:
+        async with make_client(cluster) as client:
             await client.sync()
             assert len([name for name in await client.get_children("/") if name.startswith("n-")]) == 50
 
     cluster.run(read())
 
 
-def test_a_partitioned_leader_neither_acknowledges_nor_keeps_sessions(cluster: WholeNodes) -> None:
-    old = cluster.wait_for_leader()
-    others = [node for node in cluster.nodes if node != old]
+def test_partitioned_leader_does_not_acknowledge_writes(cluster: ZooKeeperCluster) -> None:
+    old_leader = cluster.wait_for_leader()
+    others = [node for node in cluster.nodes if node != old_leader]
     for other in others:
-        cluster.part(old, other)
+        cluster.partition(old_leader, other)
 
-    async def write_to_the_old() -> str:
-        client = client_of(cluster, old)
+    async def write_to_old_leader() -> str:
+        client = make_client(cluster, old_leader)
         try:
             async with asyncio.timeout(5):
                 await client.start()
@@ -177,44 +177,44 @@ def test_a_partitioned_leader_neither_acknowledges_nor_keeps_sessions(cluster: W
         finally:
             client.abandon()
 
-    assert cluster.run(write_to_the_old()) == "not acknowledged"
-    new = cluster.wait_for_leader()
-    assert new != old
+    assert cluster.run(write_to_old_leader()) == "not acknowledged"
+    new_leader = cluster.wait_for_leader()
+    assert new_leader != old_leader
 
-    async def write_to_the_new() -> None:
-        async with client_of(cluster, *others) as client:
+    async def write_to_new_leader() -> None:
+        async with make_client(cluster, *others) as client:
             await client.create("/kept", b"")
 
-    cluster.run(write_to_the_new())
+    cluster.run(write_to_new_leader())
     for other in others:
-        cluster.mend(old, other)
-    cluster.wait_for(lambda: cluster.applied(old) >= cluster.applied(new) or None)
+        cluster.heal(old_leader, other)
+    cluster.wait_for(lambda: cluster.applied_index(old_leader) >= cluster.applied_index(new_leader) or None)
 
-    async def look() -> None:
-        async with client_of(cluster, old) as client:
+    async def check() -> None:
+        async with make_client(cluster, old_leader) as client:
             await client.sync()
             assert await client.exists("/kept") is not None
             assert await client.exists("/lost") is None
 
-    cluster.run(look())
+    cluster.run(check())
 
 
-def test_the_same_seed_gives_the_same_run() -> None:
+def test_same_seed_produces_the_same_run() -> None:
     def trace(seed: int) -> list[object]:
-        cluster = WholeNodes(3, seed)
-        seen: list[object] = [cluster.start_all(), cluster.simulation.now_s]
+        cluster = ZooKeeperCluster(3, seed)
+        observations: list[object] = [cluster.start_all(), cluster.simulation.now_s]
 
         async def write() -> None:
-            async with client_of(cluster) as client:
+            async with make_client(cluster) as client:
                 for number in range(20):
                     await client.create(f"/n-{number}", b"")
-                seen.append((await client.get_children2("/"), client.session_id))
+                observations.append((await client.get_children2("/"), client.session_id))
 
         cluster.run(write())
         cluster.lose_power(cluster.wait_for_leader())
-        seen += [cluster.wait_for_leader(), cluster.simulation.now_s, cluster.describe()]
+        observations += [cluster.wait_for_leader(), cluster.simulation.now_s, cluster.describe()]
         cluster.close()
-        return seen
+        return observations
 
     assert trace(7) == trace(7)
     assert trace(7) != trace(8)

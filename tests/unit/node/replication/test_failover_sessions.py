@@ -1,4 +1,4 @@
-"""Sessions of whole simulated nodes: who ends them, and when, after rare changes of the leader."""
+"""Tests for session expiry and pings in a simulated cluster, with unusual leader changes and timing."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.wire.zookeeper.protocol import PING_XID, Create, Op
-from tests.support.node.simulated_cluster import WholeNodes, endpoint_of
-from tests.support.zookeeper.raw_client import Raw
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
+from tests.support.zookeeper.raw_client import RawClient
 
-SMALL_TAIL = LimitsConfig(max_log_cache_bytes=64 << 10)
+SMALL_LOG_CACHE = LimitsConfig(max_log_cache_bytes=64 << 10)
 LOADING_S = 6.0
 
 
-def slow_installs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Loading a snapshot from a peer takes as long as that of a big store would."""
+def slow_down_installs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make installing a peer's snapshot take as long as it would for a large store."""
     install = Snapshotter._install
 
-    async def slowly(self: Snapshotter, group: ReplicatedGroup) -> None:
+    async def delayed_install(self: Snapshotter, group: ReplicatedGroup) -> None:
         await asyncio.sleep(LOADING_S)
         await install(self, group)
 
-    monkeypatch.setattr(Snapshotter, "_install", slowly)
+    monkeypatch.setattr(Snapshotter, "_install", delayed_install)
 
 
-def write_much(cluster: WholeNodes, node: int) -> None:
+def write_many(cluster: ZooKeeperCluster, node: int) -> None:
     async def work() -> None:
         async with ZooKeeperClient([endpoint_of(node)], Random(1), timeout_ms=4_000) as client:
             await client.create("/big")
@@ -41,35 +41,35 @@ def write_much(cluster: WholeNodes, node: int) -> None:
     cluster.run(work())
 
 
-def test_a_leader_elected_while_it_loads_a_snapshot_ends_the_sessions_that_the_snapshot_brings(
+def test_leader_elected_during_snapshot_install_expires_restored_sessions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = WholeNodes(3, seed=1, limits=SMALL_TAIL)
+    cluster = ZooKeeperCluster(3, seed=1, limits=SMALL_LOG_CACHE)
     leader = cluster.start_all()
     loading, lagging = (node for node in cluster.nodes if node != leader)
     cluster.lose_power(loading)
 
-    async def hold_lock() -> Raw:
-        holder = await Raw.open(endpoint_of(leader), timeout_ms=4_000)
+    async def hold_lock() -> RawClient:
+        holder = await RawClient.open(endpoint_of(leader), timeout_ms=4_000)
         await holder.call(1, Op.CREATE, Create(b"/lock", b"", flags=1).encode())
         return holder
 
     holder = cluster.run(hold_lock())
-    write_much(cluster, leader)
-    slow_installs(monkeypatch)
+    write_many(cluster, leader)
+    slow_down_installs(monkeypatch)
     cluster.start(loading)
 
     def group_is_installing() -> bool | None:
         return (loading in cluster.nodes and cluster.nodes[loading]._groups[1].is_installing()) or None
 
     cluster.wait_for(group_is_installing)
-    # The snapshot came on a connection of its own, before the leader has noticed that its former link is dead.
+    # The snapshot arrived on a separate connection, before the leader noticed that its previous link was dead.
     cluster.pass_time(0.5)
-    # One more write that the lagging node misses: so the node that still loads must win.
+    # The lagging node misses one more write, so the node that is still loading must win the election.
     cluster.lose_power(lagging)
 
     async def write_one_more() -> None:
-        raw = await Raw.open(endpoint_of(leader))
+        raw = await RawClient.open(endpoint_of(leader))
         assert (await raw.call(1, Op.CREATE, Create(b"/more", b"").encode()))[0] == 0
 
     cluster.run(write_one_more())
@@ -87,26 +87,28 @@ def test_a_leader_elected_while_it_loads_a_snapshot_ends_the_sessions_that_the_s
 
 
 @pytest.mark.parametrize(("election_timeout_ms", "heartbeat_interval_ms"), [(6_000, 2_000), (60_000, 20_000)])
-def test_pings_are_answered_at_once_also_with_slow_heartbeats(
+def test_ping_latency_does_not_depend_on_the_heartbeat_interval(
     monkeypatch: pytest.MonkeyPatch, election_timeout_ms: int, heartbeat_interval_ms: int
 ) -> None:
-    cluster = WholeNodes(3, seed=1)
-    usual = cluster.config
+    cluster = ZooKeeperCluster(3, seed=1)
+    default_config = cluster.config
 
-    def slower(node: int) -> NodeConfig:
-        return dataclasses.replace(usual(node), timing=TimingConfig(election_timeout_ms, heartbeat_interval_ms))
+    def slow_config(node: int) -> NodeConfig:
+        return dataclasses.replace(
+            default_config(node), timing=TimingConfig(election_timeout_ms, heartbeat_interval_ms)
+        )
 
-    monkeypatch.setattr(cluster, "config", slower)
-    leader = cluster.start_all(limit_s=300)
+    monkeypatch.setattr(cluster, "config", slow_config)
+    leader = cluster.start_all(timeout_s=300)
 
-    async def ping_now_and_then() -> None:
-        raw = await Raw.open(endpoint_of(leader), timeout_ms=4_000)
+    async def ping_periodically() -> None:
+        raw = await RawClient.open(endpoint_of(leader), timeout_ms=4_000)
         for _ in range(6):
             raw.send(PING_XID, Op.PING)
-            asked = cluster.simulation.now_s
+            sent_s = cluster.simulation.now_s
             assert (await raw.reply())[0] == PING_XID
-            assert cluster.simulation.now_s - asked < 0.1
+            assert cluster.simulation.now_s - sent_s < 0.1
             await asyncio.sleep(1.3)
 
-    cluster.run(ping_now_and_then())
+    cluster.run(ping_periodically())
     cluster.close()

@@ -1,4 +1,4 @@
-"""Paxos with quorums of given sizes, in whole nodes: fewer decide, more elect, and the members stay."""
+"""Tests for Flexible Paxos on simulated nodes: separate commit and election quorum sizes, and a fixed membership."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ServerError, ZooKeeperError
-from quorate.net.http1.messages import Answer, Stream
-from quorate.node.admin.operations import Operations
-from quorate.node.rejoin import can_be_refilled
-from tests.support.node.simulated_cluster import WholeNodes, endpoint_of, retry
+from quorate.net.http1.messages import Response, StreamingResponse
+from quorate.node.admin.operations import AdminOperations
+from quorate.node.rejoin import can_resync
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of, retry
 
 
-def write(cluster: WholeNodes, path: str, limit_s: float = 10.0) -> None:
-    """Raises TimeoutError."""
+def write(cluster: ZooKeeperCluster, path: str, limit_s: float = 10.0) -> None:
+    """Create a znode, retrying after errors. Raises `TimeoutError` if that takes longer than `limit_s`."""
 
     async def work() -> None:
         client = ZooKeeperClient(cluster.client_addresses(), cluster.random, 4_000)
@@ -31,11 +31,11 @@ def write(cluster: WholeNodes, path: str, limit_s: float = 10.0) -> None:
     cluster.run(work())
 
 
-def test_two_of_five_decide_and_four_elect() -> None:
-    cluster = WholeNodes(5, protocol="paxos:4+2")
+def test_two_of_five_nodes_commit_and_four_elect() -> None:
+    cluster = ZooKeeperCluster(5, protocol="paxos:4+2")
     leader = cluster.start_all()
     write(cluster, "/all")
-    followers = [node for node in cluster.members if node != leader]
+    followers = [node for node in cluster.initial_members if node != leader]
     for node in followers[1:]:
         cluster.kill(node)
     write(cluster, "/two")
@@ -48,17 +48,17 @@ def test_two_of_five_decide_and_four_elect() -> None:
     assert cluster.wait_for_leader() in followers
     write(cluster, "/four")
     cluster.start(leader)
-    cluster.wait_for(lambda: len({cluster.applied(node) for node in cluster.members}) == 1 or None)
-    assert all(cluster.stores[node].tree.get(b"/two") is not None for node in cluster.members)
+    cluster.wait_for(lambda: len({cluster.applied_index(node) for node in cluster.initial_members}) == 1 or None)
+    assert all(cluster.stores[node].tree.get(b"/two") is not None for node in cluster.initial_members)
     assert len(cluster.store_digests()) == 1
     assert {group["protocol"] for node in cluster.nodes.values() for group in node.status()["groups"]} == {"paxos:4+2"}
     cluster.close()
 
 
-def test_writes_are_refused_where_fewer_disks_have_room_than_decide() -> None:
-    cluster = WholeNodes(5, protocol="paxos:2+4")
+def test_writes_are_rejected_if_no_commit_quorum_has_disk_space() -> None:
+    cluster = ZooKeeperCluster(5, protocol="paxos:2+4")
     leader = cluster.start_all()
-    full = [node for node in cluster.members if node != leader][:2]
+    full = [node for node in cluster.initial_members if node != leader][:2]
     for node in full:
         cluster.disks[node].capacity_bytes = cluster.disks[node].used_bytes()
     outcomes: list[str] = []
@@ -71,12 +71,12 @@ def test_writes_are_refused_where_fewer_disks_have_room_than_decide() -> None:
                 async with asyncio.timeout(10):
                     await client.create(f"/{number}", bytes(500))
             except ServerError:
-                outcomes.append("refused")
+                outcomes.append("rejected")
                 break
         client.abandon()
 
     cluster.run(fill())
-    assert outcomes == ["refused"], "three of five have room, and four decide"
+    assert outcomes == ["rejected"], "only three of five nodes have disk space, but a commit needs four"
     for node in full:
         cluster.disks[node].capacity_bytes = None
     cluster.pass_time(5.0)
@@ -84,34 +84,34 @@ def test_writes_are_refused_where_fewer_disks_have_room_than_decide() -> None:
     cluster.close()
 
 
-def test_the_members_stay_as_they_are() -> None:
-    cluster = WholeNodes(3, protocol="zookeeper=paxos:3+1", spares=1)
+def test_membership_cannot_change_with_fixed_quorum_sizes() -> None:
+    cluster = ZooKeeperCluster(3, protocol="zookeeper=paxos:3+1", spares=1)
     leader = cluster.start_all()
-    answers: list[Answer | Stream] = []
+    responses: list[Response | StreamingResponse] = []
 
-    async def ask() -> None:
-        change = Operations(cluster.nodes[leader]).pages()["POST", "/members"]
-        asked = change({"change": "add", "node": 3, "address": cluster.peer_address(3)})
-        assert isinstance(asked, Awaitable)
-        answers.append(await asked)
+    async def request_change() -> None:
+        change = AdminOperations(cluster.nodes[leader]).routes()["POST", "/members"]
+        pending = change({"change": "add", "node": 3, "address": cluster.peer_address(3)})
+        assert isinstance(pending, Awaitable)
+        responses.append(await pending)
 
-    cluster.simulation.start(cluster.machine(leader), ask())
+    cluster.simulation.start(cluster.machine(leader), request_change())
     cluster.pass_time(0.1)
-    assert isinstance(answers[0], Answer)
-    problem = json.loads(answers[0].body)["problem"]
-    assert "fixed sizes (3 nodes elect, 1 decide)" in problem
-    assert "its members cannot be changed" in problem
+    assert isinstance(responses[0], Response)
+    problem = json.loads(responses[0].body)["problem"]
+    assert "fixed quorum sizes (3 nodes to elect, 1 to commit)" in problem
+    assert "its membership cannot be changed" in problem
 
-    # Nor is a node let in again that comes without its folder: it would be another voter.
-    follower = next(node for node in cluster.members if node != leader)
+    # A node that has lost its data directory is not readmitted either, because it would count as a different voter.
+    follower = next(node for node in cluster.initial_members if node != leader)
     cluster.kill(follower)
-    assert not can_be_refilled(cluster.config(follower), cluster.disks[follower])
+    assert not can_resync(cluster.config(follower), cluster.disks[follower])
     cluster.wipe(follower)
     cluster.start_and_wait(follower)
     cluster.pass_time(5.0)
     status = cluster.nodes[follower].status()
     assert status["state"] == "joining"
-    assert "came with another data folder: the quorums of this cluster are of fixed sizes" in status["waiting_for"]
+    assert "has a different data directory: this cluster has fixed quorum sizes" in status["waiting_for"]
     write(cluster, "/on")
-    assert not cluster.nodes[leader].members.under_way()
+    assert not cluster.nodes[leader].members.pending_groups()
     cluster.close()

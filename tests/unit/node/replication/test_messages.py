@@ -1,4 +1,4 @@
-"""What nodes say to each other: no group gets a message of a protocol that is not its own, whatever comes."""
+"""Tests for decoding peer messages. Whatever arrives, a group never receives a message of another protocol."""
 
 from collections.abc import Mapping
 from random import Random
@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.api.records import Entry, Recovered
+from quorate.consensus.api.records import Entry, RecoveredState
 from quorate.consensus.api.replica import Message, Receive, ReplicaConfig
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
@@ -18,24 +18,24 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from quorate.net.framing import FrameError
 from quorate.node.replication.messages import (
-    MAX_CHECKED,
+    MAX_CACHED_PAYLOADS,
+    AppliedIndexes,
     Batch,
     Checksum,
+    ChecksumRequest,
     Forward,
-    ForwardRefused,
+    ForwardingPaused,
+    ForwardRejected,
     FrameReader,
-    Held,
-    Hold,
     NodeMessage,
-    Note,
+    PauseForwarding,
     Payload,
     PayloadCodec,
-    Positions,
-    Question,
+    ServiceMessage,
 )
 from quorate.runtime import format_version
 from quorate.simulation.harness.cluster import SERVICE_GROUP
-from tests.support.node.simulated_cluster import WholeNodes
+from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 GROUPS = {0: PROTOCOLS["raft"], 1: PROTOCOLS["zab"], 2: PROTOCOLS["paxos"]}
 READER = FrameReader(GROUPS, PayloadCodec())
@@ -48,99 +48,111 @@ values = st.recursive(
     lambda inner: st.lists(inner, max_size=4),
     max_leaves=8,
 )
-tags = st.sampled_from([kind.__struct_config__.tag for kinds in MESSAGE_TYPES.values() for kind in kinds])
+tags = st.sampled_from(
+    [message_type.__struct_config__.tag for message_types in MESSAGE_TYPES.values() for message_type in message_types]
+)
 
 
 @st.composite
 def messages(draw: st.DrawFn) -> Any:
-    """Fields of the right kinds more often than chance would have them."""
-    kind = draw(st.sampled_from([*(kind for kinds in MESSAGE_TYPES.values() for kind in kinds)]))
-    return draw(st.from_type(kind)) if draw(st.booleans()) else [draw(tags), *draw(st.lists(values, max_size=8))]
+    """Generate protocol messages, about half of them with correctly typed fields and the rest with arbitrary fields."""
+    message_type = draw(
+        st.sampled_from([*(message_type for message_types in MESSAGE_TYPES.values() for message_type in message_types)])
+    )
+    return (
+        draw(st.from_type(message_type)) if draw(st.booleans()) else [draw(tags), *draw(st.lists(values, max_size=8))]
+    )
 
 
-def test_messages_of_one_name_are_told_apart() -> None:
-    tags = [kind.__struct_config__.tag for kinds in (*MESSAGE_TYPES.values(), get_args(NodeMessage)) for kind in kinds]
+def test_message_tags_are_unique_across_protocols() -> None:
+    tags = [
+        message_type.__struct_config__.tag
+        for message_types in (*MESSAGE_TYPES.values(), get_args(NodeMessage))
+        for message_type in message_types
+    ]
     assert len(tags) == len(set(tags))
-    names = [kind.__name__ for kinds in MESSAGE_TYPES.values() for kind in kinds]
-    assert len(names) > len(set(names)), "else this test would show nothing"
+    names = [message_type.__name__ for message_types in MESSAGE_TYPES.values() for message_type in message_types]
+    assert len(names) > len(set(names)), "the test is only meaningful if some protocols share class names"
 
 
 @pytest.mark.parametrize("group", GROUPS)
 @pytest.mark.parametrize("name", PROTOCOLS)
-def test_a_group_takes_what_its_own_protocol_says(group: int, name: str) -> None:
-    [request] = [kind for kind in MESSAGE_TYPES[name] if kind.__name__ == "BarrierRequest"]
-    items = [(0, Positions({1: 2})), (group, request(4, 5, 6))]
+def test_group_accepts_only_messages_of_its_own_protocol(group: int, name: str) -> None:
+    [request] = [message_type for message_type in MESSAGE_TYPES[name] if message_type.__name__ == "ReadIndexRequest"]
+    items = [(0, AppliedIndexes({1: 2})), (group, request(4, 5, 6))]
     body = msgspec.msgpack.encode(items)
     if GROUPS[group].name == name:
         assert READER.read(body) == items
     else:
-        problem = f"group {group} runs on {GROUPS[group].name}, which knows no message '{name}.BarrierRequest'"
+        problem = f"group {group} uses {GROUPS[group].name}, which has no message type '{name}.BarrierRequest'"
         with pytest.raises(FrameError, match=problem):
             READER.read(body)
 
 
-def test_a_protocol_that_no_group_runs_on_is_not_understood() -> None:
-    [request] = [kind for kind in MESSAGE_TYPES["zab"] if kind.__name__ == "BarrierRequest"]
+def test_message_of_an_unused_protocol_fails_to_decode() -> None:
+    [request] = [message_type for message_type in MESSAGE_TYPES["zab"] if message_type.__name__ == "ReadIndexRequest"]
     reader = FrameReader({0: PROTOCOLS["raft"]}, PayloadCodec())
     with pytest.raises(msgspec.DecodeError):
         reader.read(msgspec.msgpack.encode([(0, request(4, 5, 6))]))
 
 
-def test_what_is_for_a_group_that_is_not_here_is_its_node_s_to_drop() -> None:
-    [request] = [kind for kind in MESSAGE_TYPES["zab"] if kind.__name__ == "BarrierRequest"]
+def test_message_for_an_unknown_group_is_passed_on_to_the_node() -> None:
+    [request] = [message_type for message_type in MESSAGE_TYPES["zab"] if message_type.__name__ == "ReadIndexRequest"]
     items = [(7, request(4, 5, 6))]
     assert READER.read(msgspec.msgpack.encode(items)) == items
 
 
 @given(st.lists(st.tuples(st.sampled_from([0, 1, 2, 2**63]), messages()), max_size=3))
-def test_whatever_is_read_can_be_handed_to_its_group_s_replica(items: list[tuple[int, Any]]) -> None:
-    """Whatever cannot is one of the errors for which the connection is cut."""
+def test_replica_can_process_any_message_that_decodes(items: list[tuple[int, Any]]) -> None:
+    """Any other input must raise one of the errors that close the connection."""
     try:
-        read = READER.read(msgspec.msgpack.encode(items))
+        decoded = READER.read(msgspec.msgpack.encode(items))
     except (msgspec.DecodeError, UnicodeDecodeError, FrameError):
         return
     except OverflowError:
-        return  # such a number cannot be sent
+        return  # MessagePack cannot encode such a number, so no peer can send it.
     config = ReplicaConfig(0, Configuration.make(1, dict.fromkeys(range(3), "")))
-    for group, message in read:
+    for group, message in decoded:
         if group in GROUPS:
-            replica = GROUPS[group].build(config, Recovered(), Random(1), 0)
+            replica = GROUPS[group].build(config, RecoveredState(), Random(1), 0)
             replica.step(Receive(1, message), 1)
 
 
 @given(st.binary(max_size=40), st.integers(0, 100))
-def test_bytes_that_were_damaged_on_the_way_are_read_or_refused(noise: bytes, place: int) -> None:
-    [commit] = [kind for kind in MESSAGE_TYPES["raft"] if kind.__name__ == "Commit"]
-    whole = msgspec.msgpack.encode([(0, commit(4, 5)), (1, Positions({3: 4}))])
-    for body in (noise, whole[:place], whole[:place] + noise + whole[place + len(noise) :]):
+def test_corrupt_frame_is_decoded_or_rejected_cleanly(noise: bytes, offset: int) -> None:
+    [commit] = [message_type for message_type in MESSAGE_TYPES["raft"] if message_type.__name__ == "Commit"]
+    valid = msgspec.msgpack.encode([(0, commit(4, 5)), (1, AppliedIndexes({3: 4}))])
+    for body in (noise, valid[:offset], valid[:offset] + noise + valid[offset + len(noise) :]):
         try:
             READER.read(body)
         except (msgspec.DecodeError, UnicodeDecodeError, FrameError):
             continue
 
 
-def test_a_peer_that_speaks_another_protocol_is_cut_off_and_the_node_lives(caplog: pytest.LogCaptureFixture) -> None:
-    [commit] = [kind for kind in MESSAGE_TYPES["raft"] if kind.__name__ == "Commit"]
-    cluster = WholeNodes(3, protocol="zookeeper=zab")
+def test_message_of_another_protocol_closes_only_the_connection(caplog: pytest.LogCaptureFixture) -> None:
+    [commit] = [message_type for message_type in MESSAGE_TYPES["raft"] if message_type.__name__ == "Commit"]
+    cluster = ZooKeeperCluster(3, protocol="zookeeper=zab")
     leader = cluster.start_all()
-    speaker, hearer = (node for node in cluster.members if node != leader)
-    link = cluster.nodes[speaker]._links.by_peer[hearer]
+    sender, receiver = (node for node in cluster.initial_members if node != leader)
+    link = cluster.nodes[sender]._links.links[receiver]
     for message in (commit(4, 5), [1, 2, 3], b"\xff"):
         caplog.clear()
-        link.queue((SERVICE_GROUP, message))
+        link.enqueue((SERVICE_GROUP, message))
         cluster.pass_time(1.0)
-        [cut] = [text for text in caplog.messages if text.startswith(f"cut the connection from node {speaker}")]
-        assert isinstance(message, list | bytes) or "group 1 runs on zab, which knows no message 'raft.Commit'" in cut
-        assert link.connected, "it was dialled again"
+        [log_line] = [text for text in caplog.messages if text.startswith(f"closed the connection from node {sender}")]
+        assert (
+            isinstance(message, list | bytes) or "group 1 uses zab, which has no message type 'raft.Commit'" in log_line
+        )
+        assert link.is_connected, "the sender must have reconnected"
     assert cluster.leader() == leader
     cluster.close()
 
 
-def carrying(payload: bytes) -> list[tuple[int, Message]]:
-    """A message of each protocol that brings an entry, for the group that runs on it."""
+def messages_with_payload(payload: bytes) -> list[tuple[int, Message]]:
+    """Return (group, message) pairs for the message types of each protocol that carry an entry."""
     entry = Entry(1, 1, payload)
     return [
-        (0, raft.Append(1, 0, 0, 0, 0, (entry,))),
+        (0, raft.AppendEntries(1, 0, 0, 0, 0, (entry,))),
         (1, zab.Propose(1, 0, 0, 0, 0, (entry,))),
         (1, zab.Diff(1, 0, 0, 0, (entry,))),
         (2, paxos.Accept(1, 1, 0, 0, (entry,))),
@@ -148,68 +160,68 @@ def carrying(payload: bytes) -> list[tuple[int, Message]]:
     ]
 
 
-NONSENSE = {
-    "no payload": b"nonsense",
-    "commands that are none": msgspec.msgpack.encode([1, [[0, 0, 0, [1, 2]]]]),
-    "a time that no store can keep": msgspec.msgpack.encode([1 << 62, []]),
-    "a later format": msgspec.msgpack.encode([1, [], 99]),
+INVALID_PAYLOADS = {
+    "not a payload": b"nonsense",
+    "commands of the wrong type": msgspec.msgpack.encode([1, [[0, 0, 0, [1, 2]]]]),
+    "timestamp out of range": msgspec.msgpack.encode([1 << 62, []]),
+    "newer format": msgspec.msgpack.encode([1, [], 99]),
 }
 
 
-@pytest.mark.parametrize("place", range(len(carrying(b""))))
-@pytest.mark.parametrize("what", NONSENSE)
-def test_an_entry_that_could_not_be_applied_is_refused_on_arrival(what: str, place: int) -> None:
+@pytest.mark.parametrize("index", range(len(messages_with_payload(b""))))
+@pytest.mark.parametrize("case", INVALID_PAYLOADS)
+def test_entry_with_an_invalid_payload_is_rejected_on_arrival(case: str, index: int) -> None:
     with pytest.raises((msgspec.DecodeError, FrameError)):
-        READER.read(msgspec.msgpack.encode([carrying(NONSENSE[what])[place]]))
+        READER.read(msgspec.msgpack.encode([messages_with_payload(INVALID_PAYLOADS[case])[index]]))
 
 
-def test_an_entry_that_was_read_on_arrival_is_not_read_again() -> None:
+def test_payload_decoded_on_arrival_is_cached_until_it_is_used() -> None:
     payloads = PayloadCodec()
     payload = Payload(1, [Batch(0, 7, 1, [b"command"])])
-    body = msgspec.msgpack.encode([carrying(payloads.encode(payload))[0]] * (MAX_CHECKED + 1))
+    body = msgspec.msgpack.encode([messages_with_payload(payloads.encode(payload))[0]] * (MAX_CACHED_PAYLOADS + 1))
     arrived = [data for _, message in FrameReader(GROUPS, payloads).read(body) for data in message.payloads()]
-    assert len(payloads._checked) == MAX_CHECKED
-    assert [payloads.decode(data) for data in arrived] == [payload] * (MAX_CHECKED + 1)
-    assert not payloads._checked
+    assert len(payloads._cache) == MAX_CACHED_PAYLOADS
+    assert [payloads.decode(data) for data in arrived] == [payload] * (MAX_CACHED_PAYLOADS + 1)
+    assert not payloads._cache
 
 
 numbers = st.integers(-(2**63), 2**64 - 1) | st.integers(-2, 5)
 commands = st.binary(max_size=60) | st.builds(lambda size, rest: bytes(size) + rest, st.integers(0, 40), st.binary())
-questions = st.builds(Question, numbers, commands, st.sampled_from([format_version.NEWEST, 99]))
-said = (
-    st.builds(Note, commands)
-    | st.builds(Hold, numbers)
-    | st.builds(Held, numbers)
-    | st.builds(ForwardRefused, numbers, numbers, st.booleans())
+checksum_requests = st.builds(ChecksumRequest, numbers, commands, st.sampled_from([format_version.NEWEST, 99]))
+node_messages = (
+    st.builds(ServiceMessage, commands)
+    | st.builds(PauseForwarding, numbers)
+    | st.builds(ForwardingPaused, numbers)
+    | st.builds(ForwardRejected, numbers, numbers, st.booleans())
     | st.builds(
-        Positions,
+        AppliedIndexes,
         st.dictionaries(numbers, numbers, max_size=2),
-        st.dictionaries(st.sampled_from([0, 1]), questions),
+        st.dictionaries(st.sampled_from([0, 1]), checksum_requests),
         st.dictionaries(st.sampled_from([0, 1]), st.builds(Checksum, numbers, numbers, numbers)),
     )
 )
 batches = st.builds(Batch, numbers, numbers, numbers, st.lists(commands, max_size=3))
 
 
-def test_nothing_that_a_peer_says_ends_a_node() -> None:
-    cluster = WholeNodes(3)
+def test_arbitrary_peer_messages_do_not_crash_a_node() -> None:
+    cluster = ZooKeeperCluster(3)
     leader = cluster.start_all()
-    follower = next(node for node in cluster.members if node != leader)
+    follower = next(node for node in cluster.initial_members if node != leader)
 
-    def tell(hearer: int, speaker: int, message: Message) -> None:
+    def send(receiver: int, sender: int, message: Message) -> None:
         for group in (0, SERVICE_GROUP):
-            cluster.nodes[speaker]._links.by_peer[hearer].queue((group, message))
+            cluster.nodes[sender]._links.links[receiver].enqueue((group, message))
 
     @settings(max_examples=60, deadline=None)
-    @given(said, batches)
-    def talk(message: Message, batch: Batch) -> None:
-        generation = cluster.nodes[leader].groups()[0].leadership.generation
-        tell(follower, leader, message)
-        tell(leader, follower, message)
-        tell(leader, follower, Forward(generation, batch))
+    @given(node_messages, batches)
+    def exchange(message: Message, batch: Batch) -> None:
+        term = cluster.nodes[leader].groups()[0].leadership.term
+        send(follower, leader, message)
+        send(leader, follower, message)
+        send(leader, follower, Forward(term, batch))
         cluster.pass_time(0.1)
         assert not any(node.failed.done() for node in cluster.nodes.values())
 
-    talk()
-    assert cluster.nodes[leader].groups()[0].applied_position > 60, "batches became entries"
+    exchange()
+    assert cluster.nodes[leader].groups()[0].applied_index > 60, "the forwarded batches must have become entries"
     cluster.close()

@@ -1,4 +1,4 @@
-"""A cluster whose disks are all slow, and stay so, has a leader that takes writes."""
+"""Tests that a cluster with permanently slow disks keeps a leader and accepts writes."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.membership.commands import Remove
 from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.marks import thorough
-from tests.support.node.simulated_cluster import WholeNodes, endpoint_of
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 
 @pytest.mark.parametrize("protocol", ["zab", *thorough("raft", "paxos")])
-def test_slow_disks_elect_nobody_away(protocol: str) -> None:
-    """An election syncs twice, one after the other: it needs more time than a silent leader is given."""
-    cluster = WholeNodes(3, seed=1, protocol=protocol)
+def test_cluster_with_slow_disks_has_a_leader_most_of_the_time(protocol: str) -> None:
+    """An election needs two sequential syncs, so it takes longer than the timeout that detects a silent leader."""
+    cluster = ZooKeeperCluster(3, seed=1, protocol=protocol)
     cluster.start_all()
     for disk in cluster.disks.values():
         disk.sync_s = (0.2, 0.5)
-    led = 0
+    samples_with_leader = 0
     for _ in range(600):
         cluster.pass_time(0.1)
-        led += cluster.leader() is not None
-    assert led > 450, "most of a minute"
+        samples_with_leader += cluster.leader() is not None
+    assert samples_with_leader > 450, "there must be a leader for most of the minute"
 
 
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_candidate_with_a_fast_disk_waits_for_a_voter_with_a_slow_disk(protocol: str) -> None:
     """Without election backoff the candidate gives up before each vote is durable, and no leader is ever elected."""
-    cluster = WholeNodes(3, seed=0, protocol=protocol)
+    cluster = ZooKeeperCluster(3, seed=0, protocol=protocol)
     leader = cluster.start_all()
     slow = min(node for node in cluster.nodes if node != leader)
     cluster.disks[slow].sync_s = (0.9, 1.0)
     cluster.kill(leader)
-    cluster.wait_for_leader(limit_s=20.0)
+    cluster.wait_for_leader(timeout_s=20.0)
 
 
 def test_membership_change_on_slow_disks_causes_no_election() -> None:
     """Each node saves the new member list in its identity file. That must not delay its heartbeats."""
-    cluster = WholeNodes(3, seed=1)
+    cluster = ZooKeeperCluster(3, seed=1)
     cluster.start_all()
     for disk in cluster.disks.values():
         disk.sync_s = (0.5, 0.6)
@@ -54,16 +54,16 @@ def test_membership_change_on_slow_disks_causes_no_election() -> None:
     removal = Remove(version, min(node for node in cluster.nodes if node not in leaders))
 
     async def remove() -> None:
-        assert observer.cluster_door is not None
-        await observer.cluster_door.submit(removal)
+        assert observer.cluster_frontend is not None
+        await observer.cluster_frontend.submit(removal)
 
     cluster.simulation.start(cluster.machine(observer.config.node), remove())
-    cluster.wait_for(lambda: cluster.settled(version + 1) or None)
+    cluster.wait_for(lambda: cluster.is_settled(version + 1) or None)
     assert [group.leadership for group in observer.groups()] == before
 
 
 def test_zookeeper_client_connects_when_a_commit_takes_longer_than_its_first_attempt() -> None:
-    cluster = WholeNodes(3, seed=1)
+    cluster = ZooKeeperCluster(3, seed=1)
     cluster.start_all()
     for disk in cluster.disks.values():
         disk.sync_s = (1.4, 1.5)

@@ -1,4 +1,4 @@
-"""Who may ask what of the admin listener, and what of it is in the audit log."""
+"""Tests for authentication, authorization and audit logging on the admin listener."""
 
 from __future__ import annotations
 
@@ -13,29 +13,36 @@ from typing import Any
 
 import pytest
 
-from quorate.net.http1.messages import Answer, Answering, BadRequest, Request, Stream, json_answer
-from quorate.node.admin.server import AdminPages, Body, observing_pages
+from quorate.net.http1.messages import (
+    BadRequestError,
+    HandlerResult,
+    Request,
+    Response,
+    StreamingResponse,
+    json_response,
+)
+from quorate.node.admin.server import AdminRouter, Body, read_only_routes
 from quorate.node.config.config import NodeConfig, make_config
 from quorate.node.security import audit_log
 from quorate.node.security.audit_log import AuditLog
-from quorate.node.security.authorizer import Gate
-from quorate.security.ca import Authority
-from quorate.security.certificate_identity import Holder, Kind
-from quorate.security.principal import ANYBODY, Principal, Proof
+from quorate.node.security.authorizer import Authorizer
+from quorate.security.ca import CertificateAuthority
+from quorate.security.certificate_identity import CertificateIdentity, IdentityKind
+from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from tests.support.node.status_documents import status
 
 CHANGE = {"change": "add", "node": 3}
 HEADERS = {"host": "db1:4181", "content-type": "application/json"}
 
 
-def config(folder: Path, **settings: Any) -> NodeConfig:
+def config(directory: Path, **settings: Any) -> NodeConfig:
     common = {"cluster": "paris", "node": 0, "data": "data", "members": {"0": "db1:3181"}}
-    return make_config({**common, **settings}, folder=folder)
+    return make_config({**common, **settings}, directory=directory)
 
 
 @pytest.fixture
-def tokens(tmp_path: Path) -> NodeConfig:
-    """Ann is an operator and Bob an observer; the machines' own tokens have no names."""
+def token_config(tmp_path: Path) -> NodeConfig:
+    """Return a config in which Ann is an operator, Bob is an observer, and one operator token has no name."""
     for name, content in {
         "operators": "# people\nann token-of-ann-001  # her old one\nann token-of-ann-002\ntoken-of-robot-1",
         "observers": "bob token-of-bob-001",
@@ -52,10 +59,10 @@ def tokens(tmp_path: Path) -> NodeConfig:
     )
 
 
-async def change(body: Body) -> Answer:
+async def change_members(body: Body) -> Response:
     if body != CHANGE:
-        raise BadRequest("not this one")
-    return json_answer({"done": False, "danger": "the quorum would be lost"})
+        raise BadRequestError("not this one")
+    return json_response({"done": False, "danger": "the quorum would be lost"})
 
 
 async def no_chunks() -> Any:
@@ -63,52 +70,57 @@ async def no_chunks() -> Any:
     yield b""
 
 
-def pages(gate: Gate, log: AuditLog | None = None) -> AdminPages:
-    routes: dict[tuple[str, str], Callable[[Body], Answering]] = {
-        ("POST", "/members"): change,
-        ("POST", "/snapshot"): lambda _: json_answer({"started": [1]}),
-        ("GET", "/backup"): lambda _: Stream("application/octet-stream", no_chunks()),
+def make_router(authorizer: Authorizer, log: AuditLog | None = None) -> AdminRouter:
+    routes: dict[tuple[str, str], Callable[[Body], HandlerResult]] = {
+        ("POST", "/members"): change_members,
+        ("POST", "/snapshot"): lambda _: json_response({"started": [1]}),
+        ("GET", "/backup"): lambda _: StreamingResponse("application/octet-stream", no_chunks()),
     }
-    return AdminPages({**observing_pages(status, lambda: b""), **routes}, gate, log)
+    return AdminRouter({**read_only_routes(status, lambda: b""), **routes}, authorizer, log)
 
 
-def asked(
-    gate: Gate, path: str, method: str = "GET", who: Principal = ANYBODY, **headers: str
+def send_request(
+    authorizer: Authorizer, path: str, method: str = "GET", principal: Principal = ANONYMOUS, **headers: str
 ) -> tuple[int, Mapping[str, Any]]:
-    """Status and JSON; no JSON of what takes its time."""
-    told = {**HEADERS, **{name.replace("_", "-"): value for name, value in headers.items()}}
-    reply = pages(gate).answer(Request(method, path, headers=told, body=b"{}", principal=who))
-    if not isinstance(reply, Answer):
-        if inspect.iscoroutine(reply):
-            reply.close()
+    """Return the response's status and JSON body. Asynchronous and streaming responses count as 200 with an empty
+    body.
+    """
+    all_headers = {**HEADERS, **{name.replace("_", "-"): value for name, value in headers.items()}}
+    response = make_router(authorizer).handle(
+        Request(method, path, headers=all_headers, body=b"{}", principal=principal)
+    )
+    if not isinstance(response, Response):
+        if inspect.iscoroutine(response):
+            response.close()
         return HTTPStatus.OK, {}
-    return reply.status, json.loads(reply.body) if reply.content_type == "application/json" else {}
+    return response.status, json.loads(response.body) if response.content_type == "application/json" else {}
 
 
-def may(gate: Gate, who: Principal = ANYBODY, token: str = "") -> str:
-    """What: "nothing", "look", "change"."""
+def access_level(authorizer: Authorizer, principal: Principal = ANONYMOUS, token: str = "") -> str:
+    """Return the access that the credentials grant: "none", "read" or "write"."""
     headers = {"authorization": f"Bearer {token}"} if token else {}
-    looks, _ = asked(gate, "/status", who=who, **headers)
-    changes = {
-        asked(gate, path, method, who, **headers)[0] for method, path in (("GET", "/backup"), ("POST", "/snapshot"))
+    read_status, _ = send_request(authorizer, "/status", principal=principal, **headers)
+    write_statuses = {
+        send_request(authorizer, path, method, principal, **headers)[0]
+        for method, path in (("GET", "/backup"), ("POST", "/snapshot"))
     }
-    match looks, *changes:
+    match read_status, *write_statuses:
         case 401, 401:
-            return "nothing"
+            return "none"
         case 200, 403:
-            return "look"
+            return "read"
         case 200, 200:
-            return "change"
-    raise AssertionError((looks, changes))
+            return "write"
+    raise AssertionError((read_status, write_statuses))
 
 
-# --- who ---------------------------------------------------------------------------------------
+# --- authentication --------------------------------------------------------------------------------------
 
 
-def test_tokens_say_who_may_do_what(tokens: NodeConfig) -> None:
-    gate = Gate(tokens)
-    rights = {
-        token: may(gate, token=token)
+def test_token_determines_the_access_level(token_config: NodeConfig) -> None:
+    authorizer = Authorizer(token_config)
+    levels = {
+        token: access_level(authorizer, token=token)
         for token in (
             "token-of-ann-001",
             "token-of-ann-002",
@@ -121,99 +133,122 @@ def test_tokens_say_who_may_do_what(tokens: NodeConfig) -> None:
             "",
         )
     }
-    assert rights == {
-        **dict.fromkeys(("token-of-ann-001", "token-of-ann-002", "token-of-robot-1"), "change"),
-        "token-of-bob-001": "look",
-        **dict.fromkeys(("ann", "bob", "token-of-ann-00", "é", ""), "nothing"),
+    assert levels == {
+        **dict.fromkeys(("token-of-ann-001", "token-of-ann-002", "token-of-robot-1"), "write"),
+        "token-of-bob-001": "read",
+        **dict.fromkeys(("ann", "bob", "token-of-ann-00", "é", ""), "none"),
     }
 
 
 @pytest.mark.parametrize(
-    ("cluster", "kind", "right"),
+    ("cluster", "kind", "expected"),
     [
-        ("paris", "operator", "change"),
-        ("paris", "observer", "look"),
-        ("paris", "node", "look"),
-        ("paris", "client", "nothing"),
-        ("rome", "operator", "nothing"),
+        ("paris", "operator", "write"),
+        ("paris", "observer", "read"),
+        ("paris", "node", "read"),
+        ("paris", "client", "none"),
+        ("rome", "operator", "none"),
     ],
 )
-def test_certificates_say_who_may_do_what(tmp_path: Path, cluster: str, kind: Kind, right: str) -> None:
-    authority = Authority.create(tmp_path, "paris", 1)
+def test_certificate_determines_the_access_level(
+    tmp_path: Path, cluster: str, kind: IdentityKind, expected: str
+) -> None:
+    authority = CertificateAuthority.create(tmp_path, "paris", 1)
     authority.issue("node", "0", ["db1.example"], 1)
-    gate = Gate(config(tmp_path, tls={"cert": "node-0.pem", "key": "node-0.key", "ca": "ca.pem"}))
-    assert may(gate, Principal("x", Proof.CERTIFICATE, Holder(cluster, kind, "x"))) == right
-    assert may(gate) == may(gate, Principal("x", Proof.CERTIFICATE)) == "nothing"
+    authorizer = Authorizer(config(tmp_path, tls={"cert": "node-0.pem", "key": "node-0.key", "ca": "ca.pem"}))
+    assert (
+        access_level(authorizer, Principal("x", AuthMethod.CERTIFICATE, CertificateIdentity(cluster, kind, "x")))
+        == expected
+    )
+    assert access_level(authorizer) == access_level(authorizer, Principal("x", AuthMethod.CERTIFICATE)) == "none"
 
 
-def test_a_stranger_is_told_how_to_say_who_he_is_and_nothing_of_the_cluster(tokens: NodeConfig) -> None:
-    gate = Gate(tokens)
-    answers = [asked(gate, path) for path in ("/status", "/members", "/health", "/metrics", "/backup", "/nowhere")]
-    assert answers == [(401, {"problem": answers[0][1]["problem"]})] * 6
-    assert "Authorization: Bearer TOKEN" in answers[0][1]["problem"]
+def test_unauthenticated_client_gets_only_authentication_instructions(token_config: NodeConfig) -> None:
+    authorizer = Authorizer(token_config)
+    responses = [
+        send_request(authorizer, path) for path in ("/status", "/members", "/health", "/metrics", "/backup", "/nowhere")
+    ]
+    assert responses == [(401, {"problem": responses[0][1]["problem"]})] * 6
+    assert "Authorization: Bearer TOKEN" in responses[0][1]["problem"]
 
 
-def test_probes_are_answered_whoever_asks(tokens: NodeConfig) -> None:
-    gate = Gate(tokens)
-    assert asked(gate, "/livez") == asked(gate, "/readyz", "HEAD") == (200, {})
-    assert asked(gate, "/readyz", authorization="bearer token-of-bob-001") == (200, {"ready": True, "reasons": []})
+def test_probes_need_no_authentication(token_config: NodeConfig) -> None:
+    authorizer = Authorizer(token_config)
+    assert send_request(authorizer, "/livez") == send_request(authorizer, "/readyz", "HEAD") == (200, {})
+    assert send_request(authorizer, "/readyz", authorization="bearer token-of-bob-001") == (
+        200,
+        {"ready": True, "reasons": []},
+    )
 
 
-def test_where_nobody_can_say_who_he_is_everybody_may_do_everything(tmp_path: Path) -> None:
-    assert may(Gate(config(tmp_path))) == "change"
+def test_everything_is_allowed_if_authentication_is_not_configured(tmp_path: Path) -> None:
+    assert access_level(Authorizer(config(tmp_path))) == "write"
 
 
-def test_clients_of_services_are_operators_only_by_the_same_authority(tmp_path: Path) -> None:
-    """Another one could call anybody an operator."""
-    authority = Authority.create(tmp_path, "paris", 1)
+def test_service_client_is_an_operator_only_if_signed_by_the_cluster_ca(tmp_path: Path) -> None:
+    """A different CA could issue an operator certificate to any client."""
+    authority = CertificateAuthority.create(tmp_path, "paris", 1)
     authority.issue("node", "0", ["db1.example"], 1)
     tls = {"cert": "node-0.pem", "key": "node-0.key", "ca": "ca.pem", "client_ca": "ca.pem"}
-    gate = Gate(config(tmp_path, services=["zookeeper", "etcd"], tls={**tls, "zookeeper": {"client_ca": "other.pem"}}))
-    ann, shop = (Principal("x", Proof.CERTIFICATE, Holder("paris", kind, "x")) for kind in ("operator", "client"))
-    asked = [(ann, "etcd"), (ann, "zookeeper"), (shop, "etcd"), (ANYBODY, "etcd")]
-    assert [gate.permits(*each) for each in asked] == [True, False, False, False]
-    assert Gate(config(tmp_path)).permits(ANYBODY, "etcd"), "nobody can say who he is"
+    authorizer = Authorizer(
+        config(tmp_path, services=["zookeeper", "etcd"], tls={**tls, "zookeeper": {"client_ca": "other.pem"}})
+    )
+    ann, shop = (
+        Principal("x", AuthMethod.CERTIFICATE, CertificateIdentity("paris", kind, "x"))
+        for kind in ("operator", "client")
+    )
+    cases = [(ann, "etcd"), (ann, "zookeeper"), (shop, "etcd"), (ANONYMOUS, "etcd")]
+    assert [authorizer.is_operator(*case) for case in cases] == [True, False, False, False]
+    assert Authorizer(config(tmp_path)).is_operator(ANONYMOUS, "etcd"), "authentication is not configured"
     (tmp_path / "o").touch(0o600)
-    assert not Gate(config(tmp_path, admin={"operator_token_file": "o"})).permits(ANYBODY, "etcd"), "it takes a token"
+    assert not Authorizer(config(tmp_path, admin={"operator_token_file": "o"})).is_operator(ANONYMOUS, "etcd"), (
+        "a token is required"
+    )
 
 
-# --- files -------------------------------------------------------------------------------------
+# --- token files -----------------------------------------------------------------------------------------
 
 
-def test_tokens_are_read_again(tokens: NodeConfig, caplog: pytest.LogCaptureFixture) -> None:
-    gate, file = Gate(tokens), tokens.admin.operator_token_file
+def test_token_files_are_reloaded(token_config: NodeConfig, caplog: pytest.LogCaptureFixture) -> None:
+    authorizer, file = Authorizer(token_config), token_config.admin.operator_token_file
     assert file is not None
     file.write_text("new-token-of-ann")
-    gate.refresh()
-    assert (may(gate, token="new-token-of-ann"), may(gate, token="token-of-ann-001")) == ("change", "nothing")
+    authorizer.refresh()
+    assert (access_level(authorizer, token="new-token-of-ann"), access_level(authorizer, token="token-of-ann-001")) == (
+        "write",
+        "none",
+    )
     file.chmod(0o604)
-    gate.refresh()
-    gate.refresh()
-    assert may(gate, token="new-token-of-ann") == "nothing" and may(gate, token="token-of-bob-001") == "look"
+    authorizer.refresh()
+    authorizer.refresh()
+    assert (
+        access_level(authorizer, token="new-token-of-ann") == "none"
+        and access_level(authorizer, token="token-of-bob-001") == "read"
+    )
     assert [record.message for record in caplog.records] == [
-        "nobody is let in by a token: admin.operator_token_file: "
-        f"every user of this machine can read {file}: chmod 600 {file}"
+        f"rejecting all tokens from this file: admin.operator_token_file: {file} is accessible to every user of this "
+        f"machine: run chmod 600 {file}"
     ]
 
 
 @pytest.mark.parametrize(
     ("content", "mode", "problem"),
     [
-        ("a", 0o644, "admin.operator_token_file: every user of this machine can read"),
+        ("a", 0o644, "admin.operator_token_file: .* is accessible to every user of this machine"),
         ("token-of-ann-001\nb c token-of-ann-002", 0o600, "line 2: expected TOKEN or NAME TOKEN"),
-        ("ann \n", 0o600, "line 1: .* at least 16 characters"),
+        ("ann \n", 0o600, "line 1: .* at least 16 random characters"),
         (None, 0, "cannot be read: No such file"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, content: str | None, mode: int, problem: str) -> None:
+def test_unusable_token_file_is_rejected(tmp_path: Path, content: str | None, mode: int, problem: str) -> None:
     if content is not None:
         (tmp_path / "o").write_text(content)
         (tmp_path / "o").chmod(mode)
     with pytest.raises(OSError, match=problem):
-        Gate(config(tmp_path, admin={"operator_token_file": "o"}))
+        Authorizer(config(tmp_path, admin={"operator_token_file": "o"}))
 
 
-# --- from where --------------------------------------------------------------------------------
+# --- host and origin checks ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -230,64 +265,66 @@ def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, content: str | No
         ({"content_type": "application/json; charset=utf-8"}, 200),
     ],
 )
-def test_no_page_in_a_browser_can_change_anything(tmp_path: Path, headers: dict[str, Any], code: int) -> None:
-    gate = Gate(config(tmp_path, admin={"allowed_hosts": ["Quorate.example"]}))
-    assert asked(gate, "/snapshot", "POST", **headers)[0] == code
-    assert asked(gate, "/status", **headers)[0] == 200, "who only looks may call the node as he likes"
-    assert asked(gate, "/backup", **headers)[0] == (200 if code == 415 else code)
+def test_cross_site_and_dns_rebinding_requests_are_rejected(tmp_path: Path, headers: dict[str, Any], code: int) -> None:
+    authorizer = Authorizer(config(tmp_path, admin={"allowed_hosts": ["Quorate.example"]}))
+    assert send_request(authorizer, "/snapshot", "POST", **headers)[0] == code
+    assert send_request(authorizer, "/status", **headers)[0] == 200, (
+        "read-only requests are not subject to these checks"
+    )
+    assert send_request(authorizer, "/backup", **headers)[0] == (200 if code == 415 else code)
 
 
-def test_the_names_in_the_nodes_certificate_are_its_own(tmp_path: Path) -> None:
-    Authority.create(tmp_path, "paris", 1).issue("node", "0", ["a.example"], 1)
-    gate = Gate(config(tmp_path, tls={"cert": "node-0.pem", "key": "node-0.key"}))
-    assert asked(gate, "/snapshot", "POST", host="a.example:4181")[0] == 200
-    Authority.open(tmp_path).issue("node", "0", ["B.example"], 1)
-    gate.refresh()
-    assert asked(gate, "/snapshot", "POST", host="b.example:4181")[0] == 200
-    assert asked(gate, "/snapshot", "POST", host="a.example:4181")[0] == 421
+def test_host_names_in_the_node_certificate_are_allowed(tmp_path: Path) -> None:
+    CertificateAuthority.create(tmp_path, "paris", 1).issue("node", "0", ["a.example"], 1)
+    authorizer = Authorizer(config(tmp_path, tls={"cert": "node-0.pem", "key": "node-0.key"}))
+    assert send_request(authorizer, "/snapshot", "POST", host="a.example:4181")[0] == 200
+    CertificateAuthority.open(tmp_path).issue("node", "0", ["B.example"], 1)
+    authorizer.refresh()
+    assert send_request(authorizer, "/snapshot", "POST", host="b.example:4181")[0] == 200
+    assert send_request(authorizer, "/snapshot", "POST", host="a.example:4181")[0] == 421
 
 
 # --- the audit log -----------------------------------------------------------------------------
 
 
-def lines(file: Path) -> list[dict[str, Any]]:
+def read_records(file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
-def logged(settings: NodeConfig, work: Callable[[AuditLog], Any]) -> None:
+def run_with_audit_log(settings: NodeConfig, work: Callable[[AuditLog], Any]) -> None:
     async def run() -> None:
         log = AuditLog(settings, lambda: 1_800_000_000_000)
-        if inspect.isawaitable(done := work(log)):
-            await done
+        if inspect.isawaitable(result := work(log)):
+            await result
         await log.close()
 
     asyncio.run(run())
 
 
-def test_refusals_and_changes_are_in_the_audit_log(tokens: NodeConfig) -> None:
+def test_audit_log_records_denials_and_changes(token_config: NodeConfig) -> None:
     def request(method: str, path: str, token: str, body: bytes = b"{}") -> Request:
         headers = {**HEADERS, "authorization": f"Bearer {token}"}
         return Request(method, path, headers=headers, body=body, host="10.0.0.9")
 
     async def work(log: AuditLog) -> None:
-        served = pages(Gate(tokens), log)
+        router = make_router(Authorizer(token_config), log)
         for path in ("/status", "/livez"):
-            served.answer(request("GET", path, "guess"))
-        served.answer(request("POST", "/members", "token-of-bob-001"))
-        for said in (json.dumps(CHANGE).encode(), b"{}"):
-            reply = served.answer(request("POST", "/members", "token-of-ann-001", said))
-            assert inspect.isawaitable(reply)
-            await asyncio.gather(reply, return_exceptions=True)
-        waiting = asyncio.ensure_future(served.answer(request("GET", "/backup", "token-of-robot-1")))  # type: ignore[arg-type]
+            router.handle(request("GET", path, "guess"))
+        router.handle(request("POST", "/members", "token-of-bob-001"))
+        for body in (json.dumps(CHANGE).encode(), b"{}"):
+            response = router.handle(request("POST", "/members", "token-of-ann-001", body))
+            assert inspect.isawaitable(response)
+            await asyncio.gather(response, return_exceptions=True)
+        waiting = asyncio.ensure_future(router.handle(request("GET", "/backup", "token-of-robot-1")))  # type: ignore[arg-type]
         await waiting
-        served.answer(request("GET", "/status", "token-of-ann-001"))
+        router.handle(request("GET", "/status", "token-of-ann-001"))
 
-    tokens.data.mkdir()
-    logged(tokens, work)
-    file = tokens.data / "audit.log"
+    token_config.data.mkdir()
+    run_with_audit_log(token_config, work)
+    file = token_config.data / "audit.log"
     assert file.stat().st_mode & 0o777 == 0o600
     assert "guess" not in file.read_text() and "token-of-ann-001" not in file.read_text()
-    assert lines(file)[0] == {
+    assert read_records(file)[0] == {
         "time": "2027-01-15T08:00:00.000Z",
         "listener": "admin",
         "user": "",
@@ -296,7 +333,9 @@ def test_refusals_and_changes_are_in_the_audit_log(tokens: NodeConfig) -> None:
         "operation": "GET /status",
         "outcome": "unauthorized",
     }
-    assert [(line["user"], line["operation"], line.get("details"), line["outcome"]) for line in lines(file)[1:]] == [
+    assert [
+        (line["user"], line["operation"], line.get("details"), line["outcome"]) for line in read_records(file)[1:]
+    ] == [
         ("bob", "POST /members", None, "forbidden"),
         ("ann", "POST /members", CHANGE, "the quorum would be lost"),
         ("ann", "POST /members", {}, "not this one"),
@@ -304,34 +343,36 @@ def test_refusals_and_changes_are_in_the_audit_log(tokens: NodeConfig) -> None:
     ]
 
 
-def test_a_flood_of_refusals_leaves_room_for_others(tmp_path: Path) -> None:
+def test_denials_are_rate_limited_without_dropping_other_records(tmp_path: Path) -> None:
     settings = config(tmp_path, audit={"file": "a.log"})
 
     def flood(log: AuditLog) -> None:
-        for _ in range(audit_log.REFUSED_AT_ONCE + 500):
-            log.refuse("admin", ANYBODY, "10.0.0.9", "GET /", "unauthorized")
-        log.note("admin", ANYBODY, "10.0.0.1", "POST /members", CHANGE, "ok")
+        for _ in range(audit_log.DENIAL_BURST + 500):
+            log.record_denial("admin", ANONYMOUS, "10.0.0.9", "GET /", "unauthorized")
+        log.record("admin", ANONYMOUS, "10.0.0.1", "POST /members", CHANGE, "ok")
 
-    logged(settings, flood)
-    written = lines(tmp_path / "a.log")
-    assert len(written) == audit_log.REFUSED_AT_ONCE + 1
+    run_with_audit_log(settings, flood)
+    written = read_records(tmp_path / "a.log")
+    assert len(written) == audit_log.DENIAL_BURST + 1
     assert (written[-1]["details"], written[-1]["dropped"]) == (CHANGE, 500)
 
 
-def test_a_long_audit_log_is_put_aside_and_old_ones_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit_log, "LIMIT_BYTES", 1_000)
+def test_audit_log_is_rotated_and_old_files_are_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_log, "MAX_FILE_BYTES", 1_000)
     settings = config(tmp_path, audit={"file": "a.log"})
-    for number in range(audit_log.KEPT_FILES + 3):
-        logged(settings, lambda log, n=number: log.note("admin", ANYBODY, "", f"call {n}", "x" * 1_000, "ok"))  # type: ignore[misc]
-    kept = {file.name: [line["operation"] for line in lines(file)] for file in tmp_path.iterdir()}
-    newest = audit_log.KEPT_FILES + 2
-    older = {f"a.log.{number}": [f"call {newest - number}"] for number in range(1, audit_log.KEPT_FILES + 1)}
-    assert kept == {"a.log": [f"call {newest}"], **older}
+    for number in range(audit_log.MAX_ROTATED_FILES + 3):
+        run_with_audit_log(
+            settings, lambda log, n=number: log.record("admin", ANONYMOUS, "", f"call {n}", "x" * 1_000, "ok")
+        )  # type: ignore[misc]
+    operations_by_file = {file.name: [line["operation"] for line in read_records(file)] for file in tmp_path.iterdir()}
+    newest = audit_log.MAX_ROTATED_FILES + 2
+    older = {f"a.log.{number}": [f"call {newest - number}"] for number in range(1, audit_log.MAX_ROTATED_FILES + 1)}
+    assert operations_by_file == {"a.log": [f"call {newest}"], **older}
 
 
-def test_an_audit_log_that_cannot_be_written_is_refused_and_links_are_not_followed(tmp_path: Path) -> None:
+def test_unwritable_or_symlinked_audit_log_is_rejected(tmp_path: Path) -> None:
     os.symlink(tmp_path / "elsewhere", tmp_path / "a.log")
     for name in ("a.log", "nowhere/a.log"):
         with pytest.raises(OSError, match=r"audit\.file: .* cannot be written"):
-            logged(config(tmp_path, audit={"file": name}), lambda log: None)
+            run_with_audit_log(config(tmp_path, audit={"file": name}), lambda log: None)
     assert not (tmp_path / "elsewhere").exists()

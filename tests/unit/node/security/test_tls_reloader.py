@@ -1,4 +1,4 @@
-"""The PEM files of `[tls]`: what cannot be used is explained, at the start and while a node runs."""
+"""Tests for loading and reloading the PEM files of `[tls]`, including the errors for unusable files."""
 
 from __future__ import annotations
 
@@ -11,56 +11,56 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorate.node.config.security import TlsConfig
-from quorate.node.security.tls_reloader import TlsFiles, Visitors
-from quorate.security.ca import Authority
+from quorate.node.security.tls_reloader import ClientPolicy, TlsFiles
+from quorate.security.ca import CertificateAuthority
 
 DAY_S = 86_400
 
 
-def test_the_end_of_a_renewed_certificate(tmp_path: Path) -> None:
-    authority = Authority.create(tmp_path, "lab", 3650)
+def test_expiry_is_updated_after_a_certificate_is_renewed(tmp_path: Path) -> None:
+    authority = CertificateAuthority.create(tmp_path, "lab", 3650)
     cert = authority.issue("node", "0", ["127.0.0.1"], 10)
-    files = TlsFiles("etcd", TlsConfig(cert, cert.with_suffix(".key")), Visitors.CLIENTS)
-    first_s = files.end_s
+    files = TlsFiles("etcd", TlsConfig(cert, cert.with_suffix(".key")), ClientPolicy.CLIENTS)
+    old_expiry_s = files.expiry_s
     authority.issue("node", "0", ["127.0.0.1"], 30)
     files.refresh()
-    assert round((files.end_s - first_s) / DAY_S) == 20
+    assert round((files.expiry_s - old_expiry_s) / DAY_S) == 20
 
 
-def test_a_certificate_in_openssls_own_form_is_explained_and_changes_nothing(
+def test_trusted_certificate_format_is_rejected_and_the_old_context_kept(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """OpenSSL takes it, and what reads the end of a certificate does not."""
-    cert = Authority.create(tmp_path, "lab", 2).issue("node", "0", ["127.0.0.1"], 1)
+    """OpenSSL accepts its own TRUSTED CERTIFICATE format, but the parser that reads the expiry date does not."""
+    cert = CertificateAuthority.create(tmp_path, "lab", 2).issue("node", "0", ["127.0.0.1"], 1)
     tls = TlsConfig(cert, cert.with_suffix(".key"))
-    files = TlsFiles("etcd", tls, Visitors.CLIENTS)
+    files = TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
     context = files.credentials.context
     cert.write_text(cert.read_text().replace(" CERTIFICATE", " TRUSTED CERTIFICATE"))
     files.refresh()
     assert files.credentials.context is context
-    assert "the new certificates of listen.etcd are not used" in caplog.text
-    with pytest.raises(OSError, match=r"tls.cert: .* holds no certificate"):
-        TlsFiles("etcd", tls, Visitors.CLIENTS)
+    assert "cannot reload the certificates of listen.etcd, keeping the previous ones" in caplog.text
+    with pytest.raises(OSError, match=r"tls.cert: .* does not contain a certificate"):
+        TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
 
 
-def revocations() -> bytes:
-    """A file that OpenSSL takes for one of authorities, and that holds none."""
+def revocation_list_pem() -> bytes:
+    """Return a revocation list, which OpenSSL accepts as a CA file although it contains no certificates."""
     now = datetime.datetime.now(datetime.UTC)
     builder = x509.CertificateRevocationListBuilder(x509.Name([]), now, now + datetime.timedelta(days=1))
     revoked = builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
     return revoked.public_bytes(serialization.Encoding.PEM)
 
 
-def test_a_file_without_authorities_is_explained_and_changes_nothing(
+def test_ca_file_without_certificates_is_rejected_and_the_old_context_kept(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Authority.create(tmp_path, "paris", 2).issue("node", "0", ["127.0.0.1"], 1)
+    CertificateAuthority.create(tmp_path, "paris", 2).issue("node", "0", ["127.0.0.1"], 1)
     tls = TlsConfig(tmp_path / "node-0.pem", tmp_path / "node-0.key", client_ca=tmp_path / "ca.pem")
-    files = TlsFiles("etcd", tls, Visitors.CLIENTS)
+    files = TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
     context = files.credentials.context
-    (tmp_path / "ca.pem").write_bytes(revocations())
+    (tmp_path / "ca.pem").write_bytes(revocation_list_pem())
     files.refresh()
     assert files.credentials.context is context
-    assert "the new certificates of listen.etcd are not used" in caplog.text
-    with pytest.raises(OSError, match="holds no certificate that can be read"):
-        TlsFiles("etcd", tls, Visitors.CLIENTS)
+    assert "cannot reload the certificates of listen.etcd, keeping the previous ones" in caplog.text
+    with pytest.raises(OSError, match="contains no readable certificate"):
+        TlsFiles("etcd", tls, ClientPolicy.CLIENTS)

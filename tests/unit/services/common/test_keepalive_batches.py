@@ -1,4 +1,4 @@
-"""Notes between doors: what they say of whom a node heard from."""
+"""Tests for the batched keep-alive reports and confirmations that frontends exchange."""
 
 from __future__ import annotations
 
@@ -6,93 +6,93 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.common.keepalive_batches import (
-    Confirmed,
-    Touched,
-    Touches,
+    KeepAliveBatcher,
+    KeepAliveConfirmation,
+    KeepAliveReport,
     decode,
-    encode_confirmed,
-    encode_touched,
+    encode_confirmation,
+    encode_report,
 )
 
 IDS = st.lists(st.integers(-(2**63), 2**63 - 1), max_size=20)
 
 
 @given(st.integers(0, 2**64 - 1), IDS)
-def test_notes_survive_the_wire(number: int, ids: list[int]) -> None:
-    touched = decode(encode_touched(number, ids))
-    assert isinstance(touched, Touched)
-    assert tuple(touched) == (number, tuple(ids))
-    confirmed = decode(encode_confirmed(number, ids))
-    assert isinstance(confirmed, Confirmed)
-    assert tuple(confirmed) == (number, tuple(ids))
+def test_reports_and_confirmations_round_trip(number: int, ids: list[int]) -> None:
+    report = decode(encode_report(number, ids))
+    assert isinstance(report, KeepAliveReport)
+    assert tuple(report) == (number, tuple(ids))
+    confirmation = decode(encode_confirmation(number, ids))
+    assert isinstance(confirmation, KeepAliveConfirmation)
+    assert tuple(confirmation) == (number, tuple(ids))
 
 
 @given(st.binary(max_size=40))
-def test_other_bytes_are_decoded_or_refused_by_value_error(note: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
     try:
-        read = decode(note)
+        decoded = decode(data)
     except ValueError:
         return
-    assert note in (encode_touched(*read), encode_confirmed(*read))
+    assert data in (encode_report(*decoded), encode_confirmation(*decoded))
 
 
-def test_a_ping_waits_for_the_confirmation_of_a_note_sent_after_it() -> None:
-    touches = Touches()
-    touches.heard[7] = None
-    first = touches.note()
+def test_ping_waits_for_confirmation_of_a_later_report() -> None:
+    batcher = KeepAliveBatcher()
+    batcher.active[7] = None
+    first = batcher.build_report()
     assert first is not None
-    touches.ping(7)
-    assert touches.urgent
-    assert touches.confirm(Confirmed((first[0], ()))) == []
-    second = touches.note()
+    batcher.record_ping(7)
+    assert batcher.is_urgent
+    assert batcher.confirm(KeepAliveConfirmation((first[0], ()))) == []
+    second = batcher.build_report()
     assert second is not None
-    assert not touches.urgent
-    assert touches.confirm(Confirmed((first[0], ()))) == []
-    assert touches.confirm(Confirmed((second[0], ()))) == [7]
-    assert touches.confirm(Confirmed((second[0], ()))) == []
+    assert not batcher.is_urgent
+    assert batcher.confirm(KeepAliveConfirmation((first[0], ()))) == []
+    assert batcher.confirm(KeepAliveConfirmation((second[0], ()))) == [7]
+    assert batcher.confirm(KeepAliveConfirmation((second[0], ()))) == []
 
 
-def test_a_ping_that_is_not_confirmed_goes_into_the_next_note_too() -> None:
-    touches = Touches()
-    touches.ping(7)
-    first = touches.note()
+def test_unconfirmed_ping_is_included_in_the_next_report() -> None:
+    batcher = KeepAliveBatcher()
+    batcher.record_ping(7)
+    first = batcher.build_report()
     assert first is not None
-    assert touches.confirm(Confirmed((first[0], (7,)))) == []
-    second = touches.note()
+    assert batcher.confirm(KeepAliveConfirmation((first[0], (7,)))) == []
+    second = batcher.build_report()
     assert second is not None
     assert decode(second[1]) == (second[0], (7,))
-    assert touches.confirm(Confirmed((second[0], ()))) == [7]
+    assert batcher.confirm(KeepAliveConfirmation((second[0], ()))) == [7]
 
 
 class CountedId(int):
-    """Counts how often one is compared."""
+    """An ID that counts equality comparisons."""
 
-    compared = 0
+    comparisons = 0
 
     def __eq__(self, other: object) -> bool:
-        CountedId.compared += 1
+        CountedId.comparisons += 1
         return int.__eq__(self, other) is True
 
     __hash__ = int.__hash__
 
 
-def test_a_confirmation_that_refuses_many_costs_a_step_for_each() -> None:
-    """10,000 pings that a new leader's clock did not take stopped a node for 0.4 s."""
-    touches = Touches()
+def test_confirmation_with_many_rejected_ids_takes_linear_time() -> None:
+    """Regression test: 10,000 pings that a new leader rejected once stalled a node for 0.4 s."""
+    batcher = KeepAliveBatcher()
     ids = [7919 * number for number in range(2_000)]
     for id_ in ids:
-        touches.ping(id_)
-    note = touches.note()
-    assert note is not None
-    CountedId.compared = 0
-    assert touches.confirm(Confirmed((note[0], tuple(map(CountedId, ids[:-1]))))) == ids[-1:]
-    assert CountedId.compared < 10 * len(ids)
+        batcher.record_ping(id_)
+    report = batcher.build_report()
+    assert report is not None
+    CountedId.comparisons = 0
+    assert batcher.confirm(KeepAliveConfirmation((report[0], tuple(map(CountedId, ids[:-1]))))) == ids[-1:]
+    assert CountedId.comparisons < 10 * len(ids)
 
 
-def test_nothing_heard_is_no_note() -> None:
-    touches = Touches()
-    assert touches.note() is None
-    touches.heard[7] = None
-    assert touches.has_any()
-    assert touches.note() is not None
-    assert touches.note() is None
+def test_no_report_is_built_without_activity() -> None:
+    batcher = KeepAliveBatcher()
+    assert batcher.build_report() is None
+    batcher.active[7] = None
+    assert batcher.has_pending()
+    assert batcher.build_report() is not None
+    assert batcher.build_report() is None

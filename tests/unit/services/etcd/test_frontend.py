@@ -1,4 +1,4 @@
-"""The whole door, over TCP, with grpcio as its client."""
+"""Tests for the complete etcd frontend, over TCP with grpcio as the client."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import grpc
 import pytest
 
 from quorate.net.tls.credentials import Credentials
-from quorate.services.api import Refused
+from quorate.services.api import RejectReason
 from quorate.services.etcd.common.config import EtcdOptions
-from quorate.services.etcd.common.response_header import cluster_number, member_number
-from quorate.services.etcd.frontend import SWEEP_VERSIONS
+from quorate.services.etcd.common.response_header import etcd_cluster_id, etcd_member_id
+from quorate.services.etcd.frontend import COMPACTION_BATCH_SIZE
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.etcd.frontend_cluster import CLUSTER_ID, Doors, serving
-from tests.support.etcd.invalid_requests import ANSWERS, REQUESTS, Case, nested_deeply, put, read
+from tests.support.etcd.frontend_cluster import CLUSTER_ID, ClusterHarness, running_frontends
+from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested_deeply, put, read
 from tests.unit.net.grpc.test_tls import Certificates
 
 PUT, RANGE, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
@@ -28,65 +28,65 @@ WATCH = "/etcdserverpb.Watch/Watch"
 
 
 @pytest.fixture(scope="module")
-def one() -> Iterator[Doors]:
-    """For tests that leave the group as it is."""
-    with serving() as doors:
-        yield doors
+def shared_cluster() -> Iterator[ClusterHarness]:
+    """A cluster shared by the tests that do not change the state of the consensus group."""
+    with running_frontends() as frontends:
+        yield frontends
 
 
 @pytest.fixture
-def doors() -> Iterator[Doors]:
-    with serving(options=EtcdOptions(request_timeout_ms=300), margin_ms=100) as doors:
-        yield doors
+def frontends() -> Iterator[ClusterHarness]:
+    with running_frontends(options=EtcdOptions(request_timeout_ms=300), margin_ms=100) as frontends:
+        yield frontends
 
 
-def said(error: grpc.RpcError) -> tuple[str, str]:
+def status_of(error: grpc.RpcError) -> tuple[str, str]:
     return error.code().name, error.details() or ""
 
 
-def words(error: EtcdError) -> tuple[str, str]:
+def expected_status(error: EtcdError) -> tuple[str, str]:
     return error.code.name, error.message
 
 
 # --- requests -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("case", [*REQUESTS, *ANSWERS], ids=lambda case: case.situation)
-def test_the_answer_to(case: Case, one: Doors) -> None:
+@pytest.mark.parametrize("case", [*VALIDATION_CASES, *EXECUTION_CASES], ids=lambda case: case.description)
+def test_request_returns_expected_status(case: Case, shared_cluster: ClusterHarness) -> None:
     if case.error is None:
-        one.ask(case.method, case.request, pb.PutResponse)
+        shared_cluster.call(case.method, case.request, pb.PutResponse)
     else:
-        with pytest.raises(grpc.RpcError) as refusal:
-            one.ask(case.method, case.request, pb.PutResponse)
-        assert said(refusal.value) == words(case.error)
+        with pytest.raises(grpc.RpcError) as exc_info:
+            shared_cluster.call(case.method, case.request, pb.PutResponse)
+        assert status_of(exc_info.value) == expected_status(case.error)
 
 
 @pytest.mark.parametrize(
     "method", [PUT, RANGE, TXN, DELETE, COMPACT, MEMBERS, STATUS, "/etcdserverpb.Lease/LeaseGrant"]
 )
-def test_bytes_that_are_no_message(method: str, one: Doors) -> None:
-    with pytest.raises(grpc.RpcError) as refusal:
-        one.ask(method, b"\xff\xff\xff", pb.PutResponse)
-    assert refusal.value.code() is grpc.StatusCode.INTERNAL
-    assert said(refusal.value)[1].startswith("grpc: error unmarshalling request: ")
+def test_malformed_message_returns_internal_error(method: str, shared_cluster: ClusterHarness) -> None:
+    with pytest.raises(grpc.RpcError) as exc_info:
+        shared_cluster.call(method, b"\xff\xff\xff", pb.PutResponse)
+    assert exc_info.value.code() is grpc.StatusCode.INTERNAL
+    assert status_of(exc_info.value)[1].startswith("grpc: error unmarshalling request: ")
 
 
 @pytest.mark.parametrize("missing", [1, 2, 100])
-def test_a_read_whose_key_is_longer_than_the_message(missing: int, one: Doors) -> None:
+def test_truncated_range_request_returns_internal_error(missing: int, shared_cluster: ClusterHarness) -> None:
     for size_bytes in (1, 126, 127, 128, 129, 200):
-        whole = pb.RangeRequest(key=b"k" * size_bytes).SerializeToString()
-        with pytest.raises(grpc.RpcError) as refusal:
-            one.ask(RANGE, whole[:-missing] if missing < size_bytes else whole[:-1], pb.RangeResponse)
-        assert refusal.value.code() is grpc.StatusCode.INTERNAL
+        encoded = pb.RangeRequest(key=b"k" * size_bytes).SerializeToString()
+        with pytest.raises(grpc.RpcError) as exc_info:
+            shared_cluster.call(RANGE, encoded[:-missing] if missing < size_bytes else encoded[:-1], pb.RangeResponse)
+        assert exc_info.value.code() is grpc.StatusCode.INTERNAL
 
 
-def test_a_message_larger_than_grpc_takes(one: Doors) -> None:
-    """In the words of grpc-go, at the size at which etcd says them."""
+def test_oversized_message_returns_resource_exhausted(shared_cluster: ClusterHarness) -> None:
+    """The error text is that of grpc-go, and the size limit is etcd's."""
     request = pb.PutRequest(key=b"k", value=bytes(3 << 20))
-    with pytest.raises(grpc.RpcError) as refusal:
-        one.ask(PUT, request, pb.PutResponse)
+    with pytest.raises(grpc.RpcError) as exc_info:
+        shared_cluster.call(PUT, request, pb.PutResponse)
     expected = f"grpc: received message larger than max ({request.ByteSize()} vs. 2097152)"
-    assert said(refusal.value) == ("RESOURCE_EXHAUSTED", expected)
+    assert status_of(exc_info.value) == ("RESOURCE_EXHAUSTED", expected)
 
 
 @pytest.mark.parametrize(
@@ -97,239 +97,255 @@ def test_a_message_larger_than_grpc_takes(one: Doors) -> None:
         ("/v3beyond.Lock/Lock", "unknown service v3beyond.Lock"),
     ],
 )
-def test_what_is_not_served(method: str, message: str, one: Doors) -> None:
-    with pytest.raises(grpc.RpcError) as refusal:
-        one.ask(method, b"", pb.PutResponse)
-    assert said(refusal.value) == ("UNIMPLEMENTED", message)
+def test_unknown_method_or_service_returns_unimplemented(
+    method: str, message: str, shared_cluster: ClusterHarness
+) -> None:
+    with pytest.raises(grpc.RpcError) as exc_info:
+        shared_cluster.call(method, b"", pb.PutResponse)
+    assert status_of(exc_info.value) == ("UNIMPLEMENTED", message)
 
 
-def test_transactions_as_deep_as_python_decodes(one: Doors) -> None:
-    ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = one.channel().unary_unary(TXN)
-    # The answer is too deep for Python's clients.
-    assert ask(nested_deeply(49), timeout=20)
-    with pytest.raises(grpc.RpcError) as refusal:
-        ask(nested_deeply(50), timeout=20)
-    assert refusal.value.code() is grpc.StatusCode.INTERNAL
+def test_txn_nesting_is_limited_by_protobuf_recursion_limit(shared_cluster: ClusterHarness) -> None:
+    call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = shared_cluster.channel().unary_unary(TXN)
+    # The response stays undecoded because it is nested too deeply for Python clients.
+    assert call(nested_deeply(49), timeout=20)
+    with pytest.raises(grpc.RpcError) as exc_info:
+        call(nested_deeply(50), timeout=20)
+    assert exc_info.value.code() is grpc.StatusCode.INTERNAL
 
 
-def test_what_is_written_is_read() -> None:
-    with serving() as doors:
-        assert doors.ask(PUT, pb.PutRequest(key=b"k", value=b"v"), pb.PutResponse).header.revision == 2
-        changed = doors.ask(TXN, pb.TxnRequest(success=[put(b"k", value=b"w"), read(b"k")]), pb.TxnResponse)
-        assert changed.responses[1].response_range.kvs[0].value == b"w"
+def test_put_txn_range_delete_and_compact_round_trip() -> None:
+    with running_frontends() as frontends:
+        assert frontends.call(PUT, pb.PutRequest(key=b"k", value=b"v"), pb.PutResponse).header.revision == 2
+        txn_response = frontends.call(TXN, pb.TxnRequest(success=[put(b"k", value=b"w"), read(b"k")]), pb.TxnResponse)
+        assert txn_response.responses[1].response_range.kvs[0].value == b"w"
         for request in (
             pb.RangeRequest(key=b"k"),
             pb.RangeRequest(key=b"k", serializable=True),
             pb.RangeRequest(key=b"a", range_end=b"z"),
         ):
-            found = doors.ask(RANGE, request, pb.RangeResponse)
-            assert (found.count, found.kvs[0].value, found.header.revision) == (1, b"w", 3)
+            range_response = frontends.call(RANGE, request, pb.RangeResponse)
+            assert (range_response.count, range_response.kvs[0].value, range_response.header.revision) == (1, b"w", 3)
         for serializable in (True, False):
             txn = pb.TxnRequest(success=[read(b"k", serializable=serializable)])
-            answer = doors.ask(TXN, txn, pb.TxnResponse)
-            assert answer.responses[0].response_range.kvs[0].value == b"w"
-        assert doors.ask(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse).deleted == 1
-        assert doors.ask(COMPACT, pb.CompactionRequest(revision=4), pb.CompactionResponse).header.revision == 4
+            response = frontends.call(TXN, txn, pb.TxnResponse)
+            assert response.responses[0].response_range.kvs[0].value == b"w"
+        assert frontends.call(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse).deleted == 1
+        assert frontends.call(COMPACT, pb.CompactionRequest(revision=4), pb.CompactionResponse).header.revision == 4
 
 
-def test_a_key_longer_than_the_short_way_of_a_read(one: Doors) -> None:
+def test_range_reads_keys_around_fast_path_length_limit(shared_cluster: ClusterHarness) -> None:
     for size_bytes in (1, 126, 127, 128, 129, 300):
         key = b"l" * size_bytes
-        one.ask(PUT, pb.PutRequest(key=key, value=b"%d" % size_bytes), pb.PutResponse)
-        found = one.ask(RANGE, pb.RangeRequest(key=key), pb.RangeResponse)
-        assert (found.kvs[0].key, found.kvs[0].value) == (key, b"%d" % size_bytes)
+        shared_cluster.call(PUT, pb.PutRequest(key=key, value=b"%d" % size_bytes), pb.PutResponse)
+        range_response = shared_cluster.call(RANGE, pb.RangeRequest(key=key), pb.RangeResponse)
+        assert (range_response.kvs[0].key, range_response.kvs[0].value) == (key, b"%d" % size_bytes)
 
 
 @pytest.mark.parametrize("serializable", [True, False])
-def test_a_range_that_is_read_in_pieces(serializable: bool) -> None:
-    with serving() as doors:
+def test_incremental_range_read_returns_all_keys(serializable: bool) -> None:
+    with running_frontends() as frontends:
         for start in range(0, 2000, 100):
             txn = pb.TxnRequest(success=[put(b"k%04d" % number) for number in range(start, start + 100)])
-            doors.ask(TXN, txn, pb.TxnResponse)
+            frontends.call(TXN, txn, pb.TxnResponse)
         request = pb.RangeRequest(key=b"k", range_end=b"l", serializable=serializable)
-        found = doors.ask(RANGE, request, pb.RangeResponse)
-        assert [kv.key for kv in found.kvs] == [b"k%04d" % number for number in range(2000)]
-        assert (found.count, found.header.revision) == (2000, 21)
+        range_response = frontends.call(RANGE, request, pb.RangeResponse)
+        assert [kv.key for kv in range_response.kvs] == [b"k%04d" % number for number in range(2000)]
+        assert (range_response.count, range_response.header.revision) == (2000, 21)
 
 
-def test_only_reads_that_ask_for_less_do_without_a_barrier(doors: Doors) -> None:
-    doors.pull(doors.cluster.hold)
-    doors.ask(RANGE, pb.RangeRequest(key=b"k", serializable=True), pb.RangeResponse)
-    doors.ask(TXN, pb.TxnRequest(success=[read(serializable=True)]), pb.TxnResponse)
-    waiting: list[grpc.Future[Any]] = [
-        doors.begin(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse),
-        doors.begin(RANGE, pb.RangeRequest(key=b"k", limit=1), pb.RangeResponse),
-        doors.begin(TXN, pb.TxnRequest(success=[read()]), pb.TxnResponse),
-        doors.begin(TXN, pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]), pb.TxnResponse),
+def test_only_serializable_reads_skip_read_index(frontends: ClusterHarness) -> None:
+    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.call(RANGE, pb.RangeRequest(key=b"k", serializable=True), pb.RangeResponse)
+    frontends.call(TXN, pb.TxnRequest(success=[read(serializable=True)]), pb.TxnResponse)
+    pending: list[grpc.Future[Any]] = [
+        frontends.start_call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse),
+        frontends.start_call(RANGE, pb.RangeRequest(key=b"k", limit=1), pb.RangeResponse),
+        frontends.start_call(TXN, pb.TxnRequest(success=[read()]), pb.TxnResponse),
+        frontends.start_call(TXN, pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]), pb.TxnResponse),
     ]
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 4, "all reads wait")
-    assert not any(future.done() for future in waiting)
-    assert doors.cluster.position == 0, "no read goes through the log"
-    doors.pull(doors.cluster.release)
-    for future in waiting:
+    frontends.wait_for(lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 4, "all reads are in flight")
+    assert not any(future.done() for future in pending)
+    assert frontends.cluster.applied_index == 0, "reads must not be appended to the log"
+    frontends.run_on_loop(frontends.cluster.resume)
+    for future in pending:
         future.result()
 
 
-def test_what_a_compaction_forgets_is_swept_on_every_node() -> None:
-    with serving(2) as doors:
-        puts = [doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse) for _ in range(SWEEP_VERSIONS + 500)]
+def test_compaction_removes_old_versions_on_every_node() -> None:
+    with running_frontends(2) as frontends:
+        puts = [
+            frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+            for _ in range(COMPACTION_BATCH_SIZE + 500)
+        ]
         revision = max(future.result().header.revision for future in puts)
-        doors.ask(COMPACT, pb.CompactionRequest(revision=revision), pb.CompactionResponse)
-        doors.wait_for(
-            lambda cluster: all(node.store.summary()["versions"] == 1 for node in cluster.nodes),
-            "only the present is left",
+        frontends.call(COMPACT, pb.CompactionRequest(revision=revision), pb.CompactionResponse)
+        frontends.wait_for(
+            lambda cluster: all(node.store.stats()["versions"] == 1 for node in cluster.nodes),
+            "only the latest version remains",
         )
 
 
 # --- header ------------------------------------------------------------------------------------
 
 
-def test_every_answer_says_whose_it_is() -> None:
-    with serving(2) as doors:
-        doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+def test_response_header_identifies_cluster_member_and_term() -> None:
+    with running_frontends(2) as frontends:
+        frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
         for node in (0, 1):
-            header = doors.ask(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse, node).header
+            header = frontends.call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse, node).header
             expected = pb.ResponseHeader(
-                cluster_id=cluster_number(CLUSTER_ID),
-                member_id=member_number(CLUSTER_ID, node),
+                cluster_id=etcd_cluster_id(CLUSTER_ID),
+                member_id=etcd_member_id(CLUSTER_ID, node),
                 revision=2,
                 raft_term=2,
             )
             assert header == expected
-        doors.pull(doors.cluster.lead, 1)
-        assert doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse).header.raft_term == 3
+        frontends.run_on_loop(frontends.cluster.set_leader, 1)
+        assert frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse).header.raft_term == 3
 
 
-# --- when there is no result ---------------------------------------------------------------------
+# --- failed and delayed requests -----------------------------------------------------------------
 
 
-def _write_that_waits(doors: Doors) -> grpc.Future[pb.PutResponse]:
-    doors.pull(doors.cluster.hold)
-    future = doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    doors.wait_for(lambda cluster: bool(cluster.log), "the write waits")
+def _start_pending_write(frontends: ClusterHarness) -> grpc.Future[pb.PutResponse]:
+    frontends.run_on_loop(frontends.cluster.pause)
+    future = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    frontends.wait_for(lambda cluster: bool(cluster.log), "the write is pending")
     return future
 
 
 def _failure(future: grpc.Future[Any]) -> tuple[str, str]:
     error = future.exception(timeout=20)
     assert isinstance(error, grpc.RpcError)
-    return said(error)
+    return status_of(error)
 
 
-@pytest.mark.parametrize("why", Refused)
-def test_a_write_that_is_refused(why: Refused, doors: Doors) -> None:
-    future = _write_that_waits(doors)
-    doors.pull(doors.cluster.refuse, why)
-    told = {Refused.NO_LEADER: EtcdError.NO_LEADER, Refused.DISK_FULL: EtcdError.NO_SPACE}
-    assert _failure(future) == words(told.get(why, EtcdError.STOPPED))
+@pytest.mark.parametrize("reason", RejectReason)
+def test_rejected_write_maps_to_etcd_error(reason: RejectReason, frontends: ClusterHarness) -> None:
+    future = _start_pending_write(frontends)
+    frontends.run_on_loop(frontends.cluster.reject_pending, reason)
+    errors_by_reason = {RejectReason.NO_LEADER: EtcdError.NO_LEADER, RejectReason.DISK_FULL: EtcdError.NO_SPACE}
+    assert _failure(future) == expected_status(errors_by_reason.get(reason, EtcdError.STOPPED))
 
 
-def test_a_write_under_way_when_the_leader_changes() -> None:
-    """No client of etcd takes these words for "not done"."""
-    with serving(2) as doors:
-        future = _write_that_waits(doors)
-        doors.pull(doors.cluster.lead, 1)
-        assert _failure(future) == words(EtcdError.TIMEOUT_LEADER_FAILED)
+def test_in_flight_write_times_out_on_leader_change() -> None:
+    """etcd clients treat this error as an unknown outcome, and not as a definite failure."""
+    with running_frontends(2) as frontends:
+        future = _start_pending_write(frontends)
+        frontends.run_on_loop(frontends.cluster.set_leader, 1)
+        assert _failure(future) == expected_status(EtcdError.TIMEOUT_LEADER_FAILED)
 
 
-def test_a_write_that_takes_too_long(doors: Doors) -> None:
-    future = _write_that_waits(doors)
-    assert _failure(future) == words(EtcdError.TIMEOUT)
-    doors.pull(doors.cluster.release)
-    doors.wait_for(lambda cluster: cluster.nodes[0].store.revision == 2, "it is done all the same")
+def test_timed_out_write_may_still_be_applied(frontends: ClusterHarness) -> None:
+    future = _start_pending_write(frontends)
+    assert _failure(future) == expected_status(EtcdError.TIMEOUT)
+    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.wait_for(lambda cluster: cluster.nodes[0].store.revision == 2, "the write is applied despite the timeout")
 
 
-def test_a_read_waits_for_the_next_leader() -> None:
-    with serving(2) as doors:
-        doors.pull(doors.cluster.lead, None)
-        future = doors.begin(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
-        doors.wait_for(lambda cluster: bool(cluster.nodes[0].door._reads._failed), "its barrier failed")
+def test_read_is_retried_when_new_leader_is_elected() -> None:
+    with running_frontends(2) as frontends:
+        frontends.run_on_loop(frontends.cluster.set_leader, None)
+        future = frontends.start_call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
+        frontends.wait_for(
+            lambda cluster: bool(cluster.nodes[0].frontend._read_queue._awaiting_retry),
+            "the read index request has failed",
+        )
 
         def lead() -> int:
-            doors.cluster.lead(1)
-            return len(doors.cluster.nodes[0].door._reads._asked)
+            frontends.cluster.set_leader(1)
+            return len(frontends.cluster.nodes[0].frontend._read_queue._awaiting_index)
 
-        assert doors.pull(lead) == 1, "at once, not with the next tick"
+        assert frontends.run_on_loop(lead) == 1, (
+            "the read must be retried immediately, without waiting for the next tick"
+        )
         assert future.result().header.raft_term == 4
 
 
-def test_a_read_while_there_is_no_leader_for_long(doors: Doors) -> None:
-    doors.pull(doors.cluster.lead, None)
-    future = doors.begin(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
-    assert _failure(future) == words(EtcdError.TIMEOUT)
-    doors.ask(RANGE, pb.RangeRequest(key=b"k", serializable=True), pb.RangeResponse)
+def test_linearizable_read_times_out_without_leader(frontends: ClusterHarness) -> None:
+    frontends.run_on_loop(frontends.cluster.set_leader, None)
+    future = frontends.start_call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
+    assert _failure(future) == expected_status(EtcdError.TIMEOUT)
+    frontends.call(RANGE, pb.RangeRequest(key=b"k", serializable=True), pb.RangeResponse)
 
 
-def test_a_client_that_gave_up_harms_nobody(doors: Doors) -> None:
-    future = _write_that_waits(doors)
-    reading = doors.begin(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
-    doors.wait_for(lambda cluster: bool(cluster.asked), "the read waits")
+def test_cancelled_calls_do_not_affect_later_requests(frontends: ClusterHarness) -> None:
+    future = _start_pending_write(frontends)
+    pending_read = frontends.start_call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
+    frontends.wait_for(lambda cluster: bool(cluster.pending_read_indexes), "the read is pending")
     future.cancel()
-    reading.cancel()
-    doors.pull(doors.cluster.release)
-    assert doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse).header.revision == 3
+    pending_read.cancel()
+    frontends.run_on_loop(frontends.cluster.resume)
+    assert frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse).header.revision == 3
 
 
-def test_while_the_group_is_congested_writes_wait(doors: Doors) -> None:
-    doors.pull(doors.cluster.congest, 0, True)
-    doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    waiting = doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 1, "it waits")
-    assert doors.pull(lambda: len(doors.cluster.nodes[0].group.submissions)) == 1
-    doors.pull(doors.cluster.congest, 0, False)
-    waiting.result()
+def test_writes_wait_while_group_is_overloaded(frontends: ClusterHarness) -> None:
+    frontends.run_on_loop(frontends.cluster.set_overloaded, 0, True)
+    frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    pending = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    frontends.wait_for(
+        lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 1, "the second write is queued"
+    )
+    assert frontends.run_on_loop(lambda: len(frontends.cluster.nodes[0].group.submissions)) == 1
+    frontends.run_on_loop(frontends.cluster.set_overloaded, 0, False)
+    pending.result()
 
 
-# --- clients that want a leader -------------------------------------------------------------------
+# --- clients that require a leader ----------------------------------------------------------------
 
 
-def test_a_call_that_wants_a_leader(doors: Doors) -> None:
-    read_here = pb.RangeRequest(key=b"k", serializable=True)
-    doors.ask(RANGE, read_here, pb.RangeResponse, hasleader="true")
-    doors.pull(doors.cluster.lead, None)
-    assert _failure(doors.begin(RANGE, read_here, pb.RangeResponse, hasleader="true")) == words(EtcdError.NO_LEADER)
-    doors.ask(RANGE, read_here, pb.RangeResponse)
+def test_require_leader_call_fails_without_leader(frontends: ClusterHarness) -> None:
+    local_read = pb.RangeRequest(key=b"k", serializable=True)
+    frontends.call(RANGE, local_read, pb.RangeResponse, hasleader="true")
+    frontends.run_on_loop(frontends.cluster.set_leader, None)
+    assert _failure(frontends.start_call(RANGE, local_read, pb.RangeResponse, hasleader="true")) == expected_status(
+        EtcdError.NO_LEADER
+    )
+    frontends.call(RANGE, local_read, pb.RangeResponse)
 
 
-def _watch(doors: Doors, **metadata: str) -> tuple[queue.Queue[pb.WatchRequest | None], Iterator[pb.WatchResponse]]:
-    """A stream with one watch on it."""
+def _watch(
+    frontends: ClusterHarness, **metadata: str
+) -> tuple[queue.Queue[pb.WatchRequest | None], Iterator[pb.WatchResponse]]:
+    """Open a stream with one watch, and return its request queue and its response iterator."""
     requests: queue.Queue[pb.WatchRequest | None] = queue.Queue()
     requests.put(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
-    begin: grpc.StreamStreamMultiCallable[pb.WatchRequest, pb.WatchResponse] = doors.channel().stream_stream(
+    open_stream: grpc.StreamStreamMultiCallable[pb.WatchRequest, pb.WatchResponse] = frontends.channel().stream_stream(
         WATCH,
         request_serializer=pb.WatchRequest.SerializeToString,
         response_deserializer=pb.WatchResponse.FromString,
     )
-    return requests, iter(begin(iter(requests.get, None), timeout=20, metadata=tuple(metadata.items())))
+    return requests, iter(open_stream(iter(requests.get, None), timeout=20, metadata=tuple(metadata.items())))
 
 
-def test_a_stream_that_wants_a_leader(doors: Doors) -> None:
-    requests, patient = _watch(doors)
-    more, wanting = _watch(doors, hasleader="true")
-    assert next(patient).created and next(wanting).created
-    doors.pull(doors.cluster.lead, None)
-    with pytest.raises(grpc.RpcError) as refusal:
-        next(wanting)
-    assert said(refusal.value) == words(EtcdError.NO_LEADER)
-    # It comes back after so long, and is refused at once.
-    again, refused = _watch(doors, hasleader="true")
-    with pytest.raises(grpc.RpcError) as refusal:
-        next(refused)
-    assert said(refusal.value) == words(EtcdError.NO_LEADER)
-    doors.pull(doors.cluster.lead, 0)
-    doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    assert next(patient).events[0].kv.key == b"k"
-    for stream in (requests, more, again):
+def test_require_leader_stream_ends_without_leader(frontends: ClusterHarness) -> None:
+    requests, plain_stream = _watch(frontends)
+    leader_requests, leader_stream = _watch(frontends, hasleader="true")
+    assert next(plain_stream).created and next(leader_stream).created
+    frontends.run_on_loop(frontends.cluster.set_leader, None)
+    with pytest.raises(grpc.RpcError) as exc_info:
+        next(leader_stream)
+    assert status_of(exc_info.value) == expected_status(EtcdError.NO_LEADER)
+    # The node has been leaderless for long enough that a reconnecting client is rejected immediately.
+    retry_requests, retry_stream = _watch(frontends, hasleader="true")
+    with pytest.raises(grpc.RpcError) as exc_info:
+        next(retry_stream)
+    assert status_of(exc_info.value) == expected_status(EtcdError.NO_LEADER)
+    frontends.run_on_loop(frontends.cluster.set_leader, 0)
+    frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    assert next(plain_stream).events[0].kv.key == b"k"
+    for stream in (requests, leader_requests, retry_requests):
         stream.put(None)
 
 
-def test_a_stream_that_comes_during_an_election_goes_on(doors: Doors) -> None:
-    """`etcdctl watch` ends for good with "no leader", and clients of the old leader come back at just this moment."""
-    doors.pull(doors.cluster.lead, None)
-    requests, watch = _watch(doors, hasleader="true")
+def test_require_leader_stream_opened_during_election_survives(frontends: ClusterHarness) -> None:
+    """`etcdctl watch` exits on "no leader", and the old leader's clients reconnect exactly during the election."""
+    frontends.run_on_loop(frontends.cluster.set_leader, None)
+    requests, watch = _watch(frontends, hasleader="true")
     assert next(watch).created
-    doors.pull(doors.cluster.lead, 0)
-    doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    frontends.run_on_loop(frontends.cluster.set_leader, 0)
+    frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
     assert next(watch).events[0].kv.key == b"k"
     requests.put(None)
 
@@ -337,74 +353,78 @@ def test_a_stream_that_comes_during_an_election_goes_on(doors: Doors) -> None:
 # --- members -------------------------------------------------------------------------------------
 
 
-def _members(doors: Doors, node: int = 0) -> pb.MemberListResponse:
-    return doors.ask(MEMBERS, pb.MemberListRequest(linearizable=True), pb.MemberListResponse, node)
+def _members(frontends: ClusterHarness, node: int = 0) -> pb.MemberListResponse:
+    return frontends.call(MEMBERS, pb.MemberListRequest(linearizable=True), pb.MemberListResponse, node)
 
 
-def test_every_door_says_where_all_are() -> None:
-    with serving(3) as doors:
-        everywhere = {
-            member_number(CLUSTER_ID, node): (
+def test_member_list_on_every_node_has_all_urls() -> None:
+    with running_frontends(3) as frontends:
+        expected_members = {
+            etcd_member_id(CLUSTER_ID, node): (
                 f"node-{node}",
                 [f"http://127.0.0.1:{7000 + node}"],
-                [f"http://127.0.0.1:{doors.cluster.nodes[node].door.port}"],
+                [f"http://127.0.0.1:{frontends.cluster.nodes[node].frontend.port}"],
             )
             for node in range(3)
         }
         for node in range(3):
-            answer = _members(doors, node)
-            assert [member.ID for member in answer.members] == sorted(everywhere)
-            assert {m.ID: (m.name, list(m.peerURLs), list(m.clientURLs)) for m in answer.members} == everywhere
-            # As etcd: no revision.
-            assert answer.header.revision == 0 and answer.header.member_id == member_number(CLUSTER_ID, node)
+            response = _members(frontends, node)
+            assert [member.ID for member in response.members] == sorted(expected_members)
+            assert {m.ID: (m.name, list(m.peerURLs), list(m.clientURLs)) for m in response.members} == expected_members
+            # As in etcd, the header has no revision.
+            assert response.header.revision == 0 and response.header.member_id == etcd_member_id(CLUSTER_ID, node)
 
 
-def test_with_tls_clients_are_told_so(tmp_path: Path) -> None:
+def test_member_list_advertises_https_with_tls(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
-    with serving(credentials=Credentials(certificates.server_context(with_clients=False))) as doors:
+    with running_frontends(
+        credentials=Credentials(certificates.server_context(require_client_cert=False))
+    ) as frontends:
         authority = certificates.path("ours.pem").read_bytes()
-        target = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+        target = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
         with grpc.secure_channel(target, grpc.ssl_channel_credentials(authority)) as channel:
-            ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(MEMBERS)
-            answer = pb.MemberListResponse.FromString(ask(b"", timeout=20))
-        assert list(answer.members[0].clientURLs) == [f"https://{target}"]
+            call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(MEMBERS)
+            response = pb.MemberListResponse.FromString(call(b"", timeout=20))
+        assert list(response.members[0].clientURLs) == [f"https://{target}"]
 
 
-def test_status(doors: Doors) -> None:
-    doors.ask(PUT, pb.PutRequest(key=b"k", value=bytes(1000)), pb.PutResponse)
-    status = doors.ask(STATUS, b"", pb.StatusResponse)
+def test_status_reports_version_leader_indexes_and_size(frontends: ClusterHarness) -> None:
+    frontends.call(PUT, pb.PutRequest(key=b"k", value=bytes(1000)), pb.PutResponse)
+    status = frontends.call(STATUS, b"", pb.StatusResponse)
     assert (status.version, status.leader) == ("3.5.33", status.header.member_id)
     assert (status.raftIndex, status.raftAppliedIndex, status.raftTerm) == (1, 1, 2)
     assert status.dbSize >= status.dbSizeInUse >= 1000
     assert (status.header.revision, list(status.errors), status.isLearner) == (2, [], False)
-    doors.pull(doors.cluster.lead, None)
-    status = doors.ask(STATUS, b"", pb.StatusResponse)
+    frontends.run_on_loop(frontends.cluster.set_leader, None)
+    status = frontends.call(STATUS, b"", pb.StatusResponse)
     assert (status.leader, list(status.errors)) == (0, ["etcdserver: no leader"])
 
 
-# --- the end -------------------------------------------------------------------------------------
+# --- shutdown ------------------------------------------------------------------------------------
 
 
-def test_a_node_that_stops_answers_what_waits() -> None:
-    with serving() as doors:
-        doors.pull(doors.cluster.hold)
-        reading = doors.begin(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
-        requests, watching = _watch(doors)
-        assert next(watching).created
-        doors.wait_for(lambda cluster: bool(cluster.asked), "the read waits")
-        doors.run(doors.cluster.stop())
-        assert _failure(reading) == words(EtcdError.STOPPED)
-        with pytest.raises(grpc.RpcError) as end:
-            next(watching)
-        assert said(end.value) == words(EtcdError.STOPPED)
+def test_shutdown_fails_pending_reads_and_watches() -> None:
+    with running_frontends() as frontends:
+        frontends.run_on_loop(frontends.cluster.pause)
+        pending_read = frontends.start_call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
+        requests, watch_stream = _watch(frontends)
+        assert next(watch_stream).created
+        frontends.wait_for(lambda cluster: bool(cluster.pending_read_indexes), "the read is pending")
+        frontends.run(frontends.cluster.stop())
+        assert _failure(pending_read) == expected_status(EtcdError.STOPPED)
+        with pytest.raises(grpc.RpcError) as exc_info:
+            next(watch_stream)
+        assert status_of(exc_info.value) == expected_status(EtcdError.STOPPED)
         requests.put(None)
 
 
-def test_a_node_that_stops_refuses_what_waits_for_a_congested_group() -> None:
-    with serving() as doors:
-        doors.pull(doors.cluster.congest, 0, True)
-        doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-        waiting = doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-        doors.wait_for(lambda cluster: cluster.nodes[0].door.summary()["in_flight"] == 1, "it waits")
-        doors.run(doors.cluster.stop())
-        assert _failure(waiting) == words(EtcdError.STOPPED)
+def test_shutdown_rejects_writes_queued_by_backpressure() -> None:
+    with running_frontends() as frontends:
+        frontends.run_on_loop(frontends.cluster.set_overloaded, 0, True)
+        frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+        pending = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+        frontends.wait_for(
+            lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 1, "the second write is queued"
+        )
+        frontends.run(frontends.cluster.stop())
+        assert _failure(pending) == expected_status(EtcdError.STOPPED)

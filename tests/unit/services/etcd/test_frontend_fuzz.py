@@ -1,4 +1,4 @@
-"""Any bytes for any method: an answer or a status of etcd's, and a door that goes on."""
+"""Fuzz tests for the etcd frontend: arbitrary bytes get a response or an etcd status, and it keeps serving."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.etcd.frontend_cluster import Doors, serving
-from tests.support.etcd.invalid_requests import ANSWERS, REQUESTS, delete, nested, put, read
+from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
+from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, delete, nested, put, read
 
 SEEDS: dict[str, list[Message]] = {
     "/etcdserverpb.KV/Range": [
@@ -42,7 +42,7 @@ SEEDS: dict[str, list[Message]] = {
     "/etcdserverpb.Cluster/MemberList": [pb.MemberListRequest(linearizable=True)],
     "/etcdserverpb.Maintenance/Status": [pb.StatusRequest()],
 }
-for case in (*REQUESTS, *ANSWERS):
+for case in (*VALIDATION_CASES, *EXECUTION_CASES):
     if case.request.ByteSize() < 4096:
         SEEDS[case.method].append(case.request)
 
@@ -58,83 +58,85 @@ STREAMS = {
     ],
     "/etcdserverpb.Lease/LeaseKeepAlive": [pb.LeaseKeepAliveRequest(ID=5), pb.LeaseKeepAliveRequest()],
 }
-EXPECTED = {
+EXPECTED_CODES = {
     *(grpc.StatusCode.OK, grpc.StatusCode.INTERNAL, grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE),
     *(grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.CANCELLED),
 }
 
 
 @pytest.fixture(scope="module")
-def doors() -> Iterator[Doors]:
-    with serving(2) as doors:
-        yield doors
-        assert len(doors.pull(lambda: {node.store.digest() for node in doors.cluster.nodes})) == 1
+def frontends() -> Iterator[ClusterHarness]:
+    with running_frontends(2) as frontends:
+        yield frontends
+        assert len(frontends.run_on_loop(lambda: {node.store.digest() for node in frontends.cluster.nodes})) == 1
 
 
-def mutated(message: bytes, seed: int) -> bytes:
-    """A few bytes changed, lost, doubled or put in."""
-    source, changed = random.Random(seed), bytearray(message)
-    for _ in range(source.randint(1, 4)):
-        at = source.randrange(len(changed) + 1)
-        kind = source.randrange(4)
+def mutate(message: bytes, seed: int) -> bytes:
+    """Return `message` with a few bytes replaced, deleted, duplicated or inserted."""
+    rng, data = random.Random(seed), bytearray(message)
+    for _ in range(rng.randint(1, 4)):
+        offset = rng.randrange(len(data) + 1)
+        kind = rng.randrange(4)
         if kind == 0:
-            changed[at : at + 1] = bytes([source.randrange(256)])
+            data[offset : offset + 1] = bytes([rng.randrange(256)])
         elif kind == 1:
-            del changed[at : at + source.randint(1, 3)]
+            del data[offset : offset + rng.randint(1, 3)]
         elif kind == 2:
-            changed[at:at] = changed[at : at + source.randint(1, 8)]
+            data[offset:offset] = data[offset : offset + rng.randint(1, 8)]
         else:
-            changed[at:at] = source.randbytes(source.randint(1, 3))
-    return bytes(changed)
+            data[offset:offset] = rng.randbytes(rng.randint(1, 3))
+    return bytes(data)
 
 
 def mutations(seeds: list[Message]) -> st.SearchStrategy[bytes]:
     encoded = [seed.SerializeToString() for seed in seeds]
-    return st.builds(mutated, st.sampled_from(encoded), st.integers(0, 1 << 32)) | st.binary(max_size=200)
+    return st.builds(mutate, st.sampled_from(encoded), st.integers(0, 1 << 32)) | st.binary(max_size=200)
 
 
 any_call = st.sampled_from(UNARY).flatmap(lambda method: st.tuples(st.just(method), mutations(SEEDS[method])))
 any_stream = st.sampled_from(sorted(STREAMS)).flatmap(
     lambda method: st.tuples(st.just(method), st.lists(mutations(STREAMS[method]), max_size=6))  # type: ignore[arg-type]
 )
-few = settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
+fuzz_settings = settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
 
 
-def goes_on(doors: Doors) -> None:
-    answer = doors.ask("/etcdserverpb.KV/Put", pb.PutRequest(key=b"still there"), pb.PutResponse)
-    assert not doors.cluster.errors, doors.cluster.errors
-    stores = [node.store for node in doors.cluster.nodes]
-    assert stores[0].revision == stores[1].revision == answer.header.revision
+def assert_still_serving(frontends: ClusterHarness) -> None:
+    response = frontends.call("/etcdserverpb.KV/Put", pb.PutRequest(key=b"still there"), pb.PutResponse)
+    assert not frontends.cluster.errors, frontends.cluster.errors
+    stores = [node.store for node in frontends.cluster.nodes]
+    assert stores[0].revision == stores[1].revision == response.header.revision
 
 
-@few
+@fuzz_settings
 @given(calls=st.lists(any_call, min_size=1, max_size=20))
-def test_any_bytes_in_any_call(doors: Doors, calls: list[tuple[str, bytes]]) -> None:
+def test_fuzzed_unary_requests_return_expected_status(
+    frontends: ClusterHarness, calls: list[tuple[str, bytes]]
+) -> None:
     futures = []
     for method, message in calls:
-        ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = doors.channel().unary_unary(method)
-        futures.append(ask.future(message, timeout=20))
+        call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = frontends.channel().unary_unary(method)
+        futures.append(call.future(message, timeout=20))
     for (method, message), future in zip(calls, futures, strict=True):
         future.exception(timeout=30)
-        assert future.code() in EXPECTED, (method, message, future.code(), future.details())
-    goes_on(doors)
+        assert future.code() in EXPECTED_CODES, (method, message, future.code(), future.details())
+    assert_still_serving(frontends)
 
 
-@few
+@fuzz_settings
 @given(stream=any_stream)
-def test_any_bytes_in_any_stream(doors: Doors, stream: tuple[str, list[bytes]]) -> None:
+def test_frontend_survives_fuzzed_stream_messages(frontends: ClusterHarness, stream: tuple[str, list[bytes]]) -> None:
     method, messages = stream
-    begin: grpc.StreamStreamMultiCallable[bytes, bytes] = doors.channel().stream_stream(method)
-    call = begin(iter(messages), timeout=20)
-    goes_on(doors)
+    open_stream: grpc.StreamStreamMultiCallable[bytes, bytes] = frontends.channel().stream_stream(method)
+    call = open_stream(iter(messages), timeout=20)
+    assert_still_serving(frontends)
     call.cancel()
-    goes_on(doors)
+    assert_still_serving(frontends)
 
 
-@few
-@given(note=st.binary(max_size=60), prefix=st.sampled_from([b"", b"m", b"m\x92", b"\x01", b"\x02"]))
-def test_any_bytes_from_another_door(doors: Doors, note: bytes, prefix: bytes) -> None:
-    """Not from a client, but bytes off the network all the same: understood, or a ValueError."""
+@fuzz_settings
+@given(payload=st.binary(max_size=60), prefix=st.sampled_from([b"", b"m", b"m\x92", b"\x01", b"\x02"]))
+def test_frontend_survives_fuzzed_peer_messages(frontends: ClusterHarness, payload: bytes, prefix: bytes) -> None:
+    """Peer messages also come from the network, so each must either be handled or raise `ValueError`."""
     with contextlib.suppress(ValueError):
-        doors.pull(doors.cluster.nodes[0].door.told, 1, prefix + note)
-    goes_on(doors)
+        frontends.run_on_loop(frontends.cluster.nodes[0].frontend.on_message, 1, prefix + payload)
+    assert_still_serving(frontends)

@@ -1,4 +1,4 @@
-"""Large Range, Txn and Watch responses are encoded as the client reads them, over gRPC and JSON."""
+"""Tests that large Range, Txn and Watch responses are encoded as the client reads them, over gRPC and JSON."""
 
 from __future__ import annotations
 
@@ -15,80 +15,82 @@ from google.protobuf import json_format
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.grpc.status import GrpcError
 from quorate.services.etcd.common.config import EtcdOptions
-from quorate.services.etcd.gateway.json_encode import MessageWindow, write
+from quorate.services.etcd.gateway.json_encode import MessageWindow, to_json_chunks
 from quorate.services.etcd.gateway.routes import make_routes
 from quorate.services.etcd.mvcc import response_parts
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch import bulk_fanout, manager
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd import watch_harness
-from tests.support.etcd.frontend_cluster import DoorCluster, Doors, serving
-from tests.support.etcd.frontend_fakes import Client, Stage
-from tests.support.etcd.json_client import answer, ask
-from tests.support.etcd.store_helpers import command_of, put
+from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
+from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
+from tests.support.etcd.json_client import fetch, send_request
+from tests.support.etcd.store_helpers import encode_command, put
 
-ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}
-READ_ALL = pb.RequestOp(request_range=pb.RangeRequest(**ALL))
+ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+READ_ALL = pb.RequestOp(request_range=pb.RangeRequest(**ALL_KEYS))
 VALUE = random.Random(1).randbytes(1_000_000)
 
 
-def message_of(reading: Reading) -> ChunkedMessage:
-    while reading.result is None:
-        reading.step(1_000)
-    return ChunkedMessage(reading.parts)
+def finish_read(pinned_read: PinnedRead) -> ChunkedMessage:
+    while pinned_read.result is None:
+        pinned_read.step(1_000)
+    return ChunkedMessage(pinned_read.parts)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     store = Store()
     leases = [-5, 3, 1 << 62]
     store.apply([commands.grant(lease, 60) for lease in leases], 1)
     sizes = [0, 1, 100, 127, 128, 16_384] * 20 + [CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES]
     for _ in range(600):
-        key = b"k%d" % chance.randrange(500) + bytes(chance.choice([0, 200]))
-        request = pb.PutRequest(key=key, value=VALUE[: chance.choice(sizes)], lease=chance.choice([0, *leases]))
-        store.apply([command_of(request)], 1)
+        key = b"k%d" % rng.randrange(500) + bytes(rng.choice([0, 200]))
+        request = pb.PutRequest(key=key, value=VALUE[: rng.choice(sizes)], lease=rng.choice([0, *leases]))
+        store.apply([encode_command(request)], 1)
     ranges = [
-        pb.RangeRequest(**ALL, keys_only=True),
-        pb.RangeRequest(**ALL, sort_target=pb.RangeRequest.MOD, sort_order=pb.RangeRequest.DESCEND, limit=300),
+        pb.RangeRequest(**ALL_KEYS, keys_only=True),
+        pb.RangeRequest(**ALL_KEYS, sort_target=pb.RangeRequest.MOD, sort_order=pb.RangeRequest.DESCEND, limit=300),
     ]
     txn = pb.TxnRequest(success=[READ_ALL, *(pb.RequestOp(request_range=request) for request in ranges)])
-    monkeypatch.setattr(response_parts, "ENCODED_BYTES", 1 << 40)
+    monkeypatch.setattr(response_parts, "MAX_EAGER_BYTES", 1 << 40)
     expected = store.txn(txn).finish().body
 
-    monkeypatch.setattr(response_parts, "ENCODED_BYTES", chance.choice([-1, 5_000]))
-    for_grpc, for_json = message_of(store.txn(txn)), message_of(store.txn(txn))
+    monkeypatch.setattr(response_parts, "MAX_EAGER_BYTES", rng.choice([-1, 5_000]))
+    for_grpc, for_json = finish_read(store.txn(txn)), finish_read(store.txn(txn))
     assert for_grpc.size_bytes == len(expected) > 10 * for_grpc.held_bytes
-    store.apply([command_of(pb.DeleteRangeRequest(**ALL))], 1)
-    store.apply([command_of(pb.CompactionRequest(revision=store.revision))], 1)
-    while store.sweep(1_000):
+    store.apply([encode_command(pb.DeleteRangeRequest(**ALL_KEYS))], 1)
+    store.apply([encode_command(pb.CompactionRequest(revision=store.revision))], 1)
+    while store.compact_step(1_000):
         pass
     assert for_grpc.read_all() == expected
     assert for_grpc.held_bytes == 0
-    as_json = json.loads(b"".join(write(make_routes()["/v3/kv/txn"].answer, MessageWindow(for_json))))
+    as_json = json.loads(b"".join(to_json_chunks(make_routes()["/v3/kv/txn"].response_schema, MessageWindow(for_json))))
     assert as_json == json_format.MessageToDict(pb.TxnResponse.FromString(expected), preserving_proto_field_name=True)
 
 
-class SlowClient(Client):
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
+class SlowClient(FakeUnaryCall):
+    """A client that stores a chunked response without reading it."""
+
+    def reply_chunked(self, message: ChunkedMessage) -> None:
         self.message = message
 
 
 def test_an_unread_response_is_aborted_after_a_quota_of_data_was_compacted() -> None:
-    stage, client = Stage(quota_bytes=10_000_000), SlowClient()
+    stage, client = PipelineHarness(quota_bytes=10_000_000), SlowClient()
 
     def overwrite_and_compact() -> None:
         for number in range(6):
             put(stage.store, b"k%d" % number, VALUE)
-        stage.store.apply([command_of(pb.CompactionRequest(revision=stage.store.revision))], 1)
+        stage.store.apply([encode_command(pb.CompactionRequest(revision=stage.store.revision))], 1)
         stage.tick(1)
 
     overwrite_and_compact()
-    stage.reads.add_serializable(client, pb.RangeRequest(**ALL), stage.store.read, 1)
+    stage.reads.add_serializable(client, pb.RangeRequest(**ALL_KEYS), stage.store.read, 1)
     overwrite_and_compact()
     assert client.message.read_chunk()
     overwrite_and_compact()
@@ -97,48 +99,50 @@ def test_an_unread_response_is_aborted_after_a_quota_of_data_was_compacted() -> 
         client.message.read_chunk()
 
 
-def test_a_response_that_grpc_cannot_frame_is_refused() -> None:
-    stage, client = Stage(), Client()
+def test_response_too_large_for_grpc_frame_is_rejected() -> None:
+    stage, client = PipelineHarness(), FakeUnaryCall()
     for number in range(40):
         put(stage.store, b"k%d" % number, VALUE)
     stage.reads.add_serializable(client, pb.TxnRequest(success=[READ_ALL] * 128), stage.store.txn, 1)
-    while stage.turns:
-        stage.turn()
-    assert client.told == [EtcdError.ANSWER_TOO_LARGE.message]
+    while stage.scheduled_flushes:
+        stage.run_iteration()
+    assert client.responses == [EtcdError.ANSWER_TOO_LARGE.message]
 
 
 @pytest.fixture
-def doors() -> Iterator[Doors]:
-    def fill(cluster: DoorCluster) -> None:
+def frontends() -> Iterator[ClusterHarness]:
+    def fill(cluster: FrontendCluster) -> None:
         for number in range(10):
             put(cluster.nodes[0].store, b"k%d" % number, VALUE)
 
-    with serving(1, EtcdOptions(max_txn_ops=10_000)) as doors:
-        doors.pull(fill, doors.cluster)
-        yield doors
+    with running_frontends(1, EtcdOptions(max_txn_ops=10_000)) as frontends:
+        frontends.run_on_loop(fill, frontends.cluster)
+        yield frontends
 
 
-def test_a_response_of_140_mb_over_grpc(doors: Doors) -> None:
-    address = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
+def test_140_mb_response_is_delivered_over_grpc(frontends: ClusterHarness) -> None:
+    address = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
     with grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
         call: Any = channel.unary_unary("/etcdserverpb.KV/Txn")
         response = pb.TxnResponse.FromString(call(pb.TxnRequest(success=[READ_ALL] * 14).SerializeToString()))
-    assert [kv.value == VALUE for each in response.responses for kv in each.response_range.kvs] == [True] * 140
+    assert [kv.value == VALUE for op_response in response.responses for kv in op_response.response_range.kvs] == [
+        True
+    ] * 140
 
 
 @pytest.mark.thorough
-def test_a_response_of_400_mb_as_json(doors: Doors) -> None:
-    """This is more than the node holds for all slow clients together."""
+def test_400_mb_response_is_delivered_as_json(frontends: ClusterHarness) -> None:
+    """The response is larger than the node's total buffer budget for slow clients."""
     request = json_format.MessageToJson(pb.TxnRequest(success=[READ_ALL] * 30))
-    response = ask(f"127.0.0.1:{doors.cluster.nodes[0].door.port}", "/v3/kv/txn", request)
+    response = send_request(f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}", "/v3/kv/txn", request)
     assert response.status == 200
     assert sum(map(len, iter(lambda: response.read(1 << 20), b""))) > 400_000_000
 
 
-def test_the_json_element_limit_follows_max_txn_ops(doors: Doors) -> None:
+def test_the_json_element_limit_follows_max_txn_ops(frontends: ClusterHarness) -> None:
     operations = [{"request_range": {"key": "YQ==", "limit": 1, "keys_only": True, "serializable": True}}] * 4_000
-    endpoint = f"127.0.0.1:{doors.cluster.nodes[0].door.port}"
-    status, body = answer(endpoint, "/v3/kv/txn", json.dumps({"success": operations}))
+    endpoint = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
+    status, body = fetch(endpoint, "/v3/kv/txn", json.dumps({"success": operations}))
     assert (status, len(body["responses"])) == (200, 4_000)
 
 
@@ -147,7 +151,7 @@ class Watcher:
 
     def __init__(self, channel: grpc.Channel, **fields: Any) -> None:
         self.requests: queue.SimpleQueue[pb.WatchRequest | None] = queue.SimpleQueue()
-        self.requests.put(pb.WatchRequest(create_request=pb.WatchCreateRequest(**ALL, **fields)))
+        self.requests.put(pb.WatchRequest(create_request=pb.WatchCreateRequest(**ALL_KEYS, **fields)))
         method: Any = channel.stream_stream(
             "/etcdserverpb.Watch/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
         )
@@ -166,10 +170,15 @@ class Watcher:
 
 @pytest.mark.parametrize("count", [20, 40])
 @pytest.mark.parametrize("fragment", [False, True])
-def test_a_watch_receives_a_large_deletion_and_then_continues(doors: Doors, count: int, fragment: bool) -> None:
-    """20 MB are encoded at once and 40 MB as the client reads. Fragments fit the client's default limit of 4 MiB."""
+def test_a_watch_receives_a_large_deletion_and_then_continues(
+    frontends: ClusterHarness, count: int, fragment: bool
+) -> None:
+    """A 20 MB response is encoded eagerly, and a 40 MB one as the client reads it.
+
+    Fragments must fit the client's default limit of 4 MiB.
+    """
     options = [] if fragment else [("grpc.max_receive_message_length", -1)]
-    with grpc.insecure_channel(f"127.0.0.1:{doors.cluster.nodes[0].door.port}", options) as channel:
+    with grpc.insecure_channel(f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}", options) as channel:
 
         def write(method: str, request: Any) -> None:
             call: Any = channel.unary_unary(f"/etcdserverpb.KV/{method}")
@@ -178,7 +187,7 @@ def test_a_watch_receives_a_large_deletion_and_then_continues(doors: Doors, coun
         for number in range(10, count):
             write("Put", pb.PutRequest(key=b"k%d" % number, value=VALUE))
         watcher = Watcher(channel, prev_kv=True, fragment=fragment)
-        write("DeleteRange", pb.DeleteRangeRequest(**ALL))
+        write("DeleteRange", pb.DeleteRangeRequest(**ALL_KEYS))
         write("Put", pb.PutRequest(key=b"k-next"))
         watcher.requests.put(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
         assert [event.prev_kv.value == VALUE for event in watcher.read_revision()] == [True] * count
@@ -187,20 +196,20 @@ def test_a_watch_receives_a_large_deletion_and_then_continues(doors: Doors, coun
         watcher.requests.put(None)
 
 
-def test_an_unread_watch_response_holds_only_references_and_is_aborted_after_compactions(
+def test_unread_watch_response_holds_references_and_is_aborted_after_compactions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(manager, "BYTES_AT_ONCE", 0)
-    monkeypatch.setattr(bulk_fanout, "ENCODED_BYTES", 0)
-    with watch_harness.bench() as bench:
+    monkeypatch.setattr(manager, "MAX_INLINE_BYTES", 0)
+    monkeypatch.setattr(bulk_fanout, "MAX_ENCODED_BYTES", 0)
+    with watch_harness.watch_harness() as bench:
         bench.apply(*(watch_harness.put(b"k%d" % number, VALUE) for number in range(3)))
         client, messages = bench.open(), list[ChunkedMessage]()
-        monkeypatch.setattr(client.call, "send_in_parts", messages.append)
-        client.create(**ALL, prev_kv=True)
-        bench.apply(watch_harness.delete(**ALL))
-        bench.turns(20)
+        monkeypatch.setattr(client.call, "send_chunked", messages.append)
+        client.create(**ALL_KEYS, prev_kv=True)
+        bench.apply(watch_harness.delete(**ALL_KEYS))
+        bench.run_iterations(20)
         assert [(message.size_bytes > 3_000_000, message.held_bytes < 1_000) for message in messages] == [(True, True)]
         bench.store.released_bytes += bench.store.quota_bytes + 1
-        bench.watching.tick(1)
+        bench.manager.tick(1)
         with pytest.raises(GrpcError, match="timed out"):
             messages[0].read_chunk()

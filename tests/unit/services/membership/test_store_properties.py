@@ -1,4 +1,4 @@
-"""What holds whatever the cluster group is told, in whatever order."""
+"""Property tests for invariants of `ClusterStore` that hold for any sequence of commands."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.services.membership.commands import (
-    NOBODY,
+    NO_NODE,
     Add,
     AnyCommand,
-    Bind,
-    Form,
+    BindIncarnation,
+    FormCluster,
     Member,
-    Moved,
     Promote,
-    Reached,
     Recover,
-    Refill,
     Remove,
+    Resync,
     Swap,
+    UpdateAddresses,
+    VersionReached,
     decode,
     encode,
 )
@@ -26,193 +26,200 @@ from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
 from tests.support.membership_store import Story, address, folder
 
 nodes = st.integers(1, 5)
-folders = st.builds(folder, nodes, st.integers(1, 3))
+incarnations = st.builds(folder, nodes, st.integers(1, 3))
 addresses = st.one_of(nodes.map(address), st.sampled_from(["Name:1", "name:01", "nowhere", ""]))
-expected = st.sampled_from([0, 0, 0, 1, 2])
+expected_versions = st.sampled_from([0, 0, 0, 1, 2])
 members = st.builds(
     Member,
     nodes,
     addresses,
     st.just(""),
-    st.one_of(folders, st.just("")),
+    st.one_of(incarnations, st.just("")),
     st.booleans(),
     st.booleans(),
-    st.one_of(st.just(NOBODY), nodes),
+    st.one_of(st.just(NO_NODE), nodes),
 )
 groups = st.lists(st.integers(0, 2), max_size=3)
-of_a_node = (nodes, folders, addresses, st.just("admin:1"))
+node_arguments = (nodes, incarnations, addresses, st.just("admin:1"))
 
 
-def at_home(command: type[Bind] | type[Refill] | type[Moved]) -> st.SearchStrategy[AnyCommand]:
-    """A node that comes with one of its own folders and its own address."""
+def realistic_node_command(
+    command: type[BindIncarnation] | type[Resync] | type[UpdateAddresses],
+) -> st.SearchStrategy[AnyCommand]:
+    """Return a strategy for commands in which a node uses its own address and one of its own incarnations."""
     return st.tuples(nodes, st.integers(1, 3)).map(lambda pair: command(pair[0], folder(*pair), address(pair[0]), ""))
 
 
 commands: st.SearchStrategy[AnyCommand] = st.one_of(
-    st.builds(Add, expected, nodes, addresses, st.one_of(st.just(NOBODY), nodes)),
+    st.builds(Add, expected_versions, nodes, addresses, st.one_of(st.just(NO_NODE), nodes)),
     nodes.flatmap(lambda node: st.builds(Add, st.just(0), st.just(node), st.just(address(node)), nodes)),
-    st.builds(Promote, expected, nodes),
-    st.builds(Remove, expected, nodes),
-    st.builds(Swap, expected, nodes),
-    st.builds(Bind, *of_a_node),
-    at_home(Bind),
-    st.builds(Refill, *of_a_node),
-    at_home(Refill),
-    at_home(Moved),
-    st.builds(Moved, *of_a_node),
-    st.builds(Reached, st.integers(0, 3), st.integers(0, 12)),
-    st.builds(Form, st.sampled_from(["c", "d", ""]), st.lists(members, max_size=3), groups),
+    st.builds(Promote, expected_versions, nodes),
+    st.builds(Remove, expected_versions, nodes),
+    st.builds(Swap, expected_versions, nodes),
+    st.builds(BindIncarnation, *node_arguments),
+    realistic_node_command(BindIncarnation),
+    st.builds(Resync, *node_arguments),
+    realistic_node_command(Resync),
+    realistic_node_command(UpdateAddresses),
+    st.builds(UpdateAddresses, *node_arguments),
+    st.builds(VersionReached, st.integers(0, 3), st.integers(0, 12)),
+    st.builds(FormCluster, st.sampled_from(["c", "d", ""]), st.lists(members, max_size=3), groups),
     st.builds(Recover, st.sampled_from(["c", "e", "f", ""]), members, groups),
 )
-SETTLE, STEP, TAKE_BACK = "settle", "step", "take back"
+SETTLE, STEP, CANCEL_PROMOTION = "settle", "step", "cancel promotion"
 
 
-def joining(node: int, replaces: int, number: int) -> list[AnyCommand | str]:
-    come = Bind(node, folder(node, number), address(node), "")
-    return [SETTLE, Add(0, node, address(node), replaces), come, SETTLE, STEP]
+def join_actions(node: int, replaces: int, number: int) -> list[AnyCommand | str]:
+    bind = BindIncarnation(node, folder(node, number), address(node), "")
+    return [SETTLE, Add(0, node, address(node), replaces), bind, SETTLE, STEP]
 
 
-def one(move: AnyCommand | str) -> list[AnyCommand | str]:
-    return [move]
+def as_list(action: AnyCommand | str) -> list[AnyCommand | str]:
+    return [action]
 
 
-# Commands drawn blindly are nearly all refused, so some come as people and nodes would send them.
-moves: st.SearchStrategy[list[AnyCommand | str]] = st.lists(
+# Almost all purely random commands are rejected, so mix in sequences that operators and nodes would really send.
+action_lists: st.SearchStrategy[list[AnyCommand | str]] = st.lists(
     st.one_of(
-        st.builds(joining, nodes, st.one_of(st.just(NOBODY), nodes), st.integers(1, 2)),
-        st.builds(joining, nodes, nodes, st.integers(1, 2)),
-        at_home(Refill).map(one),
-        st.builds(Remove, st.just(0), nodes).map(one),
-        st.builds(Promote, st.just(0), nodes).map(one),
-        st.sampled_from([SETTLE, STEP, TAKE_BACK]).map(one),
-        st.just(TAKE_BACK).map(one),
-        st.builds(Reached, st.just(0), st.integers(1, 12)).map(one),
-        commands.map(one),
-        commands.map(one),
+        st.builds(join_actions, nodes, st.one_of(st.just(NO_NODE), nodes), st.integers(1, 2)),
+        st.builds(join_actions, nodes, nodes, st.integers(1, 2)),
+        realistic_node_command(Resync).map(as_list),
+        st.builds(Remove, st.just(0), nodes).map(as_list),
+        st.builds(Promote, st.just(0), nodes).map(as_list),
+        st.sampled_from([SETTLE, STEP, CANCEL_PROMOTION]).map(as_list),
+        st.just(CANCEL_PROMOTION).map(as_list),
+        st.builds(VersionReached, st.just(0), st.integers(1, 12)).map(as_list),
+        commands.map(as_list),
+        commands.map(as_list),
     ),
     min_size=6,
     max_size=25,
-).map(lambda parts: [move for part in parts for move in part])
+).map(lambda parts: [action for part in parts for action in part])
 
 
-def check(store: ClusterStore) -> None:
-    """What is true of every state."""
-    everybody = [*store.members.values(), *store.leaving.values()]
+def check_invariants(store: ClusterStore) -> None:
+    """Assert the invariants that hold in every state."""
+    all_members = [*store.members.values(), *store.leaving.values()]
     if store.version:
         assert store.voters and store.groups
     assert not store.members.keys() & store.leaving.keys()
     assert len(store.members) <= 2 * MAX_MEMBERS
-    assert all(member.incarnation for member in everybody if member.voter)
-    incarnations = [member.incarnation for member in everybody if member.incarnation]
-    assert len(set(incarnations)) == len(incarnations), "one folder, one member"
-    assert len({member.address.lower() for member in everybody}) == len(everybody)
+    assert all(member.incarnation for member in all_members if member.voter)
+    bound_incarnations = [member.incarnation for member in all_members if member.incarnation]
+    assert len(set(bound_incarnations)) == len(bound_incarnations), "each incarnation must belong to one member"
+    assert len({member.address.lower() for member in all_members}) == len(all_members)
     assert not any(member.incarnation in store.removed for member in store.members.values())
     assert all(member.incarnation in store.removed for member in store.leaving.values())
-    assert all(reached <= store.version for reached in store.reached.values())
-    assert store.under_way() or not store.leaving
-    assert set(store.goal().voters) == set(store.voters)
-    replaced = [member.replaces for member in store.members.values() if member.replaces != NOBODY]
+    assert all(reached <= store.version for reached in store.group_versions.values())
+    assert store.pending_groups() or not store.leaving
+    assert set(store.target_configuration().voters) == set(store.voters)
+    replaced = [member.replaces for member in store.members.values() if member.replaces != NO_NODE]
     assert len(set(replaced)) == len(replaced)
     for member in store.members.values():
-        if member.replaces != NOBODY:
+        if member.replaces != NO_NODE:
             assert member.replaces in (store.leaving if member.voter else store.members)
 
 
-def spelled_out(store: ClusterStore, move: AnyCommand | str) -> list[AnyCommand]:
-    """The commands that a move is, in the present state."""
-    if move == SETTLE:
-        return [Reached(group, store.version) for group in store.groups]
-    if move == STEP:
-        step = store.next_step()
+def expand_action(store: ClusterStore, action: AnyCommand | str) -> list[AnyCommand]:
+    """Return the commands that `action` stands for in the store's current state."""
+    if action == SETTLE:
+        return [VersionReached(group, store.version) for group in store.groups]
+    if action == STEP:
+        step = store.next_automatic_command()
         return [step] if step else []
-    if move == TAKE_BACK:
-        promoted = [node for node in store.voters if store.promotion_is_under_way(node)]
+    if action == CANCEL_PROMOTION:
+        promoted = [node for node in store.voters if store.is_promotion_pending(node)]
         return [Remove(0, promoted[-1])] if promoted and len(store.voters) > 1 else []
-    assert not isinstance(move, str)
-    return [move]
+    assert not isinstance(action, str)
+    return [action]
 
 
-def never_trusted_again(before: ClusterStore, now: ClusterStore, command: AnyCommand) -> set[str]:
-    """Incarnations that counted before a command and do not after it, as far as they must not come back."""
-    if isinstance(command, Bind):
-        return {*before.goal().learners.values()} - {*now.goal().learners.values()}
-    if isinstance(command, Recover | Refill | Remove | Swap):
-        return {*before.goal().voters.values()} - {*now.goal().voters.values()}
+def retired_incarnations(before: ClusterStore, after: ClusterStore, command: AnyCommand) -> set[str]:
+    """Return the incarnations that `command` removed from the configuration and that must never be admitted again."""
+    if isinstance(command, BindIncarnation):
+        return {*before.target_configuration().learners.values()} - {*after.target_configuration().learners.values()}
+    if isinstance(command, Recover | Resync | Remove | Swap):
+        return {*before.target_configuration().voters.values()} - {*after.target_configuration().voters.values()}
     return set()
 
 
 @settings(max_examples=100, deadline=None)
-@given(st.integers(0, 4), moves)
-def test_any_commands(voters: int, told: list[AnyCommand | str]) -> None:
-    story, replica = Story(voters), Story(voters).store
-    store = story.store
-    for move in told:
-        for command in spelled_out(store, move):
-            before = ClusterStore.of(store.content())
-            outcome = story.tell(command)
-            assert not (isinstance(move, str) and outcome.problem), "what is due is not refused"
-            assert replica.apply([encode(command)], 0) == [outcome]
-            check(store)
+@given(st.integers(0, 4), action_lists)
+def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[AnyCommand | str]) -> None:
+    harness, replica = Story(voters), Story(voters).store
+    store = harness.store
+    for action in actions:
+        for command in expand_action(store, action):
+            before = ClusterStore.deserialize(store.serialize())
+            result = harness.tell(command)
+            assert not (isinstance(action, str) and result.problem), (
+                "a command derived from the current state must not be rejected"
+            )
+            assert replica.apply([encode(command)], 0) == [result]
+            check_invariants(store)
             assert before.version <= store.version <= before.version + 1
-            if store.goal() != before.goal():
-                assert store.version == before.version + 1, "another configuration has another version"
-            if isinstance(command, Recover | Form):
-                assert not outcome.changed or store.cluster_id != before.cluster_id
+            if store.target_configuration() != before.target_configuration():
+                assert store.version == before.version + 1, "a new configuration must have a new version"
+            if isinstance(command, Recover | FormCluster):
+                assert not result.changed or store.cluster_id != before.cluster_id
             else:
                 assert store.groups == before.groups
-                assert all(store.reached[group] >= before.reached[group] for group in store.groups)
-            assert never_trusted_again(before, store, command) <= store.removed.keys()
-            back = before.removed.keys() - store.removed.keys()
-            assert all(store.members[before.removed[incarnation]].voter for incarnation in back)
-            assert not back or move == TAKE_BACK or isinstance(command, Remove | Refill)
-        # The replica goes on from a snapshot, so whatever that forgets shows.
-        slices = replica.snapshot()
+                assert all(store.group_versions[group] >= before.group_versions[group] for group in store.groups)
+            assert retired_incarnations(before, store, command) <= store.removed.keys()
+            reinstated = before.removed.keys() - store.removed.keys()
+            assert all(store.members[before.removed[incarnation]].voter for incarnation in reinstated)
+            assert not reinstated or action == CANCEL_PROMOTION or isinstance(command, Remove | Resync)
+        # Continue with a replica restored from a snapshot, to detect any state that snapshots omit.
+        chunks = replica.snapshot()
         loader = (replica := ClusterStore()).restore()
-        for slice_ in slices:
-            loader.feed(slice_)
+        for chunk in chunks:
+            loader.feed(chunk)
         loader.finish()
-        slices.close()
-        assert replica.content() == store.content()
-        assert replica.goal() == store.goal() and replica.next_step() == store.next_step()
+        chunks.close()
+        assert replica.serialize() == store.serialize()
+        assert (
+            replica.target_configuration() == store.target_configuration()
+            and replica.next_automatic_command() == store.next_automatic_command()
+        )
 
 
 @settings(max_examples=100, deadline=None)
-@given(st.integers(1, 3), moves)
-def test_it_always_comes_to_rest(voters: int, told: list[AnyCommand | str]) -> None:
-    """Once groups follow, what the leader submits by itself ends, and everybody who was refilled votes again."""
-    story = Story(voters)
-    for move in told:
-        for command in spelled_out(story.store, move):
-            story.tell(command)
-    story.settle()
+@given(st.integers(1, 3), action_lists)
+def test_automatic_commands_always_terminate(voters: int, actions: list[AnyCommand | str]) -> None:
+    """Once the groups keep up, the leader runs out of automatic commands, and every resynced node is a voter again."""
+    harness = Story(voters)
+    for action in actions:
+        for command in expand_action(harness.store, action):
+            harness.tell(command)
+    harness.settle()
     for _ in range(2 * MAX_MEMBERS):
-        if story.store.next_step() is None:
+        if harness.store.next_automatic_command() is None:
             break
-        story.step()
-    assert story.store.next_step() is None and not story.store.leaving
-    for member in story.store.members.values():
-        assert member.voter or not member.incarnation or not (member.refilling or member.replaces != NOBODY)
+        harness.step()
+    assert harness.store.next_automatic_command() is None and not harness.store.leaving
+    for member in harness.store.members.values():
+        assert member.voter or not member.incarnation or not (member.auto_promote or member.replaces != NO_NODE)
 
 
 @given(commands)
-def test_commands_come_back_from_their_bytes(command: AnyCommand) -> None:
+def test_commands_round_trip_through_encoding(command: AnyCommand) -> None:
     assert decode(encode(command)) == command
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes(data: bytes) -> None:
-    """They are a command or an error result, and never stop the node."""
-    story = Story(3)
-    before = story.store.content()
-    (outcome,) = story.store.apply([data], 0)
-    assert outcome.changed is (story.store.content() != before)
+def test_arbitrary_bytes_produce_a_result(data: bytes) -> None:
+    """Any input is either applied as a command or produces an error result. It never crashes the node."""
+    harness = Story(3)
+    before = harness.store.serialize()
+    (result,) = harness.store.apply([data], 0)
+    assert result.changed is (harness.store.serialize() != before)
 
 
 @given(commands, st.data())
-def test_damaged_commands(command: AnyCommand, data: st.DataObject) -> None:
-    damaged = bytearray(encode(command))
-    damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
+def test_corrupt_commands_leave_a_valid_state(command: AnyCommand, data: st.DataObject) -> None:
+    corrupt = bytearray(encode(command))
+    corrupt[data.draw(st.integers(0, len(corrupt) - 1))] = data.draw(st.integers(0, 255))
     store = Story(3).store
-    store.apply([bytes(damaged)], 0)
+    store.apply([bytes(corrupt)], 0)
     assert store.voters and store.groups
-    assert ClusterStore.of(store.content()).content() == store.content()
+    assert ClusterStore.deserialize(store.serialize()).serialize() == store.serialize()

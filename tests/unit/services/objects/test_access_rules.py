@@ -1,4 +1,4 @@
-"""What a class lets callers do and see: generic operations, private methods and errors."""
+"""Tests for what an object class exposes to callers: generic operations, private methods and error details."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ import pytest
 
 import quorate
 from tests.support.e2e.cluster import eventually
-from tests.unit.services.objects.test_http import Caller
+from tests.unit.services.objects.test_http import RawHttpClient
 
 
 class Declined(quorate.ObjectError):
+    """An error with attributes of several types, one of which cannot be serialized."""
+
     limit: Decimal
 
     def __init__(self, amount: Decimal, cards: tuple[str, ...]) -> None:
@@ -28,6 +30,8 @@ class Declined(quorate.ObjectError):
 
 
 class Vault(quorate.Object, allow_read=False, allow_delete=False):
+    """An object that callers can neither read nor delete."""
+
     pin: str = "4711"
     resets: int = 0
 
@@ -51,14 +55,16 @@ class Vault(quorate.Object, allow_read=False, allow_delete=False):
         self.resets += times
 
     def _helper(self, *untyped):  # type: ignore[no-untyped-def]
-        """Helpers need no annotations."""
+        """Private helpers need no type annotations."""
 
 
 class SmallVault(Vault):
-    pass
+    """A subclass that inherits the access rules of `Vault`."""
 
 
 class Unlisted(quorate.Object, allow_list=False):
+    """An object that callers can read but not list."""
+
     text: str = ""
 
 
@@ -92,20 +98,20 @@ def server() -> Iterator[quorate.Server]:
     ],
 )
 def test_caller_cannot_bypass_the_class(server: quorate.Server, method: str, path: str, status: int) -> None:
-    found, body, _ = Caller(server.objects).ask(method, path, "{}" if method == "POST" else None)
-    assert found == status
+    actual_status, body, _ = RawHttpClient(server.objects).request(method, path, "{}" if method == "POST" else None)
+    assert actual_status == status
     assert not any(secret in json.dumps(body) for secret in ("4711", "hunter2", ".py"))
 
 
 def test_openapi_omits_what_callers_cannot_use(server: quorate.Server) -> None:
-    document = Caller(server.objects).ask("GET", "/openapi.json")[1]
-    assert "4711" not in json.dumps(document), "an object that was never written has the defaults as its fields"
+    document = RawHttpClient(server.objects).request("GET", "/openapi.json")[1]
+    assert "4711" not in json.dumps(document), "default values reveal the state of an object that was never written"
     paths = document["paths"]
     assert not paths.keys() & {"/vault", "/vault/{key}", "/vault/{key}/_reset", "/_reset_twice", "/unlisted"}
     assert "/unlisted/{key}" in paths
 
 
-def test_listing_needs_reading() -> None:
+def test_allow_list_requires_allow_read() -> None:
     with pytest.raises(TypeError, match="allow_list=True needs allow_read=True"):
 
         class Leaky(Vault, allow_list=True):
@@ -121,11 +127,11 @@ def test_tasks_can_call_private_methods_and_transactions(server: quorate.Server)
 
 
 def test_object_error_keeps_its_attributes_and_advances_the_session(server: quorate.Server) -> None:
-    written = int(Caller(server.objects).ask("DELETE", "/unlisted/a")[2]["quorate-token"])
+    written = int(RawHttpClient(server.objects).request("DELETE", "/unlisted/a")[2]["quorate-token"])
     with quorate.Objects(server.objects) as client:
         with pytest.raises(Declined, match=r"2\.50 is too much") as caught:
             client.call(Vault.pay, "a")
-        assert client._core._token >= written > 0
+        assert client._wrapped._session_token >= written > 0
     expected = {"amount": Decimal("2.50"), "cards": ("visa",), "limit": Decimal("0.10"), "reason": {"code": 7}}
     assert vars(caught.value) == expected
 
@@ -146,6 +152,6 @@ def test_error_of_upgrade_is_only_logged(tmp_path: Path, caplog: pytest.LogCaptu
             raise RuntimeError("hunter2")
 
     with quorate.Server(tmp_path, objects=[Lamp]) as server:
-        status, body, _ = Caller(server.objects).ask("GET", "/lamp/desk")
+        status, body, _ = RawHttpClient(server.objects).request("GET", "/lamp/desk")
     assert (status, body["detail"]) == (500, "Lamp desk could not be upgraded from version 1; see the node's log")
     assert "hunter2" in caplog.text

@@ -1,4 +1,4 @@
-"""Deleting an object cancels its scheduled calls."""
+"""Tests that deleting an object cancels its scheduled calls."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.objects.protocol.messages import Later
+from quorate.objects.protocol.messages import TaskSpec
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import Commit, Sweep, Task
-from quorate.services.objects.store.store import NotTaken, Store, Why
-from tests.unit.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restored
+from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from tests.unit.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restore_store
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
-TIMER = Task(Later(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)
+TIMER = Task(TaskSpec(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)
 
 
-def pending(store: Store) -> list[bytes]:
+def pending_tasks(store: Store) -> list[bytes]:
     return [key for key in store.tasks.keys(b"", None, len(store.tasks)) if store.has_task(key)]
 
 
@@ -40,34 +40,38 @@ def pending(store: Store) -> list[bytes]:
 )
 def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_timer: bool, is_cancelled: bool) -> None:
     store = new_store()
-    apply(store, Commit((), tasks=(Task(Later(NOW_MS, url, b"{}", is_timer=is_timer), origin),)))
-    store = restored([*store.snapshot()])
+    apply(store, Commit((), tasks=(Task(TaskSpec(NOW_MS, url, b"{}", is_timer=is_timer), origin),)))
+    store = restore_store([*store.snapshot()])
     apply(store, DELETE_APPLES)
     assert len(store.tasks) == (0 if is_cancelled else 1)
 
 
-def test_many_tasks_are_cancelled_at_once_and_removed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "SWEPT_AT_ONCE", 4)
+def test_many_tasks_are_cancelled_immediately_and_removed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "SWEEP_BATCH_SIZE", 4)
     store = new_store()
     apply(store, Sweep(0), Commit((), tasks=(TIMER,) * 11), DELETE_APPLES)
-    store = restored([*store.snapshot()])
-    assert (len(store.tasks), pending(store)) == (7, [])
-    [key] = store.due(NOW_MS, 1)
-    assert apply(store, Commit((), ((APPLES, b"blank"),), done=(key.decode(),))) == [NotTaken(Why.GONE, key)]
+    store = restore_store([*store.snapshot()])
+    assert (len(store.tasks), pending_tasks(store)) == (7, [])
+    [key] = store.due_tasks(NOW_MS, 1)
+    assert apply(store, Commit((), ((APPLES, b"blank"),), completed_tasks=(key.decode(),))) == [
+        Aborted(AbortReason.TASK_NOT_PENDING, key)
+    ]
     apply(store, Commit((), ((APPLES, b"new"),), tasks=(TIMER,)))
     while store.needs_sweep(0):
         apply(store, Sweep(0))
-    assert (len(store.tasks), len(pending(store)), len(store.deletions)) == (1, 1, 0)
+    assert (len(store.tasks), len(pending_tasks(store)), len(store.deletions)) == (1, 1, 0)
 
 
 def test_deletion_in_an_older_log_replays_without_cancelling() -> None:
     store = new_store()
     apply(store, Commit((), tasks=(TIMER,)))
     assert store.apply([msgspec.msgpack.encode((1, (), ((APPLES, None),), (), (), ()))], NOW_MS) == [2]
-    assert len(pending(store)) == 1
+    assert len(pending_tasks(store)) == 1
 
 
 class Alarm(quorate.Object):
+    """An object that schedules a call to itself."""
+
     rings: int = 0
 
     def set(self, name: str = "") -> None:
@@ -89,12 +93,12 @@ async def remove(t: quorate.Transaction, key: str, recreate: bool) -> None:
 
 
 @pytest.fixture
-def served(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.Objects, Store]]:
+def client_and_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.Objects, Store]]:
     stores: list[Store] = []
-    create = Store.__init__
+    original_init = Store.__init__
 
     def record(store: Store) -> None:
-        create(store)
+        original_init(store)
         stores.append(store)
 
     monkeypatch.setattr(Store, "__init__", record)
@@ -102,8 +106,8 @@ def served(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.Objects, S
         yield client, stores[-1]
 
 
-def test_every_way_to_delete_cancels(served: tuple[quorate.Objects, Store]) -> None:
-    client, store = served
+def test_direct_and_transactional_deletes_both_cancel_tasks(client_and_store: tuple[quorate.Objects, Store]) -> None:
+    client, store = client_and_store
     client.call(Alarm.set, "a")  # changes no field, so the object has a task but no stored state
     assert len(store.tasks) == 1
     client.delete(Alarm, "a")

@@ -1,4 +1,4 @@
-"""The objects service while the cluster moves from format 3 to format 4."""
+"""Tests for the objects service during a cluster upgrade from format 3 to format 4."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import quorate
-from quorate.node.membership.peer_admission import Roster
+from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.commands import object_key
 from quorate.storage.datadir.metadata import Identity
@@ -20,6 +20,8 @@ from tests.unit.services.objects.test_idempotency import UUID, error_of, sleep
 
 
 class Pair(quorate.Object):
+    """An object whose two fields can refer to the same list."""
+
     left: list[int] | None = None
     right: list[int] | None = None
 
@@ -34,13 +36,17 @@ async def share(t: quorate.Transaction, n: int) -> None:
 
 @pytest.fixture
 def old_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
-    """The nodes that tell their peers that they read format 3 only."""
+    """Provide the set of nodes that advertise support for format 3 only."""
     nodes: set[int] = set()
-    local = Roster.local
+    local_identity = PeerAdmission.local_identity
     monkeypatch.setattr(
-        Roster,
-        "local",
-        lambda roster: dataclasses.replace(local(roster), formats=(3, 3)) if roster.node in nodes else local(roster),
+        PeerAdmission,
+        "local_identity",
+        lambda admission: (
+            dataclasses.replace(local_identity(admission), formats=(3, 3))
+            if admission.node in nodes
+            else local_identity(admission)
+        ),
     )
     yield nodes
     with warnings.catch_warnings():
@@ -50,11 +56,11 @@ def old_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 
 def stored_items(cluster: Cluster, n: int) -> list[int]:
     """Store a shared list by a call and by a transaction, and return the number of items in each stored state."""
-    door, arguments = cluster.door(0), b'{"n": %d}' % n
-    assert error_of(cluster.run(0, door.call(ObjectName("pair", "a"), "share", arguments))) is None
-    assert error_of(cluster.run(0, door.run("share", arguments))) is None
+    frontend, arguments = cluster.door(0), b'{"n": %d}' % n
+    assert error_of(cluster.run(0, frontend.call(ObjectName("pair", "a"), "share", arguments))) is None
+    assert error_of(cluster.run(0, frontend.run("share", arguments))) is None
     sleep(cluster, 0.2)
-    rows = [door.row(object_key(ObjectName("pair", key))) for key in "ab"]
+    rows = [frontend.row(object_key(ObjectName("pair", key))) for key in "ab"]
     return [len(msgspec.msgpack.decode(row[1])) for row in rows if row]
 
 
@@ -62,25 +68,25 @@ def test_new_cluster_accepts_an_opaque_key_as_its_first_request(old_nodes: set[i
     cluster = Cluster()
     cluster.nodes.kill(cluster.leader)
     [follower] = [node for node in range(3) if node != cluster.leader and cluster.nodes.is_up(node)]
-    assert cluster.add(follower, APPLES, 1, UUID).answer == b"1"
+    assert cluster.add(follower, APPLES, 1, UUID).value == b"1"
 
 
 def test_format_4_is_used_only_after_the_last_member_is_upgraded(
     old_nodes: set[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Identity, "raise_format", lambda *_: pytest.fail("this write blocks the event loop"))
+    monkeypatch.setattr(Identity, "upgrade_format", lambda *_: pytest.fail("this write blocks the event loop"))
     old_nodes.add(2)
     cluster = Cluster(served=(Cell, move, Pair, share))
     sleep(cluster, 2)
     for node in range(2):
         assert error_of(cluster.add(node, APPLES, 1, UUID)) == "UpgradeIncomplete"
-        assert error_of(cluster.move(node, "apples", "pears", 0, request=UUID)) == "UpgradeIncomplete"
-        assert error_of(cluster.run(node, cluster.door(node).delete(APPLES, request=UUID))) == "UpgradeIncomplete"
+        assert error_of(cluster.move(node, "apples", "pears", 0, request_id=UUID)) == "UpgradeIncomplete"
+        assert error_of(cluster.run(node, cluster.door(node).delete(APPLES, request_id=UUID))) == "UpgradeIncomplete"
     assert stored_items(cluster, 1) == [2, 2]
 
     cluster.nodes.kill(2)
     old_nodes.clear()
     cluster.nodes.start(2)
     sleep(cluster, 4)
-    assert [cluster.add(node, APPLES, 1, UUID).answer for node in range(3)] == [b"1"] * 3
+    assert [cluster.add(node, APPLES, 1, UUID).value for node in range(3)] == [b"1"] * 3
     assert stored_items(cluster, 2) == [3, 3]

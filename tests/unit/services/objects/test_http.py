@@ -1,4 +1,4 @@
-"""What callers see: paths, headers, answers and problems; and the same through `quorate.Objects`."""
+"""Tests for the HTTP API of the objects service, used both directly and through `quorate.Objects`."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ import pytest
 import quorate
 from quorate.objects.model.reflection import MAX_STATE_BYTES
 from quorate.objects.protocol.request_id import make_request_id
-from quorate.services.objects.frontend import ObjectsDoor
+from quorate.services.objects.frontend import ObjectsFrontend
 
 
 class Empty(quorate.ObjectError):
-    """There is none left."""
+    """The jar has too few cookies."""
 
     def __init__(self, key: str, wanted: int) -> None:
         super().__init__(key, wanted)
@@ -61,6 +61,8 @@ class Jar(quorate.Object):
 
 
 class Note(quorate.Object):
+    """An object with a required field, which must be created explicitly."""
+
     text: str
 
 
@@ -89,30 +91,32 @@ def client(server: quorate.Server) -> Iterator[quorate.Objects]:
         yield client
 
 
-class Caller:
-    """One connection, as curl has it."""
+class RawHttpClient:
+    """Sends plain HTTP requests over one connection, as curl would."""
 
     def __init__(self, url: str) -> None:
         self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=30)
 
-    def ask(self, method: str, path: str, body: str | None = None, **headers: str) -> tuple[int, Any, dict[str, str]]:
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
+    def request(
+        self, method: str, path: str, body: str | None = None, **headers: str
+    ) -> tuple[int, Any, dict[str, str]]:
+        request_headers = {name.replace("_", "-"): value for name, value in headers.items()}
         if body is not None:
-            named.setdefault("content-type", "application/json")
-        self._connection.request(method, path, body, named)
-        answer = self._connection.getresponse()
-        data = answer.read()
-        is_json = "json" in (answer.getheader("content-type") or "")
-        return answer.status, json.loads(data) if is_json else data.decode(), dict(answer.getheaders())
+            request_headers.setdefault("content-type", "application/json")
+        self._connection.request(method, path, body, request_headers)
+        response = self._connection.getresponse()
+        data = response.read()
+        is_json = "json" in (response.getheader("content-type") or "")
+        return response.status, json.loads(data) if is_json else data.decode(), dict(response.getheaders())
 
 
 @pytest.fixture
-def caller(server: quorate.Server) -> Caller:
-    return Caller(server.objects)
+def raw_client(server: quorate.Server) -> RawHttpClient:
+    return RawHttpClient(server.objects)
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "body", "headers", "status", "told"),
+    ("method", "path", "body", "headers", "status", "message"),
     [
         (
             "POST",
@@ -130,23 +134,37 @@ def caller(server: quorate.Server) -> Caller:
             "{}",
             {},
             404,
-            "Jar has no method putt; there are fill, put, put_later, smash, swell, take, tell",
+            "Jar has no method putt; available: fill, put, put_later, smash, swell, take, tell",
         ),
-        ("POST", "/jug/a/put", "{}", {}, 404, "there is no class jug; there are jar, note"),
-        ("POST", "/purr", "{}", {}, 404, "there is no transaction purr; there are pour, write"),
+        ("POST", "/jug/a/put", "{}", {}, 404, "there is no class jug; available: jar, note"),
+        ("POST", "/purr", "{}", {}, 404, "there is no transaction purr; available: pour, write"),
         ("POST", "/jar/a", "{}", {}, 404, "POST /jar/a: expected /CLASS/KEY/METHOD or /TRANSACTION"),
         ("POST", "/jar//put", "{}", {}, 404, "an object of jar needs a key: /jar/KEY"),
-        ("POST", "/jar/%ff/put", "{}", {}, 400, "what is percent-encoded must be UTF-8"),
+        ("POST", "/jar/%ff/put", "{}", {}, 400, "percent-encoded bytes must be valid UTF-8"),
         ("POST", "/jar/a/put", "count=1", {"content_type": "text/plain"}, 415, "-H 'content-type: application/json'"),
-        ("POST", "/jar/a/put", '{"count":1}', {"host": "evil.example"}, 421, "this node listens on this machine only"),
+        (
+            "POST",
+            "/jar/a/put",
+            '{"count":1}',
+            {"host": "evil.example"},
+            421,
+            "this node listens only on a loopback address",
+        ),
         ("POST", "/jar/a/put", '{"count":1}', {"idempotency_key": "7" * 256}, 400, "1 to 255 printable ASCII"),
-        ("POST", "/jar/a/put", '{"count":1}', {"quorate_timeout": "-1"}, 400, "quorate-timeout: -1: must be seconds"),
+        (
+            "POST",
+            "/jar/a/put",
+            '{"count":1}',
+            {"quorate_timeout": "-1"},
+            400,
+            "quorate-timeout: -1: must be a number of seconds",
+        ),
         ("POST", "/jar/a/smash", "{}", {}, 500, "Jar.smash raised RuntimeError; see the node's log"),
-        ("POST", "/jar/a/fill", "{}", {}, 500, "left a state that its declaration does not allow"),
-        ("POST", "/jar/a/swell", "{}", {}, 413, "Jar.swell: the state would have"),
-        ("PUT", "/jar/a", "{}", {}, 405, "PUT: there are GET, POST and DELETE"),
-        ("GET", "/jar/a/put", None, {}, 404, "nothing is at /jar/a/put: a method is called with POST"),
-        ("GET", "/pour", None, {}, 404, "pour is a transaction: it is run with POST /pour"),
+        ("POST", "/jar/a/fill", "{}", {}, 500, "produced a state that does not match the declared fields"),
+        ("POST", "/jar/a/swell", "{}", {}, 413, "Jar.swell: the state would be"),
+        ("PUT", "/jar/a", "{}", {}, 405, "PUT is not supported: use GET, POST or DELETE"),
+        ("GET", "/jar/a/put", None, {}, 404, "cannot GET /jar/a/put: use POST to call a method"),
+        ("GET", "/pour", None, {}, 404, "pour is a transaction: run it with POST /pour"),
         ("GET", "/jar?limit=0", None, {}, 400, "limit=0: must be from 1 to 1000"),
         ("GET", f"/jar?limit={'9' * 5000}", None, {}, 400, "must be from 1 to 1000"),
         ("GET", "/note/a", None, {}, 404, "Note a"),
@@ -156,75 +174,92 @@ def caller(server: quorate.Server) -> Caller:
             None,
             {"quorate_consistency": "weak"},
             400,
-            "weak: there are strong, bounded, session, eventual",
+            "weak: must be one of strong, bounded, session, eventual",
         ),
-        ("GET", "/jar/a", None, {"quorate_consistency": "bounded"}, 400, "bounded needs an age"),
-        ("GET", "/jar/a", None, {"quorate_token": "x"}, 400, "quorate-token: x: must be what the last answer had"),
+        ("GET", "/jar/a", None, {"quorate_consistency": "bounded"}, 400, "bounded needs a maximum age"),
+        (
+            "GET",
+            "/jar/a",
+            None,
+            {"quorate_token": "x"},
+            400,
+            "quorate-token: x: must be the token from a previous response",
+        ),
     ],
 )
-def test_bad_input_is_told_what_is_right_and_changes_nothing(
-    caller: Caller, method: str, path: str, body: str | None, headers: dict[str, str], status: int, told: str
+def test_invalid_request_gets_a_helpful_error_and_changes_nothing(
+    raw_client: RawHttpClient,
+    method: str,
+    path: str,
+    body: str | None,
+    headers: dict[str, str],
+    status: int,
+    message: str,
 ) -> None:
-    found, problem, answered = caller.ask(method, path, body, **headers)
-    assert told in problem["detail"]
-    assert (found, problem["status"], answered["content-type"]) == (status, status, "application/problem+json")
-    assert caller.ask("GET", "/jar/a")[1] == {"cookies": 0}
+    actual_status, problem, response_headers = raw_client.request(method, path, body, **headers)
+    assert message in problem["detail"]
+    assert (actual_status, problem["status"], response_headers["content-type"]) == (
+        status,
+        status,
+        "application/problem+json",
+    )
+    assert raw_client.request("GET", "/jar/a")[1] == {"cookies": 0}
 
 
-def test_a_refusal_has_its_class_and_arguments(caller: Caller, client: quorate.Objects) -> None:
-    status, problem, _ = caller.ask("POST", "/jar/empty/take", '{"count": 2}')
-    assert (status, problem["title"], problem["error"]) == (409, "There is none left.", "Empty")
+def test_object_error_keeps_its_class_and_arguments(raw_client: RawHttpClient, client: quorate.Objects) -> None:
+    status, problem, _ = raw_client.request("POST", "/jar/empty/take", '{"count": 2}')
+    assert (status, problem["title"], problem["error"]) == (409, "The jar has too few cookies.", "Empty")
     assert (problem["code"], problem["arguments"]) == ("object_error", ["empty", 2])
     with pytest.raises(Empty) as caught:
         client.call(Jar.take, "empty", 2)
     assert caught.value.wanted == 2
 
 
-def test_repeating_a_request_takes_effect_once(caller: Caller) -> None:
+def test_repeating_a_request_takes_effect_once(raw_client: RawHttpClient) -> None:
     key = make_request_id(_now_ms(), 4711)
-    answers = [caller.ask("POST", "/jar/once/put", '{"count": 3}', idempotency_key=key)[1] for _ in range(3)]
-    assert answers == [3, 3, 3]
+    responses = [raw_client.request("POST", "/jar/once/put", '{"count": 3}', idempotency_key=key)[1] for _ in range(3)]
+    assert responses == [3, 3, 3]
     key = make_request_id(_now_ms(), 4712)
     body = '{"source": "once", "target": "more", "count": 1}'
-    poured = [caller.ask("POST", "/pour", body, idempotency_key=key)[1] for _ in range(3)]
+    poured = [raw_client.request("POST", "/pour", body, idempotency_key=key)[1] for _ in range(3)]
     assert poured == [{"once": 2, "more": 1}] * 3
 
 
-def test_a_key_that_belongs_to_another_request_is_refused(caller: Caller) -> None:
+def test_idempotency_key_of_another_request_is_rejected(raw_client: RawHttpClient) -> None:
     key = make_request_id(_now_ms(), 4713)
-    assert caller.ask("POST", "/jar/mine/put", '{"count": 3}', idempotency_key=key)[1] == 3
+    assert raw_client.request("POST", "/jar/mine/put", '{"count": 3}', idempotency_key=key)[1] == 3
     others = [("/jar/yours/put", '{"count": 3}'), ("/jar/mine/put", '{"count": 4}'), ("/write", '{"key":"","text":""}')]
     for path, body in others:
-        status, problem, _ = caller.ask("POST", path, body, idempotency_key=key)
+        status, problem, _ = raw_client.request("POST", path, body, idempotency_key=key)
         assert (status, problem["error"]) == (400, "RequestReused")
-    assert caller.ask("DELETE", "/jar/mine", idempotency_key=key)[0] == 400
-    assert caller.ask("GET", "/jar/mine")[1] == {"cookies": 3}
+    assert raw_client.request("DELETE", "/jar/mine", idempotency_key=key)[0] == 400
+    assert raw_client.request("GET", "/jar/mine")[1] == {"cookies": 3}
 
 
-def test_an_answer_says_how_fresh_it_is(caller: Caller) -> None:
-    token = caller.ask("POST", "/jar/fresh/put", '{"count": 1}')[2]["quorate-token"]
+def test_response_reports_its_consistency_level(raw_client: RawHttpClient) -> None:
+    token = raw_client.request("POST", "/jar/fresh/put", '{"count": 1}')[2]["quorate-token"]
     levels = {}
-    for asked in ("strong", "bounded; max-age=5", "session", "eventual"):
-        _, state, headers = caller.ask("GET", "/jar/fresh", quorate_consistency=asked, quorate_token=token)
+    for level in ("strong", "bounded; max-age=5", "session", "eventual"):
+        _, state, headers = raw_client.request("GET", "/jar/fresh", quorate_consistency=level, quorate_token=token)
         assert state == {"cookies": 1}
         assert int(headers["quorate-token"]) >= int(token)
-        levels[asked] = headers["quorate-consistency"].partition(";")[0]
+        levels[level] = headers["quorate-consistency"].partition(";")[0]
     assert levels == {"strong": "strong", "bounded; max-age=5": "bounded", "session": "session", "eventual": "eventual"}
 
 
-def test_objects_come_in_pages(caller: Caller, client: quorate.Objects) -> None:
+def test_object_listing_is_paginated(raw_client: RawHttpClient, client: quorate.Objects) -> None:
     keys = ["a/b", "c", "d?e", "ü"]
     for key in keys:
         client.run(write, key, f"of {key}")
     with pytest.raises(quorate.ObjectExists, match="Note c"):
         client.run(write, "c", "again")
-    found, path = [], "/note?limit=3"
+    listed, path = [], "/note?limit=3"
     while path:
-        page = caller.ask("GET", path)[1]
-        found += [(each["key"], each["state"]["text"]) for each in page["objects"]]
+        page = raw_client.request("GET", path)[1]
+        listed += [(item["key"], item["state"]["text"]) for item in page["objects"]]
         path = page["next"]
-    assert found == [(key, f"of {key}") for key in keys]
-    assert [(note.key, note.text) for note in client.list(Note)] == found
+    assert listed == [(key, f"of {key}") for key in keys]
+    assert [(note.key, note.text) for note in client.list(Note)] == listed
     for key in keys:
         client.delete(Note, key)
     assert not [*client.list(Note)]
@@ -232,33 +267,33 @@ def test_objects_come_in_pages(caller: Caller, client: quorate.Objects) -> None:
         client.get(Note, "c")
 
 
-def test_lists_keep_to_their_time_limit(
-    server: quorate.Server, caller: Caller, monkeypatch: pytest.MonkeyPatch
+def test_listing_respects_the_request_timeout(
+    server: quorate.Server, raw_client: RawHttpClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ObjectsDoor, "_read", lambda door, freshness: asyncio.sleep(0))
-    began_s = time.monotonic()
-    status, problem, _ = caller.ask("GET", "/jar", quorate_timeout="0.1")
-    assert (status, problem["code"]) == (503, "unavailable") and time.monotonic() - began_s < 5
+    monkeypatch.setattr(ObjectsFrontend, "_read", lambda frontend, read_options: asyncio.sleep(0))
+    start_s = time.monotonic()
+    status, problem, _ = raw_client.request("GET", "/jar", quorate_timeout="0.1")
+    assert (status, problem["code"]) == (503, "unavailable") and time.monotonic() - start_s < 5
 
 
-def test_the_page_and_the_description(caller: Caller) -> None:
-    status, page, _ = caller.ask("GET", "/")
+def test_web_page_and_openapi_document_are_served(raw_client: RawHttpClient) -> None:
+    status, page, _ = raw_client.request("GET", "/")
     assert status == 200
     assert "/-/page.js" in page
-    assert caller.ask("GET", "/-/page.js")[0] == caller.ask("GET", "/-/style.css")[0] == 200
-    api = caller.ask("GET", "/openapi.json")[1]
+    assert raw_client.request("GET", "/-/page.js")[0] == raw_client.request("GET", "/-/style.css")[0] == 200
+    api = raw_client.request("GET", "/openapi.json")[1]
     assert (api["openapi"], api["components"]["schemas"]["Jar"]["description"]) == ("3.1.0", "Holds cookies.")
 
 
-def test_python_gets_its_own_types_and_errors(client: quorate.Objects) -> None:
+def test_python_client_returns_typed_values_and_errors(client: quorate.Objects) -> None:
     assert client.call(Jar.put, "typed", count=3) == 3
     jar = client.call(Jar.take, "typed")
     assert isinstance(jar, Jar)
     assert jar.cookies == 2
     assert client.run(pour, "typed", "other", 2) == {"typed": 0, "other": 2}
-    looked = client.get(Jar, "other", max_age=1)
-    assert looked.cookies == 2
-    assert looked.revision == next(each.revision for each in client.list(Jar) if each.key == "other") > 0
+    fetched = client.get(Jar, "other", max_age=1)
+    assert fetched.cookies == 2
+    assert fetched.revision == next(item.revision for item in client.list(Jar) if item.key == "other") > 0
     assert client.get(Jar, "untouched").revision == 0
     with pytest.raises(quorate.CallFailed, match=r"Jar\.smash raised RuntimeError"):
         client.call(Jar.smash, "other")
@@ -268,18 +303,20 @@ def test_python_gets_its_own_types_and_errors(client: quorate.Objects) -> None:
         client.call(Jar.put, "other", "many")  # type: ignore[arg-type]
 
 
-def test_what_was_asked_for_later_happens(client: quorate.Objects) -> None:
+def test_scheduled_call_is_executed(client: quorate.Objects) -> None:
     client.call(Jar.put_later, "slow", 5)
-    looked = threading.Event()
+    never_set = threading.Event()
     while client.get(Jar, "slow").cookies < 5:
-        looked.wait(0.01)
+        never_set.wait(0.01)
 
 
-def test_a_request_to_the_world_outside_is_repeated_under_one_key(client: quorate.Objects) -> None:
+def test_outbound_request_is_retried_with_the_same_idempotency_key(client: quorate.Objects) -> None:
     received: list[tuple[str | None, bytes]] = []
     done = threading.Event()
 
     class Receiver(BaseHTTPRequestHandler):
+        """Records each request, and responds with 503 to the first and 200 to the rest."""
+
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["content-length"]))
             received.append((self.headers["idempotency-key"], body))
@@ -299,8 +336,8 @@ def test_a_request_to_the_world_outside_is_repeated_under_one_key(client: quorat
     assert received == [(received[0][0], b'{"jar":"loud"}')] * 2
 
 
-def test_many_callers_at_once(server: quorate.Server) -> None:
-    async def play() -> None:
+def test_async_client_runs_transactions_concurrently(server: quorate.Server) -> None:
+    async def scenario() -> None:
         async with quorate.AsyncObjects(server.objects) as jars:
             await jars.call(Jar.put, "left", 50)
             await asyncio.gather(*(jars.run(pour, "left", "right", 1) for _ in range(20)))
@@ -308,12 +345,15 @@ def test_many_callers_at_once(server: quorate.Server) -> None:
             assert [jar.cookies for jar in both] == [30, 20]
             assert [jar.key async for jar in jars.list(Jar) if jar.key in ("left", "right")] == ["left", "right"]
 
-    asyncio.run(play())
+    asyncio.run(scenario())
 
 
-def test_a_server_that_is_gone_is_told(server: quorate.Server) -> None:
-    with quorate.Objects("localhost:1", timeout=0.1) as nobody, pytest.raises(quorate.Refused, match="localhost:1"):
-        nobody.call(Jar.put, "a", 1)
+def test_unreachable_server_and_invalid_url_raise_errors(server: quorate.Server) -> None:
+    with (
+        quorate.Objects("localhost:1", timeout=0.1) as unreachable,
+        pytest.raises(quorate.Refused, match="localhost:1"),
+    ):
+        unreachable.call(Jar.put, "a", 1)
     with pytest.raises(ValueError, match="expected a URL like"):
         quorate.Objects("ftp://localhost")
 

@@ -1,4 +1,4 @@
-"""Opaque idempotency keys, and recovery from a leader with a fast clock."""
+"""Tests for opaque idempotency keys, and for recovery from a leader with a fast clock."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.objects.protocol.request_id import born_ms
+from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.services.objects.execution.quota import OpaqueKeyLimits
-from quorate.services.objects.execution.result import Outcome
-from quorate.services.objects.store.commands import Commit, Sweep, answer_key
-from quorate.services.objects.store.store import DAY_MS, KEPT_MS, Store
+from quorate.services.objects.execution.result import RequestResult
+from quorate.services.objects.store.commands import Commit, Sweep, make_result_key
+from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, Store
 from quorate.services.objects.store.task_index import task_key
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
 from tests.unit.services.objects import test_store
-from tests.unit.services.objects.test_store import NOW_MS, apply, new_store, request, restored
+from tests.unit.services.objects.test_store import NOW_MS, apply, new_store, restore_store, result_key
 
 UUID = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 
@@ -38,49 +38,51 @@ def sleep(cluster: Cluster, seconds: float) -> None:
     cluster.run(0, asyncio.sleep(seconds))
 
 
-def error_of(outcome: Outcome) -> str | None:
-    return None if outcome.problem is None else outcome.problem.name
+def error_of(result: RequestResult) -> str | None:
+    return None if result.problem is None else result.problem.name
 
 
 @pytest.mark.parametrize("key", [UUID, "7", "1766348326-unixseconds", task_key(NOW_MS, 1, 0).decode()])
 def test_opaque_key_outlives_the_window_of_timestamped_keys(key: str) -> None:
-    assert born_ms(key) is None
-    store, commit = new_store(), Commit((), (), ((answer_key(key), b"result"),))
+    assert request_timestamp_ms(key) is None
+    store, commit = new_store(), Commit((), (), ((make_result_key(key), b"result"),))
     assert apply(store, commit) == [1]
-    apply(store, Sweep(NOW_MS), at_ms=NOW_MS + DAY_MS)
-    store = restored([*store.snapshot()])
-    assert apply(store, commit, at_ms=NOW_MS + DAY_MS) != [2]
-    apply(store, Sweep(NOW_MS + 1), at_ms=NOW_MS + DAY_MS + 1)
-    assert (len(store.answers), len(store.retained), store.opaque_bytes) == (0, 0, 0)
+    apply(store, Sweep(NOW_MS), at_ms=NOW_MS + MAX_CLOCK_SKEW_MS)
+    store = restore_store([*store.snapshot()])
+    assert apply(store, commit, at_ms=NOW_MS + MAX_CLOCK_SKEW_MS) != [2]
+    apply(store, Sweep(NOW_MS + 1), at_ms=NOW_MS + MAX_CLOCK_SKEW_MS + 1)
+    assert (len(store.results), len(store.opaque_index), store.opaque_bytes) == (0, 0, 0)
 
 
-def test_full_cache_refuses_new_keys_until_old_ones_expire(cluster: Cluster) -> None:
+def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> None:
     for number in range(3):
-        assert [cluster.add(node, APPLES, 1, f"{UUID}{number}").answer for node in range(3)] == [
+        assert [cluster.add(node, APPLES, 1, f"{UUID}{number}").value for node in range(3)] == [
             b"%d" % (number + 1)
         ] * 3
     sleep(cluster, 1)
     for node in range(3):
         assert error_of(cluster.add(node, APPLES, 1, "new")) == "IdempotencyCacheFull"
-        assert error_of(cluster.move(node, "apples", "pears", 1, request="new")) == "IdempotencyCacheFull"
-        assert error_of(cluster.run(node, cluster.door(node).delete(APPLES, request="new"))) == "IdempotencyCacheFull"
-        assert cluster.add(node, APPLES, 1, f"{UUID}0").answer == b"1"
-    assert cluster.add(0, PEARS, 1).answer == b"1"
+        assert error_of(cluster.move(node, "apples", "pears", 1, request_id="new")) == "IdempotencyCacheFull"
+        assert (
+            error_of(cluster.run(node, cluster.door(node).delete(APPLES, request_id="new"))) == "IdempotencyCacheFull"
+        )
+        assert cluster.add(node, APPLES, 1, f"{UUID}0").value == b"1"
+    assert cluster.add(0, PEARS, 1).value == b"1"
     sleep(cluster, 10)
-    assert cluster.add(0, APPLES, 1, "new").answer == b"4"
+    assert cluster.add(0, APPLES, 1, "new").value == b"4"
 
 
-@pytest.mark.parametrize("jump_ms", [600_000, 400 * DAY_MS])
+@pytest.mark.parametrize("jump_ms", [600_000, 400 * MAX_CLOCK_SKEW_MS])
 def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster, jump_ms: int) -> None:
     leader = cluster.leader
     machine = cluster.nodes.machine(leader)
     before = f"{machine.wall_ms()}-before-the-jump"
-    assert cluster.add(leader, APPLES, 1, before).answer == b"1"
-    machine.wall_jump_ms += jump_ms
-    assert cluster.add(leader, APPLES, 1).answer == b"2"
-    machine.wall_jump_ms -= jump_ms
+    assert cluster.add(leader, APPLES, 1, before).value == b"1"
+    machine.wall_offset_ms += jump_ms
+    assert cluster.add(leader, APPLES, 1).value == b"2"
+    machine.wall_offset_ms -= jump_ms
     sleep(cluster, 1)
-    assert cluster.add(leader, APPLES, 1, f"{machine.wall_ms()}-after-the-jump").answer == b"3"
+    assert cluster.add(leader, APPLES, 1, f"{machine.wall_ms()}-after-the-jump").value == b"3"
     assert error_of(cluster.add(leader, APPLES, 1, before)) == "RequestTooOld"
     sleep(cluster, 6)
     group = cluster.nodes.group(cluster.follower)
@@ -92,25 +94,27 @@ def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster,
 def test_no_request_runs_twice_however_the_clock_jumps(seed: int) -> None:
     random, store, now_ms, log_ms = Random(seed), new_store(), NOW_MS, NOW_MS
     apply(store, Sweep(0))
-    taken: list[Commit] = []
+    applied: list[Commit] = []
     for number in range(200):
-        now_ms += random.randrange(KEPT_MS)
-        wall_ms = now_ms + random.choice([0, 0, 0, -3 * DAY_MS, -300_000, 300_000, 3 * DAY_MS])
+        now_ms += random.randrange(RESULT_RETENTION_MS)
+        wall_ms = now_ms + random.choice([0, 0, 0, -3 * MAX_CLOCK_SKEW_MS, -300_000, 300_000, 3 * MAX_CLOCK_SKEW_MS])
         log_ms = max(log_ms, wall_ms)
         apply(store, Sweep(0, wall_ms), at_ms=log_ms)
-        commit = Commit((), (), ((request(store.timely_ms(wall_ms), number), b""),))
+        commit = Commit((), (), ((result_key(store.valid_timestamp_ms(wall_ms), number), b""),))
         assert isinstance(apply(store, commit, at_ms=log_ms)[0], int)
-        taken.append(commit)
+        applied.append(commit)
         revision = store.revision
-        apply(store, *random.choices(taken, k=5), at_ms=log_ms)
+        apply(store, *random.choices(applied, k=5), at_ms=log_ms)
         assert store.revision == revision
         if number % 50 == 0:
-            store = restored([*store.snapshot()])
+            store = restore_store([*store.snapshot()])
 
 
 def test_snapshot_of_format_1_loads() -> None:
-    head = (1, 1, 7, NOW_MS, NOW_MS - KEPT_MS, (1, 0, 0))
-    store = restored([*map(msgspec.msgpack.encode, [head, (2, [(test_store.APPLES, 7, b"state")], 0)])])
+    head = (1, 1, 7, NOW_MS, NOW_MS - RESULT_RETENTION_MS, (1, 0, 0))
+    store = restore_store([*map(msgspec.msgpack.encode, [head, (2, [(test_store.APPLES, 7, b"state")], 0)])])
     assert (store.objects.get(test_store.APPLES), store.log_time_ms) == ((7, b"state"), NOW_MS)
-    apply(store, Sweep(0, NOW_MS - DAY_MS))
-    assert not store.is_timely(request(NOW_MS - DAY_MS)), "the old format does not say which results were deleted"
+    apply(store, Sweep(0, NOW_MS - MAX_CLOCK_SKEW_MS))
+    assert not store.is_in_window(result_key(NOW_MS - MAX_CLOCK_SKEW_MS)), (
+        "the old format does not record which results were deleted"
+    )

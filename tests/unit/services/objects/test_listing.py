@@ -1,4 +1,4 @@
-"""Lists of many objects are made in pieces, a few at a time."""
+"""Tests that object listings are read in batches, with limited concurrency."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ import json
 
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.api import DoorConfig
-from quorate.services.objects.http import LISTS_AT_ONCE, LOOKED_AT_ONCE, HttpFront
-from quorate.simulation.harness.cluster import host_of
+from quorate.services.api import FrontendConfig
+from quorate.services.objects.http import LIST_READ_BATCH_SIZE, MAX_CONCURRENT_LISTS, HttpListener
+from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cluster
 
 
-def test_many_lists_at_once_look_at_few_objects_at_a_time() -> None:
+def test_concurrent_listings_read_a_bounded_number_of_objects() -> None:
     cluster = Cluster()
     for number in range(120):
         cluster.add(0, ObjectName("cell", f"{number:03}"), 1)
-    cluster.pace.longest_s = 0.0001
-    door = cluster.door(0)
-    most = 0
+    cluster.pace.max_step_s = 0.0001
+    frontend = cluster.door(0)
+    max_running = 0
 
-    async def work() -> None:
-        nonlocal most
-        front = HttpFront(door, DoorConfig(host_of(0), 8000))
-        await front.start()
-        await front.open()
-        client = HttpClient(host_of(0), 8000)
-        lists = [asyncio.ensure_future(client.request("GET", "/cell?limit=100", {})) for _ in range(10)]
-        while not all(one.done() for one in lists):
-            most = max(most, door.summary()["running_requests"])
+    async def scenario() -> None:
+        nonlocal max_running
+        listener = HttpListener(frontend, FrontendConfig(node_host(0), 8000))
+        await listener.start()
+        await listener.open()
+        client = HttpClient(node_host(0), 8000)
+        list_tasks = [asyncio.ensure_future(client.request("GET", "/cell?limit=100", {})) for _ in range(10)]
+        while not all(task.done() for task in list_tasks):
+            max_running = max(max_running, frontend.stats()["running_requests"])
             await asyncio.sleep(0.0001)
-        assert [len(json.loads(one.result().body)["objects"]) for one in lists] == [100] * 10
+        assert [len(json.loads(task.result().body)["objects"]) for task in list_tasks] == [100] * 10
         await client.close()
-        await front.stop()
+        await listener.stop()
 
-    cluster.run(0, work())
-    assert 0 < most <= LISTS_AT_ONCE * LOOKED_AT_ONCE
+    cluster.run(0, scenario())
+    assert 0 < max_running <= MAX_CONCURRENT_LISTS * LIST_READ_BATCH_SIZE

@@ -1,4 +1,4 @@
-"""The store of objects against a model of it, and what a snapshot holds while all goes on."""
+"""Tests for the objects store: commits, deduplication, tasks, and snapshots taken during writes."""
 
 from __future__ import annotations
 
@@ -7,11 +7,18 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.objects.protocol.messages import Later, ObjectName
+from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.runtime.format_version import NEWEST
 from quorate.services.objects.store import store as store_module
-from quorate.services.objects.store.commands import Command, Commit, Postpone, Task, answer_key, object_key
-from quorate.services.objects.store.store import DAY_MS, KEPT_MS, NotTaken, Result, Store, Why
+from quorate.services.objects.store.commands import Command, Commit, Postpone, Task, make_result_key, object_key
+from quorate.services.objects.store.store import (
+    MAX_CLOCK_SKEW_MS,
+    RESULT_RETENTION_MS,
+    Aborted,
+    AbortReason,
+    ApplyResult,
+    Store,
+)
 from quorate.services.objects.store.task_index import TaskIndex
 
 NOW_MS = 1_800_000_000_000
@@ -21,166 +28,173 @@ PEARS = object_key(ObjectName("stock", "pears"))
 
 def new_store() -> Store:
     store = Store()
-    store.common_format = NEWEST
+    store.cluster_format = NEWEST
     return store
 
 
-def apply(store: Store, *commands: Command, at_ms: int = NOW_MS) -> list[Result]:
+def apply(store: Store, *commands: Command, at_ms: int = NOW_MS) -> list[ApplyResult]:
     return store.apply([msgspec.msgpack.encode(command) for command in commands], at_ms)
 
 
-def request(born_ms: int = NOW_MS, number: int = 0) -> bytes:
-    return answer_key(f"{born_ms}-request{number:05}")
+def result_key(issued_ms: int = NOW_MS, number: int = 0) -> bytes:
+    return make_result_key(f"{issued_ms}-request{number:05}")
 
 
 def state_of(store: Store) -> list[object]:
-    """All of it, in one order."""
-    tables = (store.objects, store.answers, store.tasks)
+    """Return the store's whole state in a canonical order."""
+    tables = (store.objects, store.results, store.tasks)
     rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in tables]
-    return [store.revision, store.time_ms, store.horizon_ms, rows, store.due(NOW_MS * 2, 10_000)]
+    return [store.revision, store.time_ms, store.horizon_ms, rows, store.due_tasks(NOW_MS * 2, 10_000)]
 
 
-def restored(slices: list[bytes]) -> Store:
-    twin = new_store()
-    loader = twin.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+def restore_store(chunks: list[bytes]) -> Store:
+    replica = new_store()
+    loader = replica.restore()
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
-    return twin
+    return replica
 
 
-def test_a_commit_holds_only_where_all_it_read_is_unchanged() -> None:
+def test_commit_applies_only_if_its_read_set_is_unchanged() -> None:
     store = new_store()
     assert apply(store, Commit(((APPLES, 0), (PEARS, 0)), ((APPLES, b"10"),))) == [1]
     both = Commit(((APPLES, 1), (PEARS, 0)), ((APPLES, b"9"), (PEARS, b"1")))
-    assert apply(store, both, both) == [2, NotTaken(Why.CHANGED, APPLES)]
-    assert apply(store, Commit(((PEARS, 0),), ((APPLES, None),))) == [NotTaken(Why.CHANGED, PEARS)]
+    assert apply(store, both, both) == [2, Aborted(AbortReason.CONFLICT, APPLES)]
+    assert apply(store, Commit(((PEARS, 0),), ((APPLES, None),))) == [Aborted(AbortReason.CONFLICT, PEARS)]
     assert (store.objects.get(APPLES), store.objects.get(PEARS)) == ((2, b"9"), (2, b"1"))
     assert apply(store, Commit(((PEARS, 2),), ((PEARS, None),)), Commit(((PEARS, 0),))) == [3, 4]
     assert store.objects.get(PEARS) is None
 
 
-def test_a_request_takes_effect_once_and_an_old_one_never() -> None:
+def test_duplicate_and_expired_requests_are_aborted() -> None:
     store = new_store()
-    first = Commit((), ((APPLES, b"1"),), ((request(), b"told"),))
+    first = Commit((), ((APPLES, b"1"),), ((result_key(), b"told"),))
     assert apply(store, first) == [1]
-    assert apply(store, first) == [NotTaken(Why.ANSWERED, request())]
-    later_ms = NOW_MS + KEPT_MS + 1
-    # The answer is forgotten now, and the id refused.
+    assert apply(store, first) == [Aborted(AbortReason.DUPLICATE, result_key())]
+    later_ms = NOW_MS + RESULT_RETENTION_MS + 1
+    # The result has expired by now, so its request ID is rejected.
     assert apply(store, Commit(()), at_ms=later_ms) == [2]
-    assert len(store.answers) == 0
-    assert apply(store, first, at_ms=later_ms) == [NotTaken(Why.TOO_OLD, request())]
-    future = request(later_ms + DAY_MS)
-    assert apply(store, Commit((), (), ((future, b""),)), at_ms=later_ms) == [NotTaken(Why.TOO_OLD, future)]
+    assert len(store.results) == 0
+    assert apply(store, first, at_ms=later_ms) == [Aborted(AbortReason.TOO_OLD, result_key())]
+    future = result_key(later_ms + MAX_CLOCK_SKEW_MS)
+    assert apply(store, Commit((), (), ((future, b""),)), at_ms=later_ms) == [Aborted(AbortReason.TOO_OLD, future)]
 
 
-def test_too_many_answers_make_ids_older_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "MAX_ANSWERS", 3)
+def test_result_limit_expires_request_ids_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_RESULTS", 3)
     store = new_store()
     for number in range(6):
-        apply(store, Commit((), (), ((request(NOW_MS + number, number), b""),)), at_ms=NOW_MS + 10)
-    assert len(store.answers) == 3
-    assert apply(store, Commit((), (), ((request(NOW_MS, 0), b""),)), at_ms=NOW_MS + 10)[0] == NotTaken(
-        Why.TOO_OLD, request(NOW_MS, 0)
+        apply(store, Commit((), (), ((result_key(NOW_MS + number, number), b""),)), at_ms=NOW_MS + 10)
+    assert len(store.results) == 3
+    assert apply(store, Commit((), (), ((result_key(NOW_MS, 0), b""),)), at_ms=NOW_MS + 10)[0] == Aborted(
+        AbortReason.TOO_OLD, result_key(NOW_MS, 0)
     )
 
 
-def test_a_client_whose_clock_is_fast_takes_no_room_from_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "MAX_ANSWERS", 20)
+def test_client_with_a_fast_clock_does_not_lock_out_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_RESULTS", 20)
     store = new_store()
     for number in range(50):
-        for born_ms in (NOW_MS + 3_600_000, NOW_MS + number):
-            result = apply(store, Commit((), (), ((request(born_ms, number), b""),)), at_ms=NOW_MS + number)
-            assert born_ms > NOW_MS + number or isinstance(result[0], int), "an id of this moment is taken"
+        for issued_ms in (NOW_MS + 3_600_000, NOW_MS + number):
+            result = apply(store, Commit((), (), ((result_key(issued_ms, number), b""),)), at_ms=NOW_MS + number)
+            assert issued_ms > NOW_MS + number or isinstance(result[0], int), (
+                "a request ID with the current time is accepted"
+            )
 
 
-def test_a_task_is_done_once_and_gives_way_to_another_of_its_name() -> None:
+def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> None:
     store = new_store()
-    unnamed = Task(Later(NOW_MS + 5, "/stock/apples/rot", b"{}"))
-    old, new = (Task(Later(NOW_MS + at, "/stock/apples/rot", b"{}", name="rot"), APPLES) for at in (9, 1))
+    unnamed = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}"))
+    old, new = (Task(TaskSpec(NOW_MS + at, "/stock/apples/rot", b"{}", name="rot"), APPLES) for at in (9, 1))
     apply(store, Commit((), tasks=(unnamed, old)), Commit((), tasks=(new,)))
-    assert store.due(NOW_MS, 9) == []
-    due = [key.decode() for key in store.due(NOW_MS + 100, 9)]
+    assert store.due_tasks(NOW_MS, 9) == []
+    due = [key.decode() for key in store.due_tasks(NOW_MS + 100, 9)]
     assert [store.tasks.get(key.encode()) is not None for key in due] == [True, True]
-    assert [task and task.later.at_ms - NOW_MS for key in due for task in [store.task(key.encode())]] == [1, 5]
-    done = Commit((), ((APPLES, b"rotten"),), done=(due[0],))
-    assert apply(store, done, done) == [3, NotTaken(Why.GONE, due[0].encode())]
+    assert [task and task.spec.due_ms - NOW_MS for key in due for task in [store.get_task(key.encode())]] == [1, 5]
+    completion = Commit((), ((APPLES, b"rotten"),), completed_tasks=(due[0],))
+    assert apply(store, completion, completion) == [3, Aborted(AbortReason.TASK_NOT_PENDING, due[0].encode())]
     assert apply(store, Postpone(due[1], NOW_MS + 50), Postpone(due[0], NOW_MS)) == [
         4,
-        NotTaken(Why.GONE, due[0].encode()),
+        Aborted(AbortReason.TASK_NOT_PENDING, due[0].encode()),
     ]
     assert len(store.tasks) == 1
-    again = Task(Later(NOW_MS, "/stock/apples/rot", b"{}", name="rot"), APPLES)
-    taken_back = Task(Later(0, "", b"", name="rot"), APPLES)
-    apply(store, Commit((), tasks=(again,)), Commit((), tasks=(taken_back, taken_back)))
+    rescheduled = Task(TaskSpec(NOW_MS, "/stock/apples/rot", b"{}", name="rot"), APPLES)
+    cancellation = Task(TaskSpec(0, "", b"", name="rot"), APPLES)
+    apply(store, Commit((), tasks=(rescheduled,)), Commit((), tasks=(cancellation, cancellation)))
     assert len(store.tasks) == 1
-    task = store.task(due[1].encode())
-    assert task is not None and (task.attempts, store.due(NOW_MS + 49, 9)) == (1, [])
+    task = store.get_task(due[1].encode())
+    assert task is not None and (task.attempts, store.due_tasks(NOW_MS + 49, 9)) == (1, [])
 
 
-def test_what_is_no_command_is_told_so() -> None:
-    assert new_store().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS) == [NotTaken(Why.UNREADABLE)] * 3
+def test_invalid_command_is_aborted() -> None:
+    assert (
+        new_store().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS)
+        == [Aborted(AbortReason.INVALID_COMMAND)] * 3
+    )
 
 
-def drawn(random: Random, store: Store) -> Commit:
+def random_commit(random: Random, store: Store) -> Commit:
     keys = random.sample([object_key(ObjectName("stock", str(number))) for number in range(40)], 2)
     reads = tuple((key, (store.objects.get(key) or (0, b""))[0]) for key in keys)
     states = tuple((key, random.choice([None, b"%d" % random.getrandbits(30)])) for key in keys)
-    answer = request(store.time_ms - random.randrange(KEPT_MS), random.randrange(100_000))
+    request_key = result_key(store.time_ms - random.randrange(RESULT_RETENTION_MS), random.randrange(100_000))
     tasks = tuple(
-        Task(Later(NOW_MS + random.randrange(99), "/", b"", name=random.choice(["", "a", "b"])), keys[0])
+        Task(TaskSpec(NOW_MS + random.randrange(99), "/", b"", name=random.choice(["", "a", "b"])), keys[0])
         for _ in range(random.randrange(3))
     )
-    due = store.due(NOW_MS + random.randrange(99), 1)
-    return Commit(reads, states, ((answer, b"told"),), tasks, tuple(key.decode() for key in due))
+    due = store.due_tasks(NOW_MS + random.randrange(99), 1)
+    return Commit(reads, states, ((request_key, b"told"),), tasks, tuple(key.decode() for key in due))
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_snapshot_is_of_the_moment_at_which_it_was_begun(seed: int) -> None:
+def test_snapshot_captures_the_state_at_its_start(seed: int) -> None:
     random = Random(seed)
     store = new_store()
-    for table in (store.objects, store.answers, store.tasks):
-        table.rows_at_once = 5
+    for table in (store.objects, store.results, store.tasks):
+        table.chunk_rows = 5
     apply(store, Commit(()))
     for step in range(200):
-        apply(store, drawn(random, store), at_ms=NOW_MS + 400 * step)
+        apply(store, random_commit(random, store), at_ms=NOW_MS + 400 * step)
     before = state_of(store)
-    slices = []
-    for slice_ in store.snapshot():
-        slices.append(slice_)
+    chunks = []
+    for chunk in store.snapshot():
+        chunks.append(chunk)
         for _ in range(random.randrange(3)):
-            apply(store, drawn(random, store), at_ms=store.time_ms + 400)
-    assert len(slices) > 20
-    twin = restored(slices)
-    assert state_of(twin) == before != state_of(store)
-    # And it goes on as the first one did.
-    assert [*map(twin.checksum, store.parts())] != [*map(store.checksum, store.parts())]
-    command = drawn(random, twin)
-    again = restored([*twin.snapshot()])
-    assert apply(twin, command) == apply(again, command)
-    assert state_of(twin) == state_of(again)
-    assert [*map(twin.checksum, twin.parts())] == [*map(again.checksum, twin.parts())]
+            apply(store, random_commit(random, store), at_ms=store.time_ms + 400)
+    assert len(chunks) > 20
+    replica = restore_store(chunks)
+    assert state_of(replica) == before != state_of(store)
+    # A restored store behaves the same as the store that it was restored from.
+    assert [*map(replica.checksum, store.checksum_parts())] != [*map(store.checksum, store.checksum_parts())]
+    command = random_commit(random, replica)
+    second_replica = restore_store([*replica.snapshot()])
+    assert apply(replica, command) == apply(second_replica, command)
+    assert state_of(replica) == state_of(second_replica)
+    assert [*map(replica.checksum, replica.checksum_parts())] == [
+        *map(second_replica.checksum, replica.checksum_parts())
+    ]
 
 
-def test_tasks_of_a_snapshot_are_known_when_its_last_slice_has_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There may be millions, and `finish` is one step."""
+def test_tasks_are_indexed_while_snapshot_chunks_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`finish` runs in a single step, so it must not index tasks, of which there may be millions."""
     store, other = new_store(), new_store()
-    apply(store, Commit((), tasks=tuple(Task(Later(NOW_MS, "/C/k/m", b"", name=str(n)), b"o") for n in range(9))))
+    apply(store, Commit((), tasks=tuple(Task(TaskSpec(NOW_MS, "/C/k/m", b"", name=str(n)), b"o") for n in range(9))))
     loader = other.restore()
-    for slice_ in store.snapshot():
-        loader.feed(slice_)
+    for chunk in store.snapshot():
+        loader.feed(chunk)
     with monkeypatch.context() as patched:
         patched.setattr(TaskIndex, "add", None)
         loader.finish()
-    assert len(other.due(NOW_MS, 100)) == 9
-    apply(other, Commit((), tasks=(Task(Later(0, "", b"", name="3"), b"o"),)))
-    assert len(other.due(NOW_MS, 100)) == 8
+    assert len(other.due_tasks(NOW_MS, 100)) == 9
+    apply(other, Commit((), tasks=(Task(TaskSpec(0, "", b"", name="3"), b"o"),)))
+    assert len(other.due_tasks(NOW_MS, 100)) == 8
 
 
-def test_a_snapshot_with_a_slice_missing_is_refused() -> None:
+def test_snapshot_with_a_missing_chunk_is_rejected() -> None:
     store = new_store()
     apply(store, Commit((), ((APPLES, b"1"),)))
-    slices = [*store.snapshot()]
-    for left_out in (0, 1):
+    chunks = [*store.snapshot()]
+    for omitted in (0, 1):
         with pytest.raises(ValueError, match="snapshot"):
-            restored(slices[:left_out] + slices[left_out + 1 :])
+            restore_store(chunks[:omitted] + chunks[omitted + 1 :])

@@ -1,4 +1,4 @@
-"""Requests and replies: order, header fields, limits, and what a bad client gets."""
+"""Tests for the ZooKeeper frontend's request handling: reply order, header fields, limits and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.services.api import Refused
-from quorate.services.zookeeper.server import connection as door_connection
-from quorate.services.zookeeper.server.write_throttle import MAX_OPERATIONS, Pipeline
+from quorate.services.api import RejectReason
+from quorate.services.zookeeper.server import connection as connection_module
+from quorate.services.zookeeper.server.write_throttle import MAX_OPERATIONS, WritePipeline
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer
@@ -32,7 +32,7 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
 )
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import Raw, data_of
+from tests.support.zookeeper.raw_client import RawClient, data_of
 
 
 def on_asyncio(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -44,12 +44,12 @@ def on_uvloop(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 @pytest.mark.parametrize("run", [on_asyncio, on_uvloop, on_simulated_loop])
-def test_a_pipeline_of_reads_and_writes_is_answered_in_order_each_seeing_what_came_before(
+def test_pipelined_requests_reply_in_order_and_see_earlier_writes(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None],
 ) -> None:
     async def work() -> None:
         async with Cluster(3) as cluster:
-            raw = await Raw.open(cluster.endpoints[1])
+            raw = await RawClient.open(cluster.endpoints[1])
             raw.send_create(1, b"/a", b"0")
             for number in range(1, 50):
                 raw.send_set(2 * number, b"/a", b"%d" % number)
@@ -70,7 +70,7 @@ def test_a_pipeline_of_reads_and_writes_is_answered_in_order_each_seeing_what_ca
 def test_pipelined_writes_are_submitted_in_one_batch() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             before = cluster.nodes[1].group.submissions
             raw.cork()
             for number in range(1, 101):
@@ -84,40 +84,40 @@ def test_pipelined_writes_are_submitted_in_one_batch() -> None:
 
 
 @pytest.mark.parametrize("operations", [1, 50])
-def test_clients_that_write_ahead_leave_room_for_others_and_keep_their_order(operations: int) -> None:
+def test_pipelining_clients_do_not_starve_others_and_keep_their_order(operations: int) -> None:
     change = SetData(b"/", bytes(10))
     op, record = (Op.SET_DATA, change.encode()) if operations == 1 else (Op.MULTI, pack_multi((change,) * operations))
     xids = range(1, 1 + 1_000 // operations)
 
     async def work() -> None:
         async with Cluster() as cluster:
-            modest, *hasty = [await Raw.open(cluster.endpoints[0]) for _ in range(7)]
+            light_client, *heavy_clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(7)]
             cluster.hold()
-            for raw in hasty:
+            for raw in heavy_clients:
                 for xid in xids:
                     raw.send(xid, op, record)
             await asyncio.sleep(0.5)
-            modest.send_create(1, b"/modest")
+            light_client.send_create(1, b"/modest")
             await asyncio.sleep(0.1)
             cluster.release()
-            modest_zxid = (await modest.reply())[1]
+            light_zxid = (await light_client.reply())[1]
             before = 0
-            for raw in hasty:
+            for raw in heavy_clients:
                 replies = [await raw.reply() for _ in xids]
                 assert [(xid, code) for xid, _, code, _ in replies] == [(xid, 0) for xid in xids]
-                before += operations * sum(zxid < modest_zxid for _, zxid, _, _ in replies)
+                before += operations * sum(zxid < light_zxid for _, zxid, _, _ in replies)
             assert before < 1.2 * MAX_OPERATIONS
-            assert cluster.nodes[1].door.pipeline.has_room(0, [b""] * (MAX_OPERATIONS - 1)), (
-                "nothing is counted any more"
+            assert cluster.nodes[1].frontend.pipeline.has_capacity(0, [b""] * (MAX_OPERATIONS - 1)), (
+                "the pipeline must be empty again"
             )
 
     on_simulated_loop(work)
 
 
-def test_an_unknown_operation_is_unimplemented_in_its_place_and_the_connection_lives_on() -> None:
+def test_unknown_operation_returns_unimplemented_in_order_and_keeps_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             raw.send(2, 999, b"whatever")
             raw.send(3, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(b"/"))
@@ -129,10 +129,10 @@ def test_an_unknown_operation_is_unimplemented_in_its_place_and_the_connection_l
     on_simulated_loop(work)
 
 
-def test_a_record_that_is_none_is_a_marshalling_error_and_the_connection_lives_on() -> None:
+def test_malformed_record_returns_marshalling_error_and_keeps_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             for op in (Op.EXISTS, Op.GET_DATA, Op.SET_DATA, Op.CREATE, Op.MULTI, Op.SET_WATCHES, Op.GET_CHILDREN2):
                 assert await raw.call(1, op, b"\0\0\0\x63") == (ErrorCode.MARSHALLING_ERROR, b"")
             code, _ = await raw.call(2, Op.GET_DATA, PathAndWatch(b"/", False).encode())
@@ -141,10 +141,10 @@ def test_a_record_that_is_none_is_a_marshalling_error_and_the_connection_lives_o
     on_simulated_loop(work)
 
 
-def test_reads_of_every_kind() -> None:
+def test_read_operations_return_expected_records() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/a", b"data", flags=1))
             code, stat = await raw.call(2, Op.EXISTS, PathAndWatch(b"/a", False).encode())
             assert (code, len(stat)) == (0, 68)
@@ -152,7 +152,7 @@ def test_reads_of_every_kind() -> None:
                 0,
                 pack_buffer(b"data") + stat,
             )
-            # Longer than its fields: newer clients may append to a record.
+            # Trailing bytes are allowed, because newer clients may append fields to a record.
             assert (await raw.call(3, Op.GET_DATA, PathAndWatch(b"/a", False).encode() + b"more"))[1][-68:] == stat
             code, children = await raw.call(4, Op.GET_CHILDREN, PathAndWatch(b"/", False).encode())
             assert sorted(Reader(children).strings("children")) == [b"a", b"zookeeper"]
@@ -160,10 +160,10 @@ def test_reads_of_every_kind() -> None:
             assert children2[:-68] == children
             code, acl = await raw.call(6, Op.GET_ACL, pack_buffer(b"/a"))
             assert acl[-68:] == stat
-            code, mine = await raw.call(7, Op.GET_EPHEMERALS, pack_buffer(b"/"))
-            assert Reader(mine).strings("ephemerals") == [b"/a"]
-            code, mine = await raw.call(7, Op.GET_EPHEMERALS, pack_buffer(b"/b"))
-            assert Reader(mine).strings("ephemerals") == []
+            code, ephemerals = await raw.call(7, Op.GET_EPHEMERALS, pack_buffer(b"/"))
+            assert Reader(ephemerals).strings("ephemerals") == [b"/a"]
+            code, ephemerals = await raw.call(7, Op.GET_EPHEMERALS, pack_buffer(b"/b"))
+            assert Reader(ephemerals).strings("ephemerals") == []
             for op in (Op.EXISTS, Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2):
                 assert await raw.call(8, op, PathAndWatch(b"/none", False).encode()) == (ErrorCode.NO_NODE, b"")
             assert await raw.call(9, Op.GET_ACL, pack_buffer(b"/none")) == (ErrorCode.NO_NODE, b"")
@@ -171,10 +171,10 @@ def test_reads_of_every_kind() -> None:
     on_simulated_loop(work)
 
 
-def test_multi_read_answers_each_part() -> None:
+def test_multi_read_returns_one_result_per_operation() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/a", b"data"))
             parts = [(Op.GET_DATA, b"/a"), (Op.GET_DATA, b"/none"), (Op.GET_CHILDREN, b"/zookeeper")]
             record = b"".join(
@@ -183,25 +183,25 @@ def test_multi_read_answers_each_part() -> None:
             code, body = await raw.call(2, Op.MULTI_READ, record + MULTI_END)
             assert code == 0
             reader = Reader(body)
-            assert MULTI_HEADER.unpack_from(body, reader.at) == (Op.GET_DATA, False, 0)
-            reader.at += MULTI_HEADER.size
+            assert MULTI_HEADER.unpack_from(body, reader.offset) == (Op.GET_DATA, False, 0)
+            reader.offset += MULTI_HEADER.size
             assert reader.buffer("data") == b"data"
-            reader.at += 68
-            assert MULTI_HEADER.unpack_from(body, reader.at) == (Op.ERROR, False, ErrorCode.NO_NODE)
-            reader.at += MULTI_HEADER.size
+            reader.offset += 68
+            assert MULTI_HEADER.unpack_from(body, reader.offset) == (Op.ERROR, False, ErrorCode.NO_NODE)
+            reader.offset += MULTI_HEADER.size
             assert reader.int32("err") == ErrorCode.NO_NODE
-            assert MULTI_HEADER.unpack_from(body, reader.at) == (Op.GET_CHILDREN, False, 0)
-            reader.at += MULTI_HEADER.size
+            assert MULTI_HEADER.unpack_from(body, reader.offset) == (Op.GET_CHILDREN, False, 0)
+            reader.offset += MULTI_HEADER.size
             assert sorted(reader.strings("children")) == [b"config", b"quota"]
-            assert body[reader.at :] == MULTI_END
+            assert body[reader.offset :] == MULTI_END
 
     on_simulated_loop(work)
 
 
-def test_null_data_comes_back_as_null() -> None:
+def test_null_data_is_returned_as_null() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/a", None))
             _, body = await raw.call(2, Op.GET_DATA, PathAndWatch(b"/a", False).encode())
             assert body[:4] == NULL
@@ -209,24 +209,24 @@ def test_null_data_comes_back_as_null() -> None:
     on_simulated_loop(work)
 
 
-def test_auth_by_digest_is_taken_down_and_another_scheme_ends_the_connection() -> None:
+def test_digest_auth_is_recorded_and_unsupported_scheme_closes_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             assert await raw.call(-4, Op.AUTH, AuthPacket(b"digest", b"ann:secret").encode()) == (0, b"")
-            code, who = await raw.call(1, Op.WHO_AM_I)
+            code, identities = await raw.call(1, Op.WHO_AM_I)
             assert code == 0
-            assert who.endswith(pack_buffer(b"digest") + pack_buffer(b"ann"))
+            assert identities.endswith(pack_buffer(b"digest") + pack_buffer(b"ann"))
             assert await raw.call(-4, Op.AUTH, AuthPacket(b"kerberos", b"x").encode()) == (ErrorCode.AUTH_FAILED, b"")
             assert await raw.is_closed()
 
     on_simulated_loop(work)
 
 
-def test_sync_waits_for_the_barrier_and_holds_back_what_follows() -> None:
+def test_sync_waits_for_read_index_and_delays_later_requests() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send(1, Op.SYNC, pack_buffer(b"/a"))
             raw.send_get(2, b"/")
@@ -239,32 +239,32 @@ def test_sync_waits_for_the_barrier_and_holds_back_what_follows() -> None:
     on_simulated_loop(work)
 
 
-def test_a_sync_that_no_leader_answers_ends_the_connection() -> None:
+def test_sync_without_leader_closes_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            cluster.lead(None)
+            raw = await RawClient.open(cluster.endpoints[0])
+            cluster.set_leader(None)
             raw.send(1, Op.SYNC, pack_buffer(b"/a"))
             assert await raw.is_closed()
 
     on_simulated_loop(work)
 
 
-# --- outcomes that nobody knows, and refusals -------------------------------------------------
+# --- unknown outcomes and rejections ----------------------------------------------------------
 
 
-def test_lost_writes_end_their_connections_and_no_others(caplog: pytest.LogCaptureFixture) -> None:
+def test_lost_writes_close_only_their_own_connections(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            writer = await Raw.open(cluster.endpoints[0])
-            reader = await Raw.open(cluster.endpoints[0])
+            writer = await RawClient.open(cluster.endpoints[0])
+            reader = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             writer.cork()
             writer.send_create(1, b"/a")
             writer.send_create(2, b"/b")
             writer.uncork()
             await asyncio.sleep(0.1)
-            cluster.lose()
+            cluster.lose_pending()
             cluster.release()
             assert await writer.is_closed()
             code, _ = await reader.call(1, Op.GET_DATA, PathAndWatch(b"/", False).encode())
@@ -275,48 +275,47 @@ def test_lost_writes_end_their_connections_and_no_others(caplog: pytest.LogCaptu
 
 
 @pytest.mark.parametrize("outcome", ["lost", "refused"])
-@pytest.mark.parametrize("hangs_up", [False, True])
-def test_a_write_that_came_in_the_turn_in_which_an_earlier_one_was_lost_is_never_submitted(
-    outcome: str, hangs_up: bool
-) -> None:
-    """Else the later write would be done and the earlier one not: a gap in the order of one client."""
+@pytest.mark.parametrize("disconnects", [False, True])
+def test_write_received_in_same_iteration_as_earlier_failure_is_not_submitted(outcome: str, disconnects: bool) -> None:
+    """Otherwise the later write would be applied without the earlier one, which violates the client's FIFO order."""
 
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            other = await Raw.open(cluster.endpoints[0])
-            door = cluster.nodes[1].door
+            raw = await RawClient.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
+            frontend = cluster.nodes[1].frontend
             connection, bystander = (
-                next(c for c in door.connections if c.session == client.session) for client in (raw, other)
+                next(c for c in frontend.connections if c.session == client.session) for client in (raw, other)
             )
             cluster.hold()
             raw.send_create(1, b"/earlier")
             await asyncio.sleep(0.1)
-            # All in one turn of the loop, as when a socket and the link to the leader are heard in the same poll.
+            # All of this happens in one event loop iteration, as when one poll reports both a client socket and the
+            # connection to the leader.
             connection.data_received(_create_frame(2, b"/later"))
             bystander.data_received(_create_frame(1, b"/other"))
-            if hangs_up:
+            if disconnects:
                 connection.connection_lost(None)
             if outcome == "lost":
-                cluster.lose()
+                cluster.lose_pending()
             else:
-                cluster.refuse(Refused.NO_LEADER)
+                cluster.reject_pending(RejectReason.NO_LEADER)
             connection.data_received(_create_frame(3, b"/after"))
             cluster.release()
             assert (await other.reply())[:3:2] == (1, 0)
             await asyncio.sleep(0.1)
             find = cluster.nodes[1].store.tree.get
             assert [find(path) for path in (b"/earlier", b"/later", b"/after")] == [None] * 3
-            assert len(door.connections) == 1
+            assert len(frontend.connections) == 1
 
     on_simulated_loop(work)
 
 
-def test_the_writes_of_a_client_that_hangs_up_behind_them_are_done() -> None:
+def test_writes_sent_just_before_disconnect_are_applied() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            (connection,) = cluster.nodes[1].door.connections
+            raw = await RawClient.open(cluster.endpoints[0])
+            (connection,) = cluster.nodes[1].frontend.connections
             connection.data_received(_create_frame(1, b"/a"))
             connection.connection_lost(None)
             raw.close()
@@ -326,34 +325,34 @@ def test_the_writes_of_a_client_that_hangs_up_behind_them_are_done() -> None:
     on_simulated_loop(work)
 
 
-@pytest.mark.parametrize("why", [Refused.NO_LEADER, Refused.STOPPING])
-def test_a_write_that_no_leader_takes_ends_the_connection(why: Refused) -> None:
+@pytest.mark.parametrize("reason", [RejectReason.NO_LEADER, RejectReason.STOPPING])
+def test_write_not_accepted_by_a_leader_closes_connection(reason: RejectReason) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send_create(1, b"/a")
             await asyncio.sleep(0.1)
-            cluster.refuse(why)
+            cluster.reject_pending(reason)
             assert await raw.is_closed()
 
     on_simulated_loop(work)
 
 
-def test_a_write_refused_for_a_full_disk_is_answered_in_its_place() -> None:
+def test_disk_full_rejection_is_returned_in_request_order() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             raw.send_create(1, b"/a")
             await asyncio.sleep(0.1)
-            waiting = cluster._take()
+            pending = cluster._take_pending()
             raw.send_create(2, b"/b")
             await asyncio.sleep(0.1)
-            cluster.refuse(Refused.DISK_FULL)
+            cluster.reject_pending(RejectReason.DISK_FULL)
             raw.send_get(3, b"/b")
             assert await raw.is_silent()
-            cluster._log[:0] = waiting
+            cluster._log[:0] = pending
             cluster.release()
             replies = [await raw.reply() for _ in range(3)]
             assert [(xid, code) for xid, _, code, _ in replies] == [
@@ -368,11 +367,11 @@ def test_a_write_refused_for_a_full_disk_is_answered_in_its_place() -> None:
 # --- limits --------------------------------------------------------------------------------------
 
 
-def test_an_oversized_frame_ends_the_connection_with_a_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_oversized_frame_closes_connection_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with Cluster(max_frame_bytes=10_000) as cluster:
-            other = await Raw.open(cluster.endpoints[0])
-            raw = await Raw.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             assert (await raw.call(1, Op.CREATE, _create(b"/a", bytes(9_000))))[0] == 0
             raw.send_create(2, b"/b", bytes(10_000))
             assert await raw.is_closed()
@@ -383,52 +382,52 @@ def test_an_oversized_frame_ends_the_connection_with_a_line(caplog: pytest.LogCa
 
 
 @pytest.mark.parametrize("head", [struct.pack(">i", -1), struct.pack(">i", 0), struct.pack(">i", 7) + bytes(7)])
-def test_a_frame_that_cannot_be_a_request_ends_the_connection(head: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_undersized_frame_closes_connection(head: bytes, caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.send_bytes(head)
             assert await raw.is_closed()
-        assert "a request has at least 8" in caplog.text
+        assert "but the minimum is 8" in caplog.text
 
     on_simulated_loop(work)
 
 
 @pytest.mark.parametrize(
-    ("opening", "line"),
+    ("first_bytes", "message"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", "neither a connect request nor a four-letter word"),
-        (b"kill", "neither a connect request nor a four-letter word"),
+        (b"GET / HTTP/1.1\r\n\r\n", "neither a connect request nor a supported four-letter command"),
+        (b"kill", "neither a connect request nor a supported four-letter command"),
         (struct.pack(">i", -5) + bytes(40), "a frame of -5 bytes"),
         (struct.pack(">i", 3) + bytes(40), "a frame of 3 bytes"),
-        (b"\x7f\xff\xff\xff" + bytes(40), "cannot be a connect request"),
+        (b"\x7f\xff\xff\xff" + bytes(40), "not a valid size for a connect request"),
         (struct.pack(">i", 44) + bytes(24) + struct.pack(">i", 999) + bytes(16), "cannot be decoded"),
     ],
 )
-def test_a_wrong_opening_ends_the_connection_with_a_line(
-    opening: bytes, line: str, caplog: pytest.LogCaptureFixture
+def test_invalid_handshake_closes_connection_and_is_logged(
+    first_bytes: bytes, message: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.dial(cluster.endpoints[0])
-            raw.send_bytes(opening)
+            raw = await RawClient.dial(cluster.endpoints[0])
+            raw.send_bytes(first_bytes)
             assert await raw.is_closed()
-        assert line in caplog.text
+        assert message in caplog.text
 
     on_simulated_loop(work)
 
 
-def test_a_handshake_may_come_byte_by_byte_and_must_come_in_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_handshake_may_be_fragmented_but_has_a_timeout(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            slow = await Raw.dial(cluster.endpoints[0])
+            slow = await RawClient.dial(cluster.endpoints[0])
             request = ConnectRequest(0, 5_000, 0, bytes(16), has_read_only=False).encode()
             for byte in struct.pack(">i", len(request)) + request:
                 slow.send_bytes(bytes([byte]))
                 await asyncio.sleep(0.01)
-            # A client that does not send the readOnly flag does not get it back.
+            # The response omits the readOnly flag if the request did.
             assert len(await slow.frame()) == 36
-            idle = await Raw.dial(cluster.endpoints[0])
+            idle = await RawClient.dial(cluster.endpoints[0])
             idle.send_bytes(request[:3])
             started = asyncio.get_running_loop().time()
             assert await idle.is_closed(within_seconds=20)
@@ -438,30 +437,30 @@ def test_a_handshake_may_come_byte_by_byte_and_must_come_in_time(caplog: pytest.
     on_simulated_loop(work)
 
 
-def test_one_connection_too_many_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+def test_connection_over_the_limit_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with Cluster(max_connections=2) as cluster:
-            kept = [await Raw.open(cluster.endpoints[0]) for _ in range(2)]
-            refused = await Raw.dial(cluster.endpoints[0])
-            assert await refused.is_closed()
-            kept[0].close()
+            accepted = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
+            rejected = await RawClient.dial(cluster.endpoints[0])
+            assert await rejected.is_closed()
+            accepted[0].close()
             await asyncio.sleep(0.1)
-            await Raw.open(cluster.endpoints[0])
-            assert (await kept[1].call(1, Op.EXISTS, PathAndWatch(b"/", False).encode()))[0] == 0
-        assert "one more than the 2 that are allowed" in caplog.text
+            await RawClient.open(cluster.endpoints[0])
+            assert (await accepted[1].call(1, Op.EXISTS, PathAndWatch(b"/", False).encode()))[0] == 0
+        assert "exceeds the limit of 2 connections" in caplog.text
 
     on_simulated_loop(work)
 
 
-def test_no_more_requests_are_in_flight_than_allowed() -> None:
+def test_requests_in_flight_are_limited() -> None:
     async def work() -> None:
         async with Cluster(max_requests_in_flight=10) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             for number in range(1, 101):
                 raw.send_create(number, b"/n%d" % number)
             await asyncio.sleep(0.1)
-            assert cluster.nodes[1].door.summary()["in_flight"] == 10
+            assert cluster.nodes[1].frontend.stats()["in_flight"] == 10
             cluster.release()
             for number in range(1, 101):
                 assert (await raw.reply())[0] == number
@@ -469,46 +468,46 @@ def test_no_more_requests_are_in_flight_than_allowed() -> None:
     on_simulated_loop(work)
 
 
-def test_a_client_that_sends_while_its_writes_wait_is_not_read_without_bound() -> None:
+def test_reading_pauses_when_backlog_behind_pending_writes_is_full() -> None:
     async def work() -> None:
         async with Cluster(max_requests_in_flight=10) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             cluster.hold()
             for number in range(1, 2_001):
                 raw.send_create(number, b"/n%d" % number, bytes(1_000))
             await asyncio.sleep(0.5)
-            (connection,) = cluster.nodes[1].door.connections
-            assert not connection.reading
+            (connection,) = cluster.nodes[1].frontend.connections
+            assert not connection.is_reading
             assert len(connection.backlog) < 1 << 20
             cluster.release()
             for number in range(1, 2_001):
                 assert (await raw.reply())[0] == number
-            assert connection.reading
+            assert connection.is_reading
 
     on_simulated_loop(work)
 
 
-def test_a_congested_group_is_not_fed_and_relief_lets_it_go_on() -> None:
+def test_writes_pause_while_group_is_overloaded_and_resume_on_drain() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            cluster.congest(1, True)
+            raw = await RawClient.open(cluster.endpoints[0])
+            cluster.set_overloaded(1, True)
             raw.send_create(1, b"/a")
             assert (await raw.reply())[0] == 1
             raw.send_create(2, b"/b")
             assert await raw.is_silent()
-            cluster.congest(1, False)
+            cluster.set_overloaded(1, False)
             assert (await raw.reply())[0] == 2
 
     on_simulated_loop(work)
 
 
-def test_few_large_writes_are_under_way_together_and_small_ones_go_before_the_others() -> None:
+def test_large_writes_are_throttled_and_small_writes_overtake_them() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            first, second, gone, other = [await Raw.open(cluster.endpoints[0]) for _ in range(4)]
+            first, second, disconnected, other = [await RawClient.open(cluster.endpoints[0]) for _ in range(4)]
             cluster.hold()
-            for raw, path in ((first, b"/first"), (second, b"/second"), (gone, b"/gone")):
+            for raw, path in ((first, b"/first"), (second, b"/second"), (disconnected, b"/gone")):
                 raw.send_create(1, path, bytes(1_048_000))
                 raw.send_create(2, path + b"/child")
                 await asyncio.sleep(0.1)
@@ -518,7 +517,7 @@ def test_few_large_writes_are_under_way_together_and_small_ones_go_before_the_ot
                 True,
                 False,
             ]
-            gone.close()
+            disconnected.close()
             await asyncio.sleep(0.1)
             cluster.release()
             before = await other.reply()
@@ -531,10 +530,10 @@ def test_few_large_writes_are_under_way_together_and_small_ones_go_before_the_ot
     on_simulated_loop(work)
 
 
-def test_a_large_write_does_not_join_others_that_would_be_too_much_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_write_is_not_batched_beyond_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            clients = [await Raw.open(cluster.endpoints[0]) for _ in range(3)]
+            clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]
             cluster.hold()
             for number, size_bytes in enumerate((100_000, 400_000, 900_000)):
                 clients[number].send_create(1, b"/%d" % number, bytes(size_bytes))
@@ -544,52 +543,54 @@ def test_a_large_write_does_not_join_others_that_would_be_too_much_with_it(monke
             assert max(sum(map(len, commands)) for commands in submitted) < 1_000_000
 
     submitted: list[Sequence[bytes]] = []
-    submit = Pipeline.submit
+    submit = WritePipeline.submit
 
-    def note(pipeline: Pipeline, commands: Sequence[bytes], *more: Any) -> None:
+    def spy(pipeline: WritePipeline, commands: Sequence[bytes], *args: Any) -> None:
         submitted.append(commands)
-        submit(pipeline, commands, *more)
+        submit(pipeline, commands, *args)
 
-    monkeypatch.setattr(Pipeline, "submit", note)
+    monkeypatch.setattr(WritePipeline, "submit", spy)
     on_simulated_loop(work)
 
 
-def test_a_client_that_reads_nothing_is_not_read_from_and_holds_little_memory() -> None:
-    """It asks for far more than the socket's buffers hold: the door stops reading from it and lets it be."""
+def test_client_that_does_not_read_is_paused_and_uses_bounded_memory() -> None:
+    """The client requests far more than the socket buffers hold. The frontend stops reading but does not disconnect
+    it.
+    """
 
     async def work() -> None:
         async with Cluster(max_unread_bytes=4 << 20) as cluster:
-            other = await Raw.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/big", bytes(1_000_000)))
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
             for number in range(2_000):
                 raw.send_get(number, b"/big")
             await asyncio.sleep(0.3)
-            door = cluster.nodes[1].door
-            stuck = next(c for c in door.connections if c.session == raw.session)
+            frontend = cluster.nodes[1].frontend
+            stuck = next(c for c in frontend.connections if c.session == raw.session)
             assert stuck.transport.get_write_buffer_size() <= 4 << 20
-            assert not stuck.reading
+            assert not stuck.is_reading
             assert (await other.call(2, Op.EXISTS, PathAndWatch(b"/big", False).encode()))[0] == 0
 
     on_asyncio(work)
 
 
 @pytest.mark.parametrize("run", [on_asyncio, on_uvloop])
-def test_a_client_that_reads_gets_a_reply_far_beyond_the_limit(
+def test_reading_client_receives_reply_larger_than_unread_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None],
 ) -> None:
     async def work() -> None:
         async with Cluster(max_unread_bytes=100_000) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/p"))
             raw.send(2, Op.GET_CHILDREN, PathAndWatch(b"/", True).encode())
             await raw.reply()
-            _bear_children(cluster, b"/p", 10_000)
+            _inject_children(cluster, b"/p", 10_000)
             raw.send(3, Op.GET_CHILDREN, PathAndWatch(b"/p", False).encode())
             await asyncio.sleep(0.1)
-            # What comes behind the large reply while it is being read is no reason either.
-            other = await Raw.open(cluster.endpoints[0])
+            # An event that is queued behind the large reply must not close the connection either.
+            other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/q"))
             await asyncio.sleep(0.1)
             assert len((await raw.reply())[3]) > 10_000_000
@@ -599,28 +600,28 @@ def test_a_client_that_reads_gets_a_reply_far_beyond_the_limit(
 
 
 @pytest.mark.parametrize("run", [on_asyncio, on_uvloop])
-def test_what_gathers_beyond_the_limit_for_a_client_that_does_not_read_closes_it(
+def test_client_is_closed_when_unread_events_exceed_the_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
         async with Cluster(max_unread_bytes=100_000) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            other = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/p"))
             paths = [b"/" + b"%03d" % number * 66 for number in range(700)]
             for number, path in enumerate(paths):
                 await raw.call(number, Op.EXISTS, PathAndWatch(path, True).encode())
-            _bear_children(cluster, b"/p", 10_000)
+            _inject_children(cluster, b"/p", 10_000)
             raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
             raw.send(1, Op.GET_CHILDREN, PathAndWatch(b"/p", False).encode())
             await asyncio.sleep(0.1)
-            door = cluster.nodes[1].door
+            frontend = cluster.nodes[1].frontend
             for number, path in enumerate(paths):
                 assert (await other.call(number, Op.CREATE, _create(path)))[0] == 0
                 if number == 300:
-                    assert any(c.session == raw.session for c in door.connections)
+                    assert any(c.session == raw.session for c in frontend.connections)
             await asyncio.sleep(0.1)
-            assert all(c.session != raw.session for c in door.connections)
+            assert all(c.session != raw.session for c in frontend.connections)
         assert "bytes of replies" in caplog.text
 
     run(work)
@@ -629,9 +630,9 @@ def test_what_gathers_beyond_the_limit_for_a_client_that_does_not_read_closes_it
 def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
     async def work() -> None:
         async with Cluster(max_unread_bytes=400_000) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            other = await Raw.open(cluster.endpoints[0])
-            (connection,) = (c for c in cluster.nodes[1].door.connections if c.session == raw.session)
+            raw = await RawClient.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
+            (connection,) = (c for c in cluster.nodes[1].frontend.connections if c.session == raw.session)
             # With small socket buffers, the node sees the client's progress in small steps.
             connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 << 10)
             raw.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
@@ -641,7 +642,7 @@ def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
             for number in range(600):
                 assert (await other.call(number, Op.SET_DATA, SetData(path, b"").encode()))[0] == 0
                 await raw.reader.readexactly(2_000)
-            assert connection.is_served() and connection.unsent_bytes > 600_000
+            assert connection.is_active() and connection.unsent_bytes > 600_000
 
     on_uvloop(work)
 
@@ -649,22 +650,22 @@ def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
 def test_two_thousand_idle_connections_do_not_disturb_a_busy_one() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            idle = [await Raw.dial(cluster.endpoints[0]) for _ in range(2_000)]
-            raw = await Raw.open(cluster.endpoints[0])
+            idle = [await RawClient.dial(cluster.endpoints[0]) for _ in range(2_000)]
+            raw = await RawClient.open(cluster.endpoints[0])
             for number in range(100):
                 assert (await raw.call(number, Op.EXISTS, PathAndWatch(b"/", False).encode()))[0] == 0
-            assert cluster.nodes[1].door.summary()["connections"] == 2_001
+            assert cluster.nodes[1].frontend.stats()["connections"] == 2_001
             for connection in idle:
                 connection.writer.transport.abort()
 
     on_asyncio(work)
 
 
-def test_bad_clients_cannot_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_misbehaving_clients_cannot_flood_the_log(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             for _ in range(200):
-                raw = await Raw.dial(cluster.endpoints[0])
+                raw = await RawClient.dial(cluster.endpoints[0])
                 raw.send_bytes(b"\0\0\0\0")
                 await asyncio.sleep(0)
             await asyncio.sleep(0.1)
@@ -683,31 +684,31 @@ def _create_frame(xid: int, path: bytes) -> bytes:
     return struct.pack(">i", len(frame)) + frame
 
 
-def _bear_children(cluster: Cluster, path: bytes, count: int) -> None:
-    """Give a node children with names of 1,000 bytes, without the time that it takes to create them."""
+def _inject_children(cluster: Cluster, path: bytes, count: int) -> None:
+    """Give a znode children with 1,000-byte names directly, which is much faster than creating them."""
     leaf = Znode(NULL, bytes(68), NO_CHILDREN, b"")
     parent = cluster.nodes[1].store.tree.get(path)
     assert parent is not None
     parent.children = {b"%01000d" % number: leaf for number in range(count)}
 
 
-def test_what_waited_behind_a_write_is_answered_in_order_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(door_connection, "BACKLOG_BYTES", 100)
+def test_backlog_behind_a_write_is_processed_in_order_in_bounded_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_module, "MAX_BACKLOG_BYTES", 100)
     parsed: list[int] = []
-    parse = door_connection.Connection._parse
+    parse = connection_module.Connection._parse
 
-    def note(self: door_connection.Connection, data: bytes) -> None:
+    def spy(self: connection_module.Connection, data: bytes) -> None:
         parsed.append(len(data))
         parse(self, data)
 
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.cork()
             raw.send_create(1, b"/a", b"x")
             for xid in range(2, 50):
                 raw.send_get(xid, b"/a" if xid % 2 else b"/" + b"b" * 150)
-            monkeypatch.setattr(door_connection.Connection, "_parse", note)
+            monkeypatch.setattr(connection_module.Connection, "_parse", spy)
             raw.uncork()
             codes = [(await raw.reply())[::2] for _ in range(49)]
             assert codes == [(1, 0), *((xid, 0 if xid % 2 else ErrorCode.NO_NODE) for xid in range(2, 50))]

@@ -1,4 +1,4 @@
-"""Whatever bytes come: no exception in the door, and another client does not notice."""
+"""Fuzz tests for the ZooKeeper frontend: arbitrary input must not raise an exception or affect other clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
 )
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import Raw
+from tests.support.zookeeper.raw_client import RawClient
 
 PATHS = st.sampled_from([b"/", b"", b"/a", b"/a/b", b"a", b"//", b"/a/", b"/\xff", b"/a\0", b"/zookeeper", b"/c"])
 DATA = st.one_of(st.none(), st.binary(max_size=30))
@@ -72,55 +72,55 @@ MUTATIONS = st.lists(st.tuples(st.integers(0, 400), st.integers(0, 255)), max_si
 CUTS = st.lists(st.integers(0, 400), max_size=4)
 
 
-async def survives(pieces: list[bytes], with_session: bool) -> None:
+async def assert_frontend_survives(chunks: list[bytes], with_session: bool) -> None:
     async with Cluster(2, max_frame_bytes=1_000) as cluster:
-        other = await Raw.open(cluster.endpoints[0])
+        other = await RawClient.open(cluster.endpoints[0])
         other.send_create(1, b"/kept", b"1")
         assert (await other.reply())[2] == 0
-        victim = await (Raw.open if with_session else Raw.dial)(cluster.endpoints[0])
-        for piece in pieces:
-            victim.send_bytes(piece)
+        fuzzer = await (RawClient.open if with_session else RawClient.dial)(cluster.endpoints[0])
+        for chunk in chunks:
+            fuzzer.send_bytes(chunk)
             await asyncio.sleep(0.005)
         for xid in range(2, 6):
             code, _ = await other.call(xid, Op.EXISTS, PathAndWatch(b"/kept", False).encode())
             assert code == 0
-        victim.writer.transport.abort()
+        fuzzer.writer.transport.abort()
         await asyncio.sleep(0.01)
         digests = {node.store.digest() for node in cluster.nodes.values()}
         assert len(digests) == 1
-        door = cluster.nodes[1].door
-        assert len(door.connections) == 1
-        assert door.watches.count() == 0
+        frontend = cluster.nodes[1].frontend
+        assert len(frontend.connections) == 1
+        assert frontend.watches.count() == 0
 
 
-def cut(data: bytes, at: list[int]) -> list[bytes]:
-    edges = sorted({0, len(data), *(min(edge, len(data)) for edge in at)})
+def split_at(data: bytes, offsets: list[int]) -> list[bytes]:
+    edges = sorted({0, len(data), *(min(edge, len(data)) for edge in offsets)})
     return [data[start:end] for start, end in itertools.pairwise(edges)]
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.binary(max_size=200), CUTS, st.booleans())
-def test_random_bytes(data: bytes, cuts: list[int], with_session: bool) -> None:
-    on_simulated_loop(lambda: survives(cut(data, cuts), with_session))
+def test_frontend_survives_random_bytes(data: bytes, cuts: list[int], with_session: bool) -> None:
+    on_simulated_loop(lambda: assert_frontend_survives(split_at(data, cuts), with_session))
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(FRAMES, MUTATIONS, CUTS)
-def test_well_formed_frames_with_some_bytes_changed(
-    data: bytes, mutations: list[tuple[int, int]], cuts: list[int]
-) -> None:
-    changed = bytearray(data)
+def test_frontend_survives_mutated_requests(data: bytes, mutations: list[tuple[int, int]], cuts: list[int]) -> None:
+    mutated = bytearray(data)
     for at, byte in mutations:
-        if at < len(changed):
-            changed[at] = byte
-    on_simulated_loop(lambda: survives(cut(bytes(changed), cuts), True))
+        if at < len(mutated):
+            mutated[at] = byte
+    on_simulated_loop(lambda: assert_frontend_survives(split_at(bytes(mutated), cuts), True))
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(MUTATIONS, CUTS, st.integers(0, 60))
-def test_connect_requests_with_some_bytes_changed(mutations: list[tuple[int, int]], cuts: list[int], size: int) -> None:
+def test_frontend_survives_mutated_connect_requests(
+    mutations: list[tuple[int, int]], cuts: list[int], size: int
+) -> None:
     request = ConnectRequest(0, 5_000, 0, bytes(16)).encode()
-    changed = bytearray(struct.pack(">i", len(request)) + request + bytes(20))
+    mutated = bytearray(struct.pack(">i", len(request)) + request + bytes(20))
     for at, byte in mutations:
-        changed[at % 50] = byte
-    on_simulated_loop(lambda: survives(cut(bytes(changed[:size]), cuts), False))
+        mutated[at % 50] = byte
+    on_simulated_loop(lambda: assert_frontend_survives(split_at(bytes(mutated[:size]), cuts), False))

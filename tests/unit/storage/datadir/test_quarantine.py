@@ -1,4 +1,4 @@
-"""What is damaged is put away whole: no crash leaves a part of it that passes for sound."""
+"""Tests for quarantining a corrupt data directory. No crash may leave partial data that appears valid."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ import pytest
 
 from quorate.consensus.api.records import SaveState
 from quorate.simulation.runtime.disk import SimulatedDisk
-from quorate.storage.datadir.atomic_rename import UNFINISHED, Moves, Purpose, begin
-from quorate.storage.datadir.metadata import FILE_NAME, DamagedIdentity, Identity, UnfinishedRecovery
-from quorate.storage.datadir.quarantine import set_aside, set_aside_at_next_start, was_set_aside
-from quorate.storage.disk.api import Disk, DiskFull
-from quorate.storage.disk.posix import LOCK_NAME, RealDisk
-from quorate.storage.snapshots import Snapshots
-from quorate.storage.wal.log import Log
-from tests.support.storage.crashed_disks import WatchedDisk
+from quorate.storage.datadir.atomic_rename import PLAN_FILE_NAME, RenamePlan, RenamePurpose, save_plan
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, CorruptIdentityError, Identity, UnfinishedRecoveryError
+from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine, quarantine_at_next_start
+from quorate.storage.disk.api import Disk, DiskFullError
+from quorate.storage.disk.posix import LOCK_FILE_NAME, PosixDisk
+from quorate.storage.snapshots import SnapshotStore
+from quorate.storage.wal.log import WriteAheadLog
+from tests.support.storage.crashed_disks import CrashPointDisk
 from tests.support.storage.wal_model import entry
 
 AnyDisk = TypeVar("AnyDisk", bound=Disk)
-OLD, NEW = "0" * 32, "1" * 32
-WHY = "log/0000000000000002.segment at offset 64: no block begins here"
+OLD_INCARNATION, NEW_INCARNATION = "0" * 32, "1" * 32
+REASON = "log/0000000000000002.segment at offset 64: no block begins here"
 
 
 @pytest.fixture(params=["real", "simulated"])
@@ -32,21 +32,21 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     if request.param == "simulated":
         yield SimulatedDisk()
     else:
-        real = RealDisk(tmp_path / "data")
+        real = PosixDisk(tmp_path / "data")
         yield real
         real.close()
 
 
-def in_use(disk: AnyDisk) -> AnyDisk:
-    """A folder with several segments, a snapshot and an identity."""
+def populate(disk: AnyDisk) -> AnyDisk:
+    """Fill `disk` with several WAL segments, a snapshot and an identity file, and return it."""
 
     async def write() -> None:
-        log, _ = Log.open(disk, segment_bytes=600)
-        Identity.open(disk, "paris", 3, OLD, "raft").join("c" * 32)
-        for position in range(1, 12):
-            log.append(0, [SaveState(b"voted"), entry(position, bytes(60))])
+        log, _ = WriteAheadLog.open(disk, segment_bytes=600)
+        Identity.open(disk, "paris", 3, OLD_INCARNATION, "raft").record_join("c" * 32)
+        for index in range(1, 12):
+            log.append(0, [SaveState(b"voted"), entry(index, bytes(60))])
             log.commit()
-        writer = Snapshots(disk).create(0, 3, 1, "zookeeper")
+        writer = SnapshotStore(disk).create(0, 3, 1, "zookeeper")
         await writer.write(b"x" * 300)
         await writer.finish()
         log.close()
@@ -55,150 +55,152 @@ def in_use(disk: AnyDisk) -> AnyDisk:
     return disk
 
 
-def files(disk: Disk, folder: str) -> dict[str, bytes]:
-    """Of a data folder or of a folder into which its state was moved."""
-    prefix = f"{folder}/" if folder else ""
+def read_files(disk: Disk, directory: str) -> dict[str, bytes]:
+    """Return the contents of the files in a data directory or quarantine directory, by path."""
+    prefix = f"{directory}/" if directory else ""
     paths = [f"{part}/{name}" for part in ("log", "snapshots") for name in disk.list(f"{prefix}{part}")]
-    paths += [name for name in disk.list(folder) if name == "identity.json"]
+    paths += [name for name in disk.list(directory) if name == "identity.json"]
     return {path: disk.read(f"{prefix}{path}") for path in paths}
 
 
-def test_everything_moves_and_the_folder_is_as_new(disk: Disk) -> None:
-    before = files(in_use(disk), "")
-    assert not was_set_aside(disk)
+def test_quarantine_moves_all_files_and_leaves_empty_data_dir(disk: Disk) -> None:
+    before = read_files(populate(disk), "")
+    assert not has_quarantined_member(disk)
     assert len([path for path in before if path.startswith("log/")]) > 3
-    assert set_aside(disk, WHY) == "damaged-1"
-    assert files(disk, "") == {}
-    assert files(disk, "damaged-1") == before
-    assert disk.read("damaged-1/WHY.txt").decode() == f"{WHY}\n"
-    assert not disk.exists(UNFINISHED)
+    assert quarantine(disk, REASON) == "damaged-1"
+    assert read_files(disk, "") == {}
+    assert read_files(disk, "damaged-1") == before
+    assert disk.read("damaged-1/WHY.txt").decode() == f"{REASON}\n"
+    assert not disk.exists(PLAN_FILE_NAME)
     assert Identity.load(disk) is None
-    log, recovery = Log.open(disk)
-    assert recovery.fresh and not recovery.groups
+    log, recovery = WriteAheadLog.open(disk)
+    assert recovery.is_new and not recovery.groups
     log.close()
 
 
-def test_earlier_ones_stay(disk: Disk) -> None:
-    disk.make_folder("before-recovery-3")
+def test_earlier_quarantine_directories_are_preserved(disk: Disk) -> None:
+    disk.make_directory("before-recovery-3")
     for number in (1, 2, 3):
-        in_use(disk)
-        assert set_aside(disk, f"the disk, time {number}") == f"damaged-{number}"
-    kept = [name for name in disk.list("") if name not in (LOCK_NAME, "log", "snapshots")]
-    assert kept == ["before-recovery-3", "damaged-1", "damaged-2", "damaged-3"]
+        populate(disk)
+        assert quarantine(disk, f"the disk, time {number}") == f"damaged-{number}"
+    archive_dirs = [name for name in disk.list("") if name not in (LOCK_FILE_NAME, "log", "snapshots")]
+    assert archive_dirs == ["before-recovery-3", "damaged-1", "damaged-2", "damaged-3"]
     assert [disk.read(f"damaged-{number}/WHY.txt") for number in (1, 2, 3)] == [
         f"the disk, time {number}\n".encode() for number in (1, 2, 3)
     ]
 
 
-def test_the_data_of_a_node_that_runs_is_set_aside_when_it_starts_again(disk: Disk) -> None:
-    in_use(disk)
-    set_aside_at_next_start(disk, WHY)
+def test_data_of_running_node_is_quarantined_at_next_start(disk: Disk) -> None:
+    populate(disk)
+    quarantine_at_next_start(disk, REASON)
     disk.open("log/0000000000000099.segment", create=True).close()
-    before = files(disk, "")
-    with pytest.raises(DamagedIdentity):
+    before = read_files(disk, "")
+    with pytest.raises(CorruptIdentityError):
         Identity.load(disk)
-    assert set_aside(disk, "found at start") == "damaged-1"
-    assert (files(disk, ""), files(disk, "damaged-1")) == ({}, before)
-    assert disk.read("damaged-1/WHY.txt").decode() == f"{WHY}\n"
+    assert quarantine(disk, "found at start") == "damaged-1"
+    assert (read_files(disk, ""), read_files(disk, "damaged-1")) == ({}, before)
+    assert disk.read("damaged-1/WHY.txt").decode() == f"{REASON}\n"
 
 
-def test_an_empty_folder_is_set_aside_too(disk: Disk) -> None:
-    assert set_aside(disk, WHY) == "damaged-1"
+def test_empty_data_dir_can_be_quarantined(disk: Disk) -> None:
+    assert quarantine(disk, REASON) == "damaged-1"
     assert disk.list("damaged-1") == ["WHY.txt"]
 
 
-def verdict(disk: Disk, before: dict[str, bytes]) -> str:
-    """What a start finds, having seen that it is one of the three."""
+def check_state(disk: Disk, before: dict[str, bytes]) -> str:
+    """Assert that a starting node would find one of three valid states, and return "old", "damaged" or "empty"."""
     try:
         identity = Identity.load(disk)
-    except DamagedIdentity:
+    except CorruptIdentityError:
         return "damaged"
     if identity is not None:
-        assert files(disk, "") == before
+        assert read_files(disk, "") == before
         return "old"
-    assert (files(disk, ""), files(disk, "damaged-1")) == ({}, before)
-    assert disk.read("damaged-1/WHY.txt").decode() == f"{WHY}\n"
-    assert was_set_aside(disk)
+    assert (read_files(disk, ""), read_files(disk, "damaged-1")) == ({}, before)
+    assert disk.read("damaged-1/WHY.txt").decode() == f"{REASON}\n"
+    assert has_quarantined_member(disk)
     return "empty"
 
 
-def test_a_crash_at_any_operation_leaves_the_old_state_or_damage_or_nothing() -> None:
-    disk = in_use(WatchedDisk())
-    before = files(disk, "")
-    disk.watch()
-    set_aside(disk, WHY)
-    disk.keep()
-    verdicts = []
-    for number, survivor in enumerate(disk.survivors):
-        verdicts.append(verdict(survivor, before))
-        if verdicts[-1] == "damaged" and number % 16 == 0:
-            # And the power may go again, at any operation of the next start.
-            again = WatchedDisk(losses=1)
-            vars(again).update(vars(survivor))
-            again.watch()
-            assert set_aside(again, "found again") == "damaged-1"
-            again.keep()
-            for second in again.survivors:
-                if verdict(second, before) == "damaged":
-                    set_aside(second, "and again")
-                    assert verdict(second, before) == "empty"
-    # Each in its time: a power loss may fall either way only around the first and the last step.
-    assert verdicts[0] == "old" and verdicts[-1] == "empty" and verdicts.count("damaged") > len(verdicts) / 2
+def test_crash_at_any_operation_leaves_old_corrupt_or_empty_state() -> None:
+    disk = populate(CrashPointDisk())
+    before = read_files(disk, "")
+    disk.start_recording()
+    quarantine(disk, REASON)
+    disk.record_crash_point()
+    states = []
+    for number, image in enumerate(disk.crash_images):
+        states.append(check_state(image, before))
+        if states[-1] == "damaged" and number % 16 == 0:
+            # The power can fail again at any operation of the next start.
+            retry_disk = CrashPointDisk(power_losses=1)
+            vars(retry_disk).update(vars(image))
+            retry_disk.start_recording()
+            assert quarantine(retry_disk, "found again") == "damaged-1"
+            retry_disk.record_crash_point()
+            for second_image in retry_disk.crash_images:
+                if check_state(second_image, before) == "damaged":
+                    quarantine(second_image, "and again")
+                    assert check_state(second_image, before) == "empty"
+    # The states occur in order. A power loss has two possible outcomes only around the first and last steps.
+    assert states[0] == "old" and states[-1] == "empty" and states.count("damaged") > len(states) / 2
 
 
-def test_a_removal_that_was_not_durable_does_not_come_back_beside_the_new() -> None:
-    disk = in_use(WatchedDisk())
+def test_unsynced_removal_does_not_reappear_after_quarantine() -> None:
+    disk = populate(CrashPointDisk())
     disk.lose_power(Random(1))
     disk.remove("log/0000000000000001.segment")
-    disk.watch()
-    set_aside(disk, WHY)
-    for survivor in disk.survivors:
-        set_aside(survivor, WHY)
-        assert files(survivor, "") == {}
+    disk.start_recording()
+    quarantine(disk, REASON)
+    for image in disk.crash_images:
+        quarantine(image, REASON)
+        assert read_files(image, "") == {}
 
 
-def test_a_full_disk_changes_nothing() -> None:
-    disk = in_use(SimulatedDisk())
-    before = files(disk, "")
+def test_quarantine_on_full_disk_changes_nothing() -> None:
+    disk = populate(SimulatedDisk())
+    before = read_files(disk, "")
     disk.capacity_bytes = disk.used_bytes()
-    with pytest.raises(DiskFull):
-        set_aside(disk, WHY)
-    assert files(disk, "") == before
+    with pytest.raises(DiskFullError):
+        quarantine(disk, REASON)
+    assert read_files(disk, "") == before
     assert Identity.load(disk) is not None
     disk.capacity_bytes = None
-    assert set_aside(disk, WHY) == "damaged-1"
+    assert quarantine(disk, REASON) == "damaged-1"
 
 
-def test_a_damaged_note_of_what_was_to_be_done_is_damage_that_can_be_set_aside() -> None:
-    disk = in_use(SimulatedDisk())
-    before = files(disk, "")
-    begin(disk, Moves(Purpose.SET_ASIDE, "damaged-7", WHY, ()))
-    file = disk.open(UNFINISHED)
-    file.write_at(disk.read(UNFINISHED).index(b"damaged-7"), b"damaged-8")
-    with pytest.raises(DamagedIdentity, match="checksum"):
+def test_data_dir_with_corrupt_rename_plan_can_be_quarantined() -> None:
+    disk = populate(SimulatedDisk())
+    before = read_files(disk, "")
+    save_plan(disk, RenamePlan(RenamePurpose.QUARANTINE, "damaged-7", REASON, ()))
+    file = disk.open(PLAN_FILE_NAME)
+    file.write_at(disk.read(PLAN_FILE_NAME).index(b"damaged-7"), b"damaged-8")
+    with pytest.raises(CorruptIdentityError, match="checksum"):
         Identity.load(disk)
-    set_aside(disk, "the note is damaged")
-    assert (files(disk, ""), files(disk, "damaged-1")) == ({}, before)
+    quarantine(disk, "the note is damaged")
+    assert (read_files(disk, ""), read_files(disk, "damaged-1")) == ({}, before)
 
 
-def test_a_recovery_that_was_interrupted_is_not_set_aside() -> None:
-    disk = in_use(SimulatedDisk())
-    begin(disk, Moves(Purpose.START_OVER, "before-recovery-1", "quorate recover", ()))
-    for refused in (
+def test_interrupted_recovery_is_not_quarantined() -> None:
+    disk = populate(SimulatedDisk())
+    save_plan(disk, RenamePlan(RenamePurpose.REBUILD, "before-recovery-1", "quorate recover", ()))
+    for operation in (
         lambda: Identity.load(disk),
-        lambda: Identity.open(disk, "paris", 3, NEW, "raft"),
-        lambda: set_aside(disk, WHY),
+        lambda: Identity.open(disk, "paris", 3, NEW_INCARNATION, "raft"),
+        lambda: quarantine(disk, REASON),
     ):
-        with pytest.raises(UnfinishedRecovery, match=r"run the same `quorate recover`.* again.*before-recovery-1/"):
-            refused()
+        with pytest.raises(
+            UnfinishedRecoveryError, match=r"run the same `quorate recover`.* again.*before-recovery-1/"
+        ):
+            operation()
 
 
-def test_a_folder_that_belonged_to_no_cluster_has_lost_nothing() -> None:
+def test_quarantined_data_dir_without_cluster_does_not_count_as_member() -> None:
     disk = SimulatedDisk()
-    Identity.open(disk, "paris", 3, OLD, "raft")
-    set_aside(disk, WHY)
-    assert not was_set_aside(disk)
-    file = disk.open(f"damaged-1/{FILE_NAME}")
+    Identity.open(disk, "paris", 3, OLD_INCARNATION, "raft")
+    quarantine(disk, REASON)
+    assert not has_quarantined_member(disk)
+    file = disk.open(f"damaged-1/{IDENTITY_FILE_NAME}")
     file.truncate(10)
     file.close()
-    assert was_set_aside(disk)
+    assert has_quarantined_member(disk)

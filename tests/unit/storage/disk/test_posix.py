@@ -1,4 +1,4 @@
-"""The real disk does what the interface says."""
+"""Tests for `PosixDisk`, the implementation of the disk interface on a real file system."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from quorate.storage.disk.api import DiskFull
-from quorate.storage.disk.posix import DataFolderInUse, RealDisk
-from quorate.storage.wal.log import Log
+from quorate.storage.disk.api import DiskFullError
+from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
+from quorate.storage.wal.log import WriteAheadLog
 from tests.support.storage.wal_model import entry
 
 
-def test_files_and_folders(tmp_path: Path) -> None:
-    disk = RealDisk(tmp_path / "data")
-    disk.make_folder("a/b")
-    disk.make_folder("a/b")
+def test_basic_file_and_directory_operations(tmp_path: Path) -> None:
+    disk = PosixDisk(tmp_path / "data")
+    disk.make_directory("a/b")
+    disk.make_directory("a/b")
     with pytest.raises(FileNotFoundError):
         disk.open("a/b/file")
     assert disk.list("nowhere") == []
@@ -36,14 +36,14 @@ def test_files_and_folders(tmp_path: Path) -> None:
     assert file.size() == 5000
     file.truncate(4)
     assert disk.read("a/b/file") == b"\0\0\0a"
-    asyncio.run(file.sync_aside())
+    asyncio.run(file.sync_async())
     file.close()
     file.close()
     disk.open("a/b/other", create=True).close()
     assert disk.list("a/b") == ["file", "other"]
     disk.rename("a/b/file", "a/b/other")
-    disk.sync_folder("a/b")
-    disk.sync_folder("")
+    disk.sync_directory("a/b")
+    disk.sync_directory("")
     assert (disk.list("a/b"), disk.read("a/b/other")) == (["other"], b"\0\0\0a")
     disk.remove("a/b/other")
     assert not disk.exists("a/b/other")
@@ -51,42 +51,44 @@ def test_files_and_folders(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_a_folder_in_use_is_refused_to_another_process_until_it_is_let_go(tmp_path: Path) -> None:
-    disk = RealDisk(tmp_path)
-    script = "from pathlib import Path; from quorate.storage.disk.posix import RealDisk; RealDisk(Path({!r})).close()"
+def test_data_dir_is_locked_against_other_processes_until_closed(tmp_path: Path) -> None:
+    disk = PosixDisk(tmp_path)
+    script = "from pathlib import Path; from quorate.storage.disk.posix import PosixDisk; PosixDisk(Path({!r})).close()"
     command = [sys.executable, "-c", script.format(str(tmp_path))]
-    refused = subprocess.run(command, capture_output=True, text=True)
-    assert refused.returncode
-    assert "DataFolderInUse" in refused.stderr
-    assert str(tmp_path) in refused.stderr
-    with pytest.raises(DataFolderInUse, match="in use by another process"):
-        RealDisk(tmp_path)
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode
+    assert "DataDirInUseError" in result.stderr
+    assert str(tmp_path) in result.stderr
+    with pytest.raises(DataDirInUseError, match="in use by another process"):
+        PosixDisk(tmp_path)
     disk.close()
     assert subprocess.run(command).returncode == 0
 
 
-@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
-def test_no_space_and_no_quota_are_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
-    def refuse(*_: object) -> int:
-        raise OSError(number, os.strerror(number))
+@pytest.mark.parametrize("error_number", [errno.ENOSPC, errno.EDQUOT])
+def test_enospc_and_edquot_raise_disk_full_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_number: int
+) -> None:
+    def fail(*_: object) -> int:
+        raise OSError(error_number, os.strerror(error_number))
 
-    disk = RealDisk(tmp_path)
+    disk = PosixDisk(tmp_path)
     file = disk.open("file", create=True)
-    monkeypatch.setattr(os, "pwrite", refuse)
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
-    with pytest.raises(DiskFull):
+    monkeypatch.setattr(os, "pwrite", fail)
+    monkeypatch.setattr(os, "posix_fallocate", fail)
+    with pytest.raises(DiskFullError):
         file.write_at(0, b"x")
-    with pytest.raises(DiskFull):
+    with pytest.raises(DiskFullError):
         file.allocate(10)
     monkeypatch.undo()
     file.close()
     disk.close()
 
 
-def test_a_write_that_the_kernel_cuts_short_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = os.pwrite
-    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: whole(descriptor, data[:3], offset))
-    disk = RealDisk(tmp_path)
+def test_short_write_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: real_pwrite(descriptor, data[:3], offset))
+    disk = PosixDisk(tmp_path)
     file = disk.open("file", create=True)
     file.write_at(2, b"0123456789")
     monkeypatch.undo()
@@ -95,13 +97,13 @@ def test_a_write_that_the_kernel_cuts_short_is_completed(tmp_path: Path, monkeyp
     disk.close()
 
 
-def test_closing_a_file_while_it_is_synced_aside_touches_no_other_file(tmp_path: Path) -> None:
+def test_closing_file_during_async_sync_affects_no_other_file(tmp_path: Path) -> None:
     async def scenario() -> None:
-        disk = RealDisk(tmp_path)
+        disk = PosixDisk(tmp_path)
         for number in range(50):
             file = disk.open(f"file{number}", create=True)
             file.write_at(0, bytes(100_000))
-            syncing = asyncio.ensure_future(file.sync_aside())
+            syncing = asyncio.ensure_future(file.sync_async())
             await asyncio.sleep(0)
             file.close()
             await syncing
@@ -113,25 +115,25 @@ def test_closing_a_file_while_it_is_synced_aside_touches_no_other_file(tmp_path:
 def test_removing_a_large_file_does_not_wait_for_its_blocks_to_be_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    closed_by = []
+    closing_threads = []
     close = os.close
 
-    def watched_close(descriptor: int) -> None:
-        closed_by.append(threading.get_ident())
+    def recording_close(descriptor: int) -> None:
+        closing_threads.append(threading.get_ident())
         close(descriptor)
 
     async def scenario() -> None:
-        disk = RealDisk(tmp_path)
+        disk = PosixDisk(tmp_path)
         file = disk.open("large", create=True)
         file.write_at(0, bytes(1 << 20))
         file.close()
-        monkeypatch.setattr(os, "close", watched_close)
+        monkeypatch.setattr(os, "close", recording_close)
         disk.remove("large")
         assert not disk.exists("large")
         await asyncio.get_running_loop().shutdown_default_executor()
         monkeypatch.undo()
-        assert len(closed_by) == 1
-        assert closed_by != [threading.get_ident()]
+        assert len(closing_threads) == 1
+        assert closing_threads != [threading.get_ident()]
         disk.close()
 
     asyncio.run(scenario())
@@ -149,23 +151,21 @@ def no_free_descriptor() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_without_a_free_descriptor_files_are_still_synced_and_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_and_remove_work_without_free_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced = []
     sync = os.fdatasync
 
-    def watched_sync(descriptor: int) -> None:
+    def recording_sync(descriptor: int) -> None:
         synced.append(descriptor)
         sync(descriptor)
 
     async def scenario() -> None:
-        disk = RealDisk(tmp_path)
+        disk = PosixDisk(tmp_path)
         file = disk.open("file", create=True)
         file.write_at(0, b"abc")
-        monkeypatch.setattr(os, "fdatasync", watched_sync)
+        monkeypatch.setattr(os, "fdatasync", recording_sync)
         with no_free_descriptor():
-            await file.sync_aside()
+            await file.sync_async()
             disk.remove("file")
         assert len(synced) == 1
         assert disk.list("") == ["lock"]
@@ -175,46 +175,46 @@ def test_without_a_free_descriptor_files_are_still_synced_and_removed(
     asyncio.run(scenario())
 
 
-def test_a_log_without_a_free_descriptor_goes_on_when_there_is_one(tmp_path: Path) -> None:
-    disk = RealDisk(tmp_path)
-    log, _ = Log.open(disk, segment_bytes=1 << 16)
-    position = 0
+def test_wal_resumes_when_descriptors_become_available(tmp_path: Path) -> None:
+    disk = PosixDisk(tmp_path)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=1 << 16)
+    index = 0
     with no_free_descriptor():
-        while not log.full:
-            position += 1
-            log.append(0, [entry(position, bytes(2000))])
+        while not log.is_full:
+            index += 1
+            log.append(0, [entry(index, bytes(2000))])
             log.commit()
         assert not log.try_allocate()
     assert log.try_allocate()
     log.close()
-    log, recovery = Log.open(disk, segment_bytes=1 << 16)
-    assert len(recovery.groups[0].entries) == position
+    log, recovery = WriteAheadLog.open(disk, segment_bytes=1 << 16)
+    assert len(recovery.groups[0].entries) == index
     log.close()
     disk.close()
 
 
-def test_nobody_else_can_take_its_files_away(tmp_path: Path) -> None:
-    """Also where the folder was there before, and is open to all."""
-    before = os.umask(0)
+def test_files_and_directories_are_accessible_only_to_owner(tmp_path: Path) -> None:
+    """The permissions are restrictive even if the data directory already exists and the umask allows everything."""
+    old_umask = os.umask(0)
     try:
-        disk = RealDisk(tmp_path)
-        disk.make_folder("log")
+        disk = PosixDisk(tmp_path)
+        disk.make_directory("log")
         disk.open("log/file", create=True).close()
         disk.close()
     finally:
-        os.umask(before)
+        os.umask(old_umask)
     assert [(tmp_path / name).stat().st_mode & 0o777 for name in ("log", "log/file")] == [0o700, 0o600]
 
 
-def test_a_log_on_the_real_disk(tmp_path: Path) -> None:
-    disk = RealDisk(tmp_path)
-    log, _ = Log.open(disk, segment_bytes=1 << 16)
-    for position in range(1, 101):
-        log.append(0, [entry(position, os.urandom(2000))])
+def test_wal_round_trip_on_real_disk(tmp_path: Path) -> None:
+    disk = PosixDisk(tmp_path)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=1 << 16)
+    for index in range(1, 101):
+        log.append(0, [entry(index, os.urandom(2000))])
         log.commit()
-    asyncio.run(log.sync_aside())
+    asyncio.run(log.sync_async())
     log.close()
-    log, recovery = Log.open(disk)
+    log, recovery = WriteAheadLog.open(disk)
     assert len(recovery.groups[0].entries) == 100
     assert log.size_bytes() == sum(path.stat().st_size for path in (tmp_path / "log").iterdir())
     log.close()

@@ -1,4 +1,4 @@
-"""Inline on a fast disk, aside on a slow one, and back."""
+"""Tests for `SyncPolicy`, which syncs inline on a fast disk and in a thread on a slow one."""
 
 from __future__ import annotations
 
@@ -7,59 +7,62 @@ from itertools import pairwise
 from quorate.storage.wal.sync_policy import SyncPolicy
 
 
-def run(policy: SyncPolicy, count: int, disk_ms: float, hop_ms: float = 3.0) -> list[bool]:
-    """`count` syncs on a disk that takes `disk_ms`; aside ones take the hop besides.  True for those aside."""
-    chosen = []
+def simulate_syncs(policy: SyncPolicy, count: int, disk_ms: float, thread_overhead_ms: float = 3.0) -> list[bool]:
+    """Simulate `count` syncs that take `disk_ms` each, and return whether each one ran in a thread.
+
+    A sync in a thread takes an additional `thread_overhead_ms`.
+    """
+    used_thread = []
     for _ in range(count):
-        chosen.append(policy.aside)
-        policy.observe(disk_ms + (hop_ms if policy.aside else 0.0))
-    return chosen
+        used_thread.append(policy.use_thread)
+        policy.observe(disk_ms + (thread_overhead_ms if policy.use_thread else 0.0))
+    return used_thread
 
 
-def test_a_fast_disk_is_synced_inline() -> None:
+def test_fast_disk_is_synced_inline() -> None:
     policy = SyncPolicy()
-    assert not any(run(policy, 1000, 0.2))
+    assert not any(simulate_syncs(policy, 1000, 0.2))
     assert 0.15 < policy.estimate_ms < 0.25
 
 
-def test_one_hiccup_is_not_a_slow_disk() -> None:
+def test_single_slow_sync_does_not_switch_to_thread() -> None:
     policy = SyncPolicy()
-    run(policy, 100, 0.2)
+    simulate_syncs(policy, 100, 0.2)
     policy.observe(30.0)
-    assert not policy.aside
+    assert not policy.use_thread
 
 
-def test_a_disk_that_stops_the_loop_is_synced_aside_at_once() -> None:
+def test_very_slow_sync_switches_to_thread_immediately() -> None:
     policy = SyncPolicy()
-    run(policy, 100, 0.2)
+    simulate_syncs(policy, 100, 0.2)
     policy.observe(100.0)
-    assert policy.aside
+    assert policy.use_thread
 
 
-def test_a_slow_disk_is_synced_aside_after_a_few_syncs() -> None:
-    assert run(SyncPolicy(), 20, 20.0).index(True) <= 4
+def test_slow_disk_switches_to_thread_after_a_few_syncs() -> None:
+    assert simulate_syncs(SyncPolicy(), 20, 20.0).index(True) <= 4
 
 
-def test_a_slow_disk_is_probed_ever_more_rarely() -> None:
+def test_inline_probes_of_slow_disk_back_off() -> None:
     policy = SyncPolicy()
-    run(policy, 20, 10.0)
-    probes = [index for index, aside in enumerate(run(policy, 2000, 10.0)) if not aside]
+    simulate_syncs(policy, 20, 10.0)
+    probes = [index for index, in_thread in enumerate(simulate_syncs(policy, 2000, 10.0)) if not in_thread]
     distances = [later - earlier for earlier, later in pairwise(probes)]
     assert len(probes) >= 4
     assert distances == sorted(distances)
     assert distances[-1] > 4 * distances[0]
 
 
-def test_a_disk_that_hangs_is_not_probed() -> None:
+def test_very_slow_disk_is_not_probed() -> None:
     policy = SyncPolicy()
-    run(policy, 20, 100.0)
-    assert all(run(policy, 1000, 100.0))
+    simulate_syncs(policy, 20, 100.0)
+    assert all(simulate_syncs(policy, 1000, 100.0))
 
 
-def test_a_disk_that_is_fast_again_is_synced_inline_again() -> None:
+def test_recovered_disk_switches_back_to_inline_sync() -> None:
     policy = SyncPolicy()
-    run(policy, 500, 50.0)
-    assert policy.aside
-    chosen = run(policy, 1000, 0.2)
-    assert not chosen[-1]
-    assert sum(chosen) < 100
+    simulate_syncs(policy, 500, 50.0)
+    assert policy.use_thread
+    used_thread = simulate_syncs(policy, 1000, 0.2)
+    assert not used_thread[-1]
+    assert sum(used_thread) < 100

@@ -11,7 +11,7 @@ from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import Send
 from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
 from quorate.textbook.single_decree_paxos.hard_state import (
-    InvalidHardState,
+    InvalidHardStateError,
     decode_acceptor,
     decode_proposer,
     encode_acceptor,
@@ -227,11 +227,11 @@ def test_hard_state_is_read_back_as_it_was() -> None:
     ],
 )
 def test_an_acceptor_does_not_start_on_what_none_saved(state: bytes, reason: str) -> None:
-    with pytest.raises(InvalidHardState, match=reason):
+    with pytest.raises(InvalidHardStateError, match=reason):
         Acceptor((1,), state)
 
 
 @pytest.mark.parametrize("state", [b"", encode_acceptor(LOW, None), encode_proposer(0), msgspec.msgpack.encode((2, 1))])
 def test_a_proposer_does_not_start_on_what_none_saved(state: bytes) -> None:
-    with pytest.raises(InvalidHardState):
+    with pytest.raises(InvalidHardStateError):
         proposer(state)

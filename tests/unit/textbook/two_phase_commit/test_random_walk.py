@@ -55,4 +55,4 @@ def test_the_seeds_find_the_bug(mutant: Mutant) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert "check" in done.stdout, f"{SEEDS} seeds found nothing: {mutant.breaks}"
+    assert "check" in done.stdout, f"{SEEDS} seeds found nothing: {mutant.description}"

@@ -20,7 +20,7 @@ from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Per
 from quorate.textbook.two_phase_commit.messages import Address
 from quorate.textbook.two_phase_commit.records import decode_record, encode_record
 from quorate.textbook.two_phase_commit.states import CoordinatorState
-from quorate.textbook.two_phase_commit.table import Add, operation
+from quorate.textbook.two_phase_commit.table import Add, encode_operation
 from tests.support.consensus.lab import Lab
 from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGES, Packet, World
 
@@ -52,7 +52,7 @@ class Group:
     def __init__(self, world: World, protocol: str) -> None:
         self.world = world
         voters = Configuration.make(1, {1: "", 2: "", 3: ""})
-        configs = [ReplicaConfig(node_id=node, initial=voters) for node in voters.voters]
+        configs = [ReplicaConfig(node_id=node, initial_configuration=voters) for node in voters.voters]
         self.lab = Lab(PROTOCOLS[protocol], configs, Random)
         self.members = {node: Member() for node in voters.voters}
         self.cut: set[NodeId] = set()
@@ -82,7 +82,7 @@ class Group:
             command = msgspec.msgpack.decode(entry.payload, type=Command)
             taken = all(member.state.apply(decode_record(record)) for record in command.records)
             coordinator = member.coordinator
-            if coordinator is None or (command.node, command.generation) != (node, coordinator.generation):
+            if coordinator is None or (command.node, command.generation) != (node, coordinator.incarnation):
                 continue
             if not taken:
                 member.coordinator = None
@@ -113,8 +113,8 @@ class Group:
         if effects.ticket:
             member.waiting[effects.ticket] = effects
             records = tuple(encode_record(record) for record in effects.records)
-            command = Command(node, member.coordinator.generation, effects.ticket, records)
-            assert self.lab.step(node, Propose(msgspec.msgpack.encode(command))).refused is None
+            command = Command(node, member.coordinator.incarnation, effects.ticket, records)
+            assert self.lab.step(node, Propose(msgspec.msgpack.encode(command))).rejected is None
 
     def _post(self, sends: list[Send]) -> None:
         packets = [Packet(COORDINATOR, send.to, msgspec.msgpack.encode(send.message)) for send in sends]
@@ -155,7 +155,7 @@ class GroupWorld(World):
     def buy(self) -> None:
         coordinator = self.group.members[self.leader].coordinator
         assert coordinator is not None
-        operations = {"stock": operation(Add("apples", -1)), "payment": operation(Add("ann", -10))}
+        operations = {"stock": encode_operation(Add("apples", -1)), "payment": encode_operation(Add("ann", -10))}
         self.group.step(self.leader, Begin(coordinator.next_number, CLIENT, operations))
         self.group.work()
 

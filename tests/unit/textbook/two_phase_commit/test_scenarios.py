@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.textbook.two_phase_commit.effects import Begin, Receive, Refusal
+from quorate.textbook.two_phase_commit.effects import Begin, Receive, RejectionReason
 from quorate.textbook.two_phase_commit.messages import (
     Acknowledgement,
     Address,
@@ -18,9 +18,14 @@ from quorate.textbook.two_phase_commit.messages import (
     TransactionId,
     Vote,
 )
-from quorate.textbook.two_phase_commit.records import InvalidRecord, Opened, decode_record, encode_record
+from quorate.textbook.two_phase_commit.records import (
+    IncarnationStarted,
+    InvalidRecordError,
+    decode_record,
+    encode_record,
+)
 from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
-from quorate.textbook.two_phase_commit.table import Add, Create, Delete, Read, decode_result, operation
+from quorate.textbook.two_phase_commit.table import Add, Create, Delete, Read, decode_result, encode_operation
 from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGES, World
 
 ORDERS, STOCK, PAYMENT = "orders", "stock", "payment"
@@ -30,9 +35,9 @@ TABLES: dict[Address, dict[str, int]] = {ORDERS: {}, STOCK: {"apples": 10}, PAYM
 
 def order(number: int = 1, apples: int = 2, price: int = 30) -> dict[Address, bytes]:
     return {
-        ORDERS: operation(Create(f"order-{number}", apples)),
-        STOCK: operation(Add("apples", -apples)),
-        PAYMENT: operation(Add("ann", -price), Add("till", price)),
+        ORDERS: encode_operation(Create(f"order-{number}", apples)),
+        STOCK: encode_operation(Add("apples", -apples)),
+        PAYMENT: encode_operation(Add("ann", -price), Add("till", price)),
     }
 
 
@@ -120,7 +125,7 @@ def test_a_conflict_is_a_no_at_once_and_nobody_waits() -> None:
 def test_transactions_that_only_read_the_same_run_at_once() -> None:
     world = shop()
     for number in range(5):
-        world.begin({ORDERS: operation(Create(f"order-{number}", 1)), STOCK: operation(Read("apples"))})
+        world.begin({ORDERS: encode_operation(Create(f"order-{number}", 1)), STOCK: encode_operation(Read("apples"))})
     world.settle()
     assert told(world) == [True] * 5
 
@@ -128,7 +133,7 @@ def test_transactions_that_only_read_the_same_run_at_once() -> None:
 def test_a_value_that_is_read_does_not_change_before_the_decision() -> None:
     """Which a participant that leaves early because it only reads would allow: see the head of the package."""
     world = shop()
-    audit = world.begin({STOCK: operation(Read("apples")), PAYMENT: operation(Read("till"))})
+    audit = world.begin({STOCK: encode_operation(Read("apples")), PAYMENT: encode_operation(Read("till"))})
     world.settle(lost_to=[PAYMENT])
     world.begin(order())
     world.settle()
@@ -395,7 +400,7 @@ def test_a_prepare_that_comes_after_the_commit_is_not_carried_out_again() -> Non
 
 def test_what_others_have_not_heard_of_yet_is_remembered_and_not_carried_out_again() -> None:
     world = shop()
-    world.begin({ORDERS: operation(Create("order-0", 1))})
+    world.begin({ORDERS: encode_operation(Create("order-0", 1))})
     world.packets.clear()  # so that it is not finished when the next one begins
     world.begin(order())
     late = prepares_of(world)
@@ -404,7 +409,7 @@ def test_what_others_have_not_heard_of_yet_is_remembered_and_not_carried_out_aga
     world.pass_time(300, lost_to=[PAYMENT])
     assert told(world) == [True, True] and locked(world) == [PAYMENT]
     # The participants forget what was before the order; PAYMENT is still to hear of that.
-    world.begin({ORDERS: operation(Create("order-2", 1)), STOCK: operation(Add("apples", -1))})
+    world.begin({ORDERS: encode_operation(Create("order-2", 1)), STOCK: encode_operation(Add("apples", -1))})
     world.settle(lost_to=[PAYMENT])
     assert told(world) == [True, True, True]
     for name, message in late:
@@ -415,7 +420,12 @@ def test_what_others_have_not_heard_of_yet_is_remembered_and_not_carried_out_aga
 def test_what_is_finished_is_not_remembered_for_ever() -> None:
     world = shop()
     for number in range(20):
-        world.begin({STOCK: operation(Add("apples", -1), Add("apples", 1)), ORDERS: operation(Create(f"{number}", 1))})
+        world.begin(
+            {
+                STOCK: encode_operation(Add("apples", -1), Add("apples", 1)),
+                ORDERS: encode_operation(Create(f"{number}", 1)),
+            }
+        )
         world.settle()
     assert told(world) == [True] * 20
     for name in (STOCK, ORDERS):
@@ -444,11 +454,11 @@ def test_a_late_presumed_abort_does_not_undo_a_commit() -> None:
 # --- bad input -------------------------------------------------------------------------------
 
 
-def refusal(world: World, number: int, operations: dict[Address, bytes]) -> tuple[Refusal, str]:
+def refusal(world: World, number: int, operations: dict[Address, bytes]) -> tuple[RejectionReason, str]:
     host = world.hosts[COORDINATOR]
     refused = world.step(host, host.lives[-1], Begin(number, CLIENT, operations))
     assert refused is not None and world.packets == []
-    return refused.refusal, refused.text
+    return refused.reason, refused.message
 
 
 def test_a_number_that_is_not_new_is_refused_after_the_end_and_after_a_restart_too() -> None:
@@ -457,35 +467,35 @@ def test_a_number_that_is_not_new_is_refused_after_the_end_and_after_a_restart_t
     for _ in range(2):
         text = f"transaction {number} is not new: the next number of coordinator is {number + 1}"
         world.settle()
-        assert refusal(world, number, order(2)) == (Refusal.NOT_NEW, text)
+        assert refusal(world, number, order(2)) == (RejectionReason.STALE_NUMBER, text)
     stop(world, COORDINATOR)
     start(world, COORDINATOR)
-    assert refusal(world, number, order(2))[0] is Refusal.NOT_OPEN
+    assert refusal(world, number, order(2))[0] is RejectionReason.NOT_READY
     world.settle()
-    assert refusal(world, number, order(2))[0] is Refusal.NOT_NEW
+    assert refusal(world, number, order(2))[0] is RejectionReason.STALE_NUMBER
     assert tables(world) == AFTER
 
 
 def test_a_number_of_a_later_life_and_a_transaction_of_nobody_are_refused() -> None:
     world = shop()
-    assert refusal(world, 2 << 32, order())[0] is Refusal.NOT_OURS
-    assert refusal(world, world.coordinator().next_number, {})[0] is Refusal.NO_PARTICIPANTS
+    assert refusal(world, 2 << 32, order())[0] is RejectionReason.NUMBER_OUT_OF_RANGE
+    assert refusal(world, world.coordinator().next_number, {})[0] is RejectionReason.NO_PARTICIPANTS
 
 
 @pytest.mark.parametrize(
     ("steps", "reason"),
     [
         (b"\x00nonsense", "the operation is not a list of steps on a table"),
-        (operation(Create("apples", 1)), "apples exists already"),
-        (operation(Add("pears", 1)), "pears does not exist"),
-        (operation(Delete("apples"), Add("apples", 1)), "apples does not exist"),
-        (operation(Add("apples", 1 << 62), Add("apples", 1 << 62)), "would leave it outside"),
-        (operation(Create("plums", (1 << 63) + 5)), "plums cannot be"),
+        (encode_operation(Create("apples", 1)), "apples exists already"),
+        (encode_operation(Add("pears", 1)), "pears does not exist"),
+        (encode_operation(Delete("apples"), Add("apples", 1)), "apples does not exist"),
+        (encode_operation(Add("apples", 1 << 62), Add("apples", 1 << 62)), "would leave it outside"),
+        (encode_operation(Create("plums", (1 << 63) + 5)), "plums cannot be"),
     ],
 )
 def test_an_operation_that_cannot_be_done_is_a_no(steps: bytes, reason: str) -> None:
     world = shop()
-    world.begin({STOCK: steps, PAYMENT: operation(Add("ann", 1))})
+    world.begin({STOCK: steps, PAYMENT: encode_operation(Add("ann", 1))})
     world.settle()
     assert told(world) == [False] and reason in world.outcomes[0].reason
     assert tables(world) == BEFORE and locked(world) == []
@@ -508,7 +518,7 @@ def test_messages_that_nobody_would_send_change_nothing() -> None:
             say(world, "stranger", to, Outcome(unknown, False))
             say(world, "elsewhere", to, Prepare(other, ("nobody",), 0, order()[STOCK]))
             later = TransactionId(COORDINATOR, transaction.number + 1)
-            say(world, COORDINATOR, to, Prepare(later, EVERYBODY, later.number + 1, operation(Read("pears"))))
+            say(world, COORDINATOR, to, Prepare(later, EVERYBODY, later.number + 1, encode_operation(Read("pears"))))
     assert in_doubt(world) == locked(world) == list(EVERYBODY)
     assert all(len(world.participant(name).in_doubt) == 1 for name in EVERYBODY)
     assert [world.participant(name).locks for name in EVERYBODY] == before
@@ -516,7 +526,9 @@ def test_messages_that_nobody_would_send_change_nothing() -> None:
     assert told(world) == [True] and tables(world) == AFTER
 
 
-@pytest.mark.parametrize("data", [b"", b"\xc1", encode_record(Opened(1, 2))[:-1], b"\x91\xa9Committed", b"\xff" * 20])
+@pytest.mark.parametrize(
+    "data", [b"", b"\xc1", encode_record(IncarnationStarted(1, 2))[:-1], b"\x91\xa9Committed", b"\xff" * 20]
+)
 def test_bytes_that_are_no_record_are_told_apart(data: bytes) -> None:
-    with pytest.raises(InvalidRecord, match="not a record of a transaction"):
+    with pytest.raises(InvalidRecordError, match="not a record of a transaction"):
         decode_record(data)

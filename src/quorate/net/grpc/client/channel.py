@@ -1,7 +1,7 @@
-"""A gRPC client on asyncio: one connection, calls of every kind.
+"""The gRPC client API: unary and streaming calls over one connection to a server.
 
-It runs on any loop, also on the simulated one.  What happened to a call that failed is told apart as far as it can be:
-`NotSentError` means that the server has not looked at it.
+It runs on any asyncio event loop, including the simulated one. A failed call raises `NotSentError` if the server is
+known not to have processed it, which makes it safe to retry.
 """
 
 from __future__ import annotations
@@ -13,18 +13,29 @@ from typing import TYPE_CHECKING, Final
 from quorate.net.grpc.client.connection import ClientConnection, ClientStream, NotSentError
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.net.http2.headers import encode
+from quorate.net.http2.headers import encode_headers
 
 if TYPE_CHECKING:
     import ssl
 
-_NEVER_S: Final = float("inf")
+_NO_DEADLINE_S: Final = float("inf")
 
 
 class Channel:
-    """A connection to one server.  When it is lost, `connect` makes a new one.
+    """A gRPC client connection to one server. After a disconnect, call `connect` again to reconnect.
 
-    `tls` says whom to trust, and which certificate to show.  It must offer "h2" by ALPN.
+    Args:
+        host: The server's host name or IP address.
+        port: The server's port.
+        tls: The trusted CAs and the client certificate, or None for plaintext. It must offer "h2" through ALPN.
+
+    Example:
+        ```python
+        channel = Channel("127.0.0.1", 2379)
+        await channel.connect()
+        response = await channel.unary("/etcdserverpb.KV/Range", request, timeout_s=5)
+        await channel.close()
+        ```
     """
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
@@ -33,26 +44,30 @@ class Channel:
         self._authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._tls = tls
         self._metadata: tuple[tuple[str, str], ...] = ()
-        self._heads: dict[str, bytes] = {}
-        """Header blocks of calls by path, all but the timeout and the call's own metadata."""
-        self._timeout: tuple[float | None, bytes] = (None, b"")
-        """The last one and its header: most calls have the same."""
+        self._header_blocks: dict[str, bytes] = {}
+        """Encoded request headers by path, without the timeout and the per-call metadata."""
+        self._cached_timeout: tuple[float | None, bytes] = (None, b"")
+        """The most recent timeout and its encoded header field. Most calls use the same timeout."""
         self._connection: ClientConnection | None = None
-        self._connecting = asyncio.Lock()
+        self._connect_lock = asyncio.Lock()
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """Sent with every call."""
+        """Metadata that is sent with every call."""
         return self._metadata
 
     @metadata.setter
     def metadata(self, metadata: tuple[tuple[str, str], ...]) -> None:
         self._metadata = metadata
-        self._heads.clear()
+        self._header_blocks.clear()
 
     async def connect(self) -> None:
-        """Ready when the server has said its first word.  Raises NotSentError.  No effect where it is connected."""
-        async with self._connecting:
+        """Connect and wait for the server's connection preface. Do nothing if already connected.
+
+        Raises:
+            NotSentError: The connection could not be established.
+        """
+        async with self._connect_lock:
             if not self.is_connected:
                 self._connection = await self._dial()
 
@@ -61,11 +76,11 @@ class Channel:
             transport, connection = await asyncio.get_running_loop().create_connection(
                 ClientConnection, self._host, self._port, ssl=self._tls
             )
-        except (OSError, UnicodeError) as error:  # the second for "a..b"
-            raise NotSentError(Code.UNAVAILABLE, f"no connection to {self._authority}: {error}") from error
+        except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
+            raise NotSentError(Code.UNAVAILABLE, f"cannot connect to {self._authority}: {error}") from error
         if self._tls is not None and transport.get_extra_info("ssl_object").selected_alpn_protocol() != "h2":
             transport.abort()
-            raise NotSentError(Code.UNAVAILABLE, f"{self._authority} does not offer HTTP/2 by TLS")
+            raise NotSentError(Code.UNAVAILABLE, f"{self._authority} does not offer HTTP/2 over TLS")
         try:
             await asyncio.shield(connection.started)
         except BaseException:
@@ -75,13 +90,13 @@ class Channel:
 
     @property
     def is_connected(self) -> bool:
-        """New calls can be made."""
+        """Whether new calls can be started."""
         return self._connection is not None and self._connection.is_usable
 
     @property
-    def heard_s(self) -> float:
-        """When anything came from the server last, in the loop's time; 0 where it is not connected."""
-        return 0.0 if self._connection is None else self._connection.heard_s
+    def last_received_s(self) -> float:
+        """Event loop time at which data last arrived from the server, or 0 if there is no connection."""
+        return 0.0 if self._connection is None else self._connection.last_received_s
 
     async def unary(
         self,
@@ -90,58 +105,70 @@ class Channel:
         timeout_s: float | None = None,
         metadata: Iterable[tuple[str, str]] = (),
     ) -> bytes:
-        """One message, one answer.
+        """Send one request message and return the response message.
 
-        Raises GrpcError: the server's status; UNAVAILABLE where the connection is lost, and as NotSentError where there
-        is none; DEADLINE_EXCEEDED after `timeout_s`, as NotSentError where the call waited for others all the time.
+        Args:
+            path: The method, as `/package.Service/Method`.
+            message: The serialized request.
+            timeout_s: Seconds until the call's deadline, or None for no deadline.
+            metadata: Header fields to send in addition to the channel's `metadata`.
+
+        Raises:
+            NotSentError: The server did not process the call. The code is UNAVAILABLE if there is no connection, and
+                DEADLINE_EXCEEDED if the timeout expired while the call waited for a free stream.
+            GrpcError: The server returned an error status, the connection was lost (UNAVAILABLE), or the timeout
+                expired (DEADLINE_EXCEEDED).
         """
-        connection = self._usable()
-        deadline_s = _NEVER_S if timeout_s is None else connection.now_s() + timeout_s
-        while (asked := connection.ask(self._head(path, timeout_s, metadata), message, deadline_s)) is None:
+        connection = self._require_connection()
+        deadline_s = _NO_DEADLINE_S if timeout_s is None else connection.now_s() + timeout_s
+        while (
+            started_call := connection.start_unary(self._header_block(path, timeout_s, metadata), message, deadline_s)
+        ) is None:
             try:
-                await asyncio.wait_for(connection.room(), timeout_s)
+                await asyncio.wait_for(connection.wait_for_free_stream(), timeout_s)
             except TimeoutError:
-                raise NotSentError(Code.DEADLINE_EXCEEDED, "too many calls are under way") from None
+                raise NotSentError(Code.DEADLINE_EXCEEDED, "too many calls are in flight") from None
             if timeout_s is not None:
                 timeout_s = deadline_s - connection.now_s()
-        stream_id, answer = asked
+        stream_id, response = started_call
         try:
-            return await answer
+            return await response
         except asyncio.CancelledError:
             connection.fail(stream_id, GrpcError(Code.CANCELLED, "cancelled by the client"))
             raise
 
     def stream(self, path: str, metadata: Iterable[tuple[str, str]] = ()) -> ClientStream:
-        """Open a call of any kind.  Raises NotSentError."""
-        return self._usable().open(self._head(path, None, metadata))
+        """Start a call of any type and return its stream. Raise `NotSentError` if no stream can be opened."""
+        return self._require_connection().open_stream(self._header_block(path, None, metadata))
 
-    def when_ended(self, tell: Callable[[], object]) -> None:
-        """Call `tell` once when the present connection takes no more calls: it is lost, or the server wants to stop."""
+    def add_shutdown_callback(self, callback: Callable[[], object]) -> None:
+        """Call `callback` once when the current connection is lost or the server sends GOAWAY."""
         if self._connection is not None:
-            self._connection.ended.add_done_callback(lambda _: tell())
+            self._connection.shutting_down.add_done_callback(lambda _: callback())
 
-    async def close(self, patience_s: float = 0.0) -> None:
-        """Cancel all calls and close the connection.  It can be connected again.
+    async def close(self, grace_period_s: float = 0.0) -> None:
+        """Cancel all calls and close the connection. The channel can be connected again afterwards.
 
-        Where the server wants to stop, calls under way have `patience_s` to end by themselves.
+        Args:
+            grace_period_s: Seconds that in-flight calls are given to finish if the server has sent GOAWAY.
         """
         connection, self._connection = self._connection, None
         if connection is not None:
-            if patience_s and connection.ended.done():
-                await asyncio.wait([connection.closed], timeout=patience_s)
+            if grace_period_s and connection.shutting_down.done():
+                await asyncio.wait([connection.closed], timeout=grace_period_s)
             connection.close()
             await asyncio.wait([connection.closed], timeout=1)
             connection.abort()
 
-    def _usable(self) -> ClientConnection:
+    def _require_connection(self) -> ClientConnection:
         if self._connection is None or not self._connection.is_usable:
             raise NotSentError(Code.UNAVAILABLE, f"not connected to {self._authority}")
         return self._connection
 
-    def _head(self, path: str, timeout_s: float | None, metadata: Iterable[tuple[str, str]]) -> bytes:
-        head = self._heads.get(path)
-        if head is None:
-            self._heads[path] = head = encode(
+    def _header_block(self, path: str, timeout_s: float | None, metadata: Iterable[tuple[str, str]]) -> bytes:
+        block = self._header_blocks.get(path)
+        if block is None:
+            self._header_blocks[path] = block = encode_headers(
                 [
                     (":method", "POST"),
                     (":scheme", "http" if self._tls is None else "https"),
@@ -153,10 +180,10 @@ class Channel:
                 ]
             )
         if timeout_s is not None:
-            if timeout_s != self._timeout[0]:
-                self._timeout = (timeout_s, encode([("grpc-timeout", format_timeout(timeout_s))]))
-            head += self._timeout[1]
-        return head + encode(metadata) if metadata else head
+            if timeout_s != self._cached_timeout[0]:
+                self._cached_timeout = (timeout_s, encode_headers([("grpc-timeout", format_timeout(timeout_s))]))
+            block += self._cached_timeout[1]
+        return block + encode_headers(metadata) if metadata else block
 
 
 __all__ = ["Channel", "ClientStream", "NotSentError"]

@@ -1,7 +1,8 @@
-"""The gRPC client's connection and calls.  HTTP/2 events come in, and requests are flushed once per loop iteration.
+"""The gRPC client's connection: it routes HTTP/2 events to calls and flushes requests once per loop iteration.
 
-A unary call costs little: its future stands in a dict, and its deadline beside it.  One timer serves all deadlines.
-Most answers come in one piece (`AnswerReceived`).  The others take an object that puts them together (`UnaryAnswer`).
+A unary call is cheap: it is one dict entry with a future and a deadline, and one timer serves all deadlines. Most
+responses arrive as a single `CompleteResponseReceived` event. Only the others need a `UnaryResponseStream` to assemble
+them.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from collections.abc import AsyncIterator
 from typing import Final, cast
 
 from quorate.net.grpc.framing import IDENTITY, MAX_MESSAGE_BYTES, PREFIX_BYTES, MessageDecoder, encode_message
-from quorate.net.grpc.headers import code_of_http_status, decode_status_message, is_grpc, parse_status
+from quorate.net.grpc.headers import code_from_http_status, decode_status_message, is_grpc_content_type, parse_status
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.net.http2.connection import CannotOpenStream, Connection, Role
+from quorate.net.http2.connection import CannotOpenStreamError, Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import (
-    AnswerReceived,
+    CompleteResponseReceived,
     ConnectionFailed,
     DataReceived,
     Event,
@@ -31,35 +32,37 @@ from quorate.net.http2.limits import Limits
 
 
 class NotSentError(GrpcError):
-    """The call certainly had no effect: it did not leave, or the server says that it has not looked at it."""
+    """The call failed without taking effect, because it was never sent or the server reported it as unprocessed."""
 
 
 class ClientStream:
-    """One call.  Made by `Channel.stream`."""
+    """The client side of one gRPC call, which sends and receives messages. `Channel.stream` creates it."""
 
     def __init__(self, connection: ClientConnection, stream_id: int) -> None:
         self._connection = connection
         self._stream_id = stream_id
         self._decoder = MessageDecoder(MAX_MESSAGE_BYTES, IDENTITY)
         self._messages: deque[bytes] = deque()
-        self._uncredited_bytes = 0
-        """Received, and not given back to the server's window: the messages are waiting for `receive`."""
+        self._unacknowledged_bytes = 0
+        """Received bytes not yet returned to the flow-control window, because their messages are waiting for
+        `receive`.
+        """
         self._half_closed = False
         self._status: GrpcError | None = None
-        """How the call ended, also with OK."""
+        """The final status, which may be OK, or None while the call is in progress."""
         self._waiter: asyncio.Future[None] | None = None
 
     def send(self, message: bytes) -> None:
-        """Queue one message; no effect where the call is over."""
+        """Queue one message. Do nothing if the call has ended."""
         self._send(encode_message(message), end_stream=False)
 
     def half_close(self) -> None:
-        """Say that no more messages come."""
+        """Tell the server that no more messages will be sent."""
         if not self._half_closed:
             self._send(b"", end_stream=True)
 
     def send_last(self, message: bytes) -> None:
-        """`send` and `half_close`."""
+        """Queue a final message and half-close the stream."""
         self._send(encode_message(message), end_stream=True)
 
     def _send(self, data: bytes, *, end_stream: bool) -> None:
@@ -67,16 +70,16 @@ class ClientStream:
         self._half_closed = end_stream
         if self._status is None:
             self._connection.http2.send_data(self._stream_id, data, end_stream)
-            self._connection.schedule()
+            self._connection.schedule_flush()
 
     def cancel(self) -> None:
-        """End the call; no effect where it is over.  `receive` raises CANCELLED behind the messages that have come."""
+        """Cancel the call unless it has ended. `receive` returns the buffered messages and then raises CANCELLED."""
         self.end(GrpcError(Code.CANCELLED, "cancelled by the client"))
 
     async def receive(self) -> bytes | None:
-        """The next message; None where the call has ended with OK.  Raises GrpcError where it has not."""
+        """Return the next message, or None if the call ended with OK. Raise `GrpcError` for any other status."""
         while not self._messages and self._status is None:
-            assert self._waiter is None, "one receives at a time"
+            assert self._waiter is None, "concurrent calls to receive are not allowed"
             self._waiter = asyncio.get_running_loop().create_future()
             try:
                 await self._waiter
@@ -84,7 +87,7 @@ class ClientStream:
                 self._waiter = None
         if self._messages:
             message = self._messages.popleft()
-            self._give_credit()
+            self._replenish_window()
             return message
         assert self._status is not None
         if self._status.code is Code.OK:
@@ -95,57 +98,57 @@ class ClientStream:
         while (message := await self.receive()) is not None:
             yield message
 
-    # --- the connection's side ---------------------------------------------------------------
+    # --- Called by the connection ------------------------------------------------------------
 
-    def response(self, headers: Headers, end_stream: bool) -> None:
+    def on_headers(self, headers: Headers, end_stream: bool) -> None:
         if end_stream or headers.status != "200":
-            self.trailers(headers)
-        elif not is_grpc(dict(headers.fields).get("content-type", "")):
-            self.end(GrpcError(Code.UNKNOWN, "the answer is not gRPC"))
+            self.on_trailers(headers)
+        elif not is_grpc_content_type(dict(headers.fields).get("content-type", "")):
+            self.end(GrpcError(Code.UNKNOWN, "the response does not have a gRPC content type"))
 
-    def data(self, data: bytes, end_stream: bool) -> None:
-        self._uncredited_bytes += len(data)
+    def on_data(self, data: bytes, end_stream: bool) -> None:
+        self._unacknowledged_bytes += len(data)
         try:
             self._messages += self._decoder.feed(data)
         except GrpcError as error:
             self.end(error)
             return
-        self._give_credit()
+        self._replenish_window()
         if end_stream:
-            self.end(GrpcError(Code.INTERNAL, "the answer ended without a status"))
+            self.end(GrpcError(Code.INTERNAL, "the response ended without a status"))
         else:
             self._wake()
 
-    def trailers(self, headers: Headers) -> None:
-        self.end(status_of(headers))
+    def on_trailers(self, headers: Headers) -> None:
+        self.end(status_from_headers(headers))
 
     def end(self, status: GrpcError) -> None:
-        """By the server, or for a reason of our own; no effect where it is over."""
+        """End the call with a status from the server or a local error. Do nothing if it has already ended."""
         if self._status is not None:
             return
         if status.code is Code.OK and self._decoder.buffered_bytes:
-            status = GrpcError(Code.INTERNAL, "the answer ended amid a message")
+            status = GrpcError(Code.INTERNAL, "the response ended in the middle of a message")
         self._status = status
-        # No effect where both sides have ended theirs.
+        # The reset does nothing if both sides have already closed the stream.
         self._connection.http2.reset(self._stream_id, ErrorCode.CANCEL)
-        self._connection.forget(self._stream_id)
-        self._give_credit()
+        self._connection.remove_stream(self._stream_id)
+        self._replenish_window()
         self._wake()
 
-    def _give_credit(self) -> None:
-        """The server may send more once all messages were taken; also where it is still amid the first."""
-        if self._uncredited_bytes and (not self._messages or self._status is not None):
-            self._connection.http2.consumed(self._stream_id, self._uncredited_bytes)
-            self._uncredited_bytes = 0
-            self._connection.schedule()
+    def _replenish_window(self) -> None:
+        """Replenish the flow-control window if no complete message is waiting to be read, or if the call has ended."""
+        if self._unacknowledged_bytes and (not self._messages or self._status is not None):
+            self._connection.http2.acknowledge_data(self._stream_id, self._unacknowledged_bytes)
+            self._unacknowledged_bytes = 0
+            self._connection.schedule_flush()
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
 
-class UnaryAnswer(ClientStream):
-    """The answer to a unary call, as it comes in pieces.  `future` gets its one message."""
+class UnaryResponseStream(ClientStream):
+    """Assembles a unary response that arrives in several events, and resolves a future with its message."""
 
     def __init__(self, connection: ClientConnection, stream_id: int, future: asyncio.Future[bytes]) -> None:
         super().__init__(connection, stream_id)
@@ -162,303 +165,318 @@ class UnaryAnswer(ClientStream):
             elif len(self._messages) == 1:
                 self._future.set_result(self._messages[0])
             else:
-                words = "cardinality violation: a unary answer has one message"
-                self._future.set_exception(GrpcError(Code.INTERNAL, words))
+                reason = "cardinality violation: a unary response must have exactly one message"
+                self._future.set_exception(GrpcError(Code.INTERNAL, reason))
 
 
-def status_of(headers: Headers) -> GrpcError:
-    """How a call has ended, also with OK, by its trailers or by the only headers of its answer."""
+def status_from_headers(headers: Headers) -> GrpcError:
+    """Return the final status, which may be OK, from the trailers or from a Trailers-Only response."""
     fields = dict(headers.fields)
     message = decode_status_message(fields.get("grpc-message", ""))
     status = fields.get("grpc-status")
     if status is not None:
         return GrpcError(parse_status(status), message)
     if headers.status:
-        return GrpcError(code_of_http_status(headers.status), f"HTTP status {headers.status}")
-    return GrpcError(Code.INTERNAL, "the answer ended without a status")
+        return GrpcError(code_from_http_status(headers.status), f"HTTP status {headers.status}")
+    return GrpcError(Code.INTERNAL, "the response ended without a status")
 
 
-PING_AFTER_S: Final = 10.0
-"""With calls under way, a server of which nothing was heard for so long is asked for a sign of life.  etcd takes such
-pings from five seconds on as an attack."""
-SILENCE_LIMIT_S: Final = 20.0
-"""And given up after this time."""
-_PING: Final = b"quorate!"
-_NEVER_S: Final = float("inf")
-_GOOD: Final = "the headers or trailers of a call that went well"
+KEEPALIVE_INTERVAL_S: Final = 10.0
+"""While calls are in flight, the client sends a PING after this much silence. etcd treats pings at intervals below five
+seconds as abuse.
+"""
+MAX_SILENCE_S: Final = 20.0
+"""The connection is aborted after this much silence."""
+_PING_PAYLOAD: Final = b"quorate!"
+_NO_DEADLINE_S: Final = float("inf")
+_KNOWN_OK: Final = "the headers or trailers of a call that went well"
 
 
 class ClientConnection(asyncio.Protocol):
-    """Made by `Channel`."""
+    """The asyncio protocol that multiplexes the gRPC calls of a `Channel` over one HTTP/2 connection."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.http2 = Connection(Role.CLIENT, Limits())
-        self.http2.joins_answers = True
+        self.http2 = Http2Connection(Role.CLIENT, Limits())
+        self.http2.coalesce_responses = True
         self.started: asyncio.Future[None] = self._loop.create_future()
-        """Done when the server's preface has come; fails with NotSentError."""
+        """Resolves when the server's connection preface arrives, or fails with `NotSentError`."""
         self.closed: asyncio.Future[None] = self._loop.create_future()
-        self.ended: asyncio.Future[None] = self._loop.create_future()
-        """Done when no more calls can be made; those under way may go on."""
+        self.shutting_down: asyncio.Future[None] = self._loop.create_future()
+        """Resolves when no new calls can be started. In-flight calls may continue."""
         self._transport: asyncio.Transport | None = None
         self._streams: dict[int, ClientStream] = {}
-        self._unary: dict[int, tuple[asyncio.Future[bytes], float]] = {}
-        """Unary calls and their deadlines in the loop's time.  Those whose answer comes in pieces are in `_streams`
-        too."""
-        self._waiting_for_room: dict[asyncio.Future[None], None] = {}
-        self._newest_id = 0
-        self._written_id = 0
-        """The newest stream when anything was written last: those after it have not left."""
-        self._is_scheduled = False
-        self._is_leaving = False
-        """The server wants no more calls."""
-        self._paused = False
-        self.heard_s = self._loop.time()
-        """When anything came from the server last."""
-        self._pinged = False
-        self._watching: asyncio.TimerHandle | None = None
-        self._expiring: asyncio.TimerHandle | None = None
-        self._expires_s = _NEVER_S
-        """When `_expiring` is due: no deadline is earlier."""
+        self._unary_calls: dict[int, tuple[asyncio.Future[bytes], float]] = {}
+        """The future and deadline (in event loop time) of each unary call, by stream id. A call whose response arrives
+        in several events is also in `_streams`.
+        """
+        self._stream_waiters: dict[asyncio.Future[None], None] = {}
+        self._last_stream_id = 0
+        self._last_written_stream_id = 0
+        """The highest stream id at the time of the last write. Streams with higher ids have not been sent."""
+        self._is_flush_scheduled = False
+        self._goaway_received = False
+        """Whether the server has asked the client to start no more calls."""
+        self._is_write_paused = False
+        self.last_received_s = self._loop.time()
+        """Event loop time at which data last arrived from the server."""
+        self._ping_sent = False
+        self._keepalive_timer: asyncio.TimerHandle | None = None
+        self._deadline_timer: asyncio.TimerHandle | None = None
+        self._next_deadline_s = _NO_DEADLINE_S
+        """The time at which `_deadline_timer` fires. No call has an earlier deadline."""
 
     @property
     def is_usable(self) -> bool:
-        return self._transport is not None and not self._is_leaving and not self.http2.has_failed
+        return self._transport is not None and not self._goaway_received and not self.http2.has_failed
 
-    # --- the transport's side ----------------------------------------------------------------
+    # --- Transport callbacks -----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.schedule()
+        self.schedule_flush()
 
     def data_received(self, data: bytes) -> None:
-        self.heard_s = now_s = self._loop.time()
-        joined_bytes = 0
+        self.last_received_s = now_s = self._loop.time()
+        coalesced_bytes = 0
         for event in self.http2.receive(data, now_s):
-            if type(event) is AnswerReceived:
-                joined_bytes += len(event.data)
-                self._answer(event)
+            if type(event) is CompleteResponseReceived:
+                coalesced_bytes += len(event.data)
+                self._on_complete_response(event)
             else:
-                self._handle(event)
-        if joined_bytes:
-            self.http2.consumed(0, joined_bytes)
+                self._handle_event(event)
+        if coalesced_bytes:
+            self.http2.acknowledge_data(0, coalesced_bytes)
         if not self.started.done() and self.http2.has_started:
             self.started.set_result(None)
-        self._make_room()
-        self.schedule()
+        self._wake_stream_waiters()
+        self.schedule_flush()
 
     def pause_writing(self) -> None:
-        self._paused = True
+        self._is_write_paused = True
 
     def resume_writing(self) -> None:
-        self._paused = False
-        self.schedule()
+        self._is_write_paused = False
+        self.schedule_flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        why = "the connection was closed" if exc is None else f"the connection was lost: {exc}"
+        reason = "the connection was closed" if exc is None else f"the connection was lost: {exc}"
         if not self.started.done():
-            self.started.set_exception(NotSentError(Code.UNAVAILABLE, why))
-            self.started.exception()  # whoever waited for it may have given up
-        self._fail_all(why)
-        self._make_room()
-        self._end()
-        for timer in (self._watching, self._expiring):
+            self.started.set_exception(NotSentError(Code.UNAVAILABLE, reason))
+            self.started.exception()  # Mark it as retrieved, because the waiter may be gone.
+        self._fail_all(reason)
+        self._wake_stream_waiters()
+        self._mark_shutting_down()
+        for timer in (self._keepalive_timer, self._deadline_timer):
             if timer is not None:
                 timer.cancel()
         self.closed.set_result(None)
 
-    def _fail_all(self, why: str) -> None:
-        for stream_id in sorted({*self._streams, *self._unary}):
-            has_left = stream_id <= self._written_id
-            self.fail(stream_id, GrpcError(Code.UNAVAILABLE, why) if has_left else NotSentError(Code.UNAVAILABLE, why))
+    def _fail_all(self, reason: str) -> None:
+        for stream_id in sorted({*self._streams, *self._unary_calls}):
+            was_sent = stream_id <= self._last_written_stream_id
+            self.fail(
+                stream_id, GrpcError(Code.UNAVAILABLE, reason) if was_sent else NotSentError(Code.UNAVAILABLE, reason)
+            )
 
-    # --- answers -----------------------------------------------------------------------------
+    # --- Responses ---------------------------------------------------------------------------
 
-    def _answer(self, event: AnswerReceived) -> None:
-        """A whole answer has come."""
+    def _on_complete_response(self, event: CompleteResponseReceived) -> None:
+        """Handle a response whose headers, data and trailers arrived together."""
         stream_id, headers, data, trailers = event.stream_id, event.headers, event.data, event.trailers
-        is_good = (headers.derived is _GOOD or _is_good_start(headers)) and (
-            trailers.derived is _GOOD or _is_good_end(trailers)
+        is_ok = (headers.derived is _KNOWN_OK or _check_headers_ok(headers)) and (
+            trailers.derived is _KNOWN_OK or _check_trailers_ok(trailers)
         )
-        if is_good and data[:1] == b"\0" and int.from_bytes(data[1:PREFIX_BYTES], "big") == len(data) - PREFIX_BYTES:
-            unary = self._unary.pop(stream_id, None)
-            if unary is not None:
-                if not unary[0].done():
-                    unary[0].set_result(data[PREFIX_BYTES:])
+        if is_ok and data[:1] == b"\0" and int.from_bytes(data[1:PREFIX_BYTES], "big") == len(data) - PREFIX_BYTES:
+            unary_call = self._unary_calls.pop(stream_id, None)
+            if unary_call is not None:
+                if not unary_call[0].done():
+                    unary_call[0].set_result(data[PREFIX_BYTES:])
                 return
-        stream = self._stream(stream_id)
+        stream = self._find_stream(stream_id)
         if stream is not None:
-            stream.response(headers, False)
-            stream.data(data, False)
-            stream.trailers(trailers)
+            stream.on_headers(headers, False)
+            stream.on_data(data, False)
+            stream.on_trailers(trailers)
 
-    def _stream(self, stream_id: int) -> ClientStream | None:
+    def _find_stream(self, stream_id: int) -> ClientStream | None:
         stream = self._streams.get(stream_id)
         if stream is None:
-            unary = self._unary.get(stream_id)
-            if unary is not None:
-                self._streams[stream_id] = stream = UnaryAnswer(self, stream_id, unary[0])
+            unary_call = self._unary_calls.get(stream_id)
+            if unary_call is not None:
+                self._streams[stream_id] = stream = UnaryResponseStream(self, stream_id, unary_call[0])
         return stream
 
-    def _handle(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         if isinstance(event, ResponseReceived | DataReceived | TrailersReceived):
-            stream = self._stream(event.stream_id)
+            stream = self._find_stream(event.stream_id)
             if stream is None:
                 if isinstance(event, DataReceived):
-                    self.http2.consumed(event.stream_id, len(event.data))
+                    self.http2.acknowledge_data(event.stream_id, len(event.data))
             elif isinstance(event, DataReceived):
-                stream.data(event.data, event.end_stream)
+                stream.on_data(event.data, event.end_stream)
             elif isinstance(event, ResponseReceived):
-                stream.response(event.headers, event.end_stream)
+                stream.on_headers(event.headers, event.end_stream)
             else:
-                stream.trailers(event.headers)
+                stream.on_trailers(event.headers)
         elif isinstance(event, StreamReset):
-            self.fail(event.stream_id, _error_of_reset(event))
+            self.fail(event.stream_id, _error_from_reset(event))
         elif isinstance(event, GoAwayReceived):
-            self._is_leaving = True
-            self._end()
+            self._goaway_received = True
+            self._mark_shutting_down()
         elif isinstance(event, ConnectionFailed):
-            self._fail_all(f"the server broke HTTP/2's rules: {event.reason}")
+            self._fail_all(f"the server violated the HTTP/2 protocol: {event.reason}")
 
-    def _end(self) -> None:
-        if not self.ended.done():
-            self.ended.set_result(None)
+    def _mark_shutting_down(self) -> None:
+        if not self.shutting_down.done():
+            self.shutting_down.set_result(None)
 
-    # --- calls -------------------------------------------------------------------------------
+    # --- Calls -------------------------------------------------------------------------------
 
-    def ask(self, block: bytes, message: bytes, deadline_s: float) -> tuple[int, asyncio.Future[bytes]] | None:
-        """Send a unary call: its number, by which it can be made to fail, and the answer to come.
+    def start_unary(
+        self, header_block: bytes, message: bytes, deadline_s: float
+    ) -> tuple[int, asyncio.Future[bytes]] | None:
+        """Start a unary call.
 
-        None: as many calls are under way as the server allows (see `room`).  Raises NotSentError where it takes none.
+        Returns:
+            The stream id, which can be passed to `fail`, and a future for the response. None if the server's limit on
+            concurrent streams has been reached (see `wait_for_free_stream`).
+
+        Raises:
+            NotSentError: The connection no longer accepts calls.
         """
         try:
-            stream_id = self.http2.send_request(block, encode_message(message))
-        except CannotOpenStream as error:
+            stream_id = self.http2.send_request(header_block, encode_message(message))
+        except CannotOpenStreamError as error:
             if self.is_usable:
                 return None
-            raise NotSentError(Code.UNAVAILABLE, "the server takes no more calls now") from error
-        self._newest_id = stream_id
+            raise NotSentError(Code.UNAVAILABLE, "the server is not accepting new calls") from error
+        self._last_stream_id = stream_id
         future = self._loop.create_future()
-        self._unary[stream_id] = (future, deadline_s)
-        if deadline_s < self._expires_s:
-            self._expire_at(deadline_s)
-        if self._watching is None:
-            self._watch()
-        if not self._is_scheduled:
-            self.schedule()
+        self._unary_calls[stream_id] = (future, deadline_s)
+        if deadline_s < self._next_deadline_s:
+            self._arm_deadline_timer(deadline_s)
+        if self._keepalive_timer is None:
+            self._start_keepalive()
+        if not self._is_flush_scheduled:
+            self.schedule_flush()
         return stream_id, future
 
-    def open(self, block: bytes) -> ClientStream:
-        """Raises NotSentError."""
+    def open_stream(self, header_block: bytes) -> ClientStream:
+        """Open a stream for a call of any type. Raise `NotSentError` if no stream can be opened."""
         try:
-            stream_id = self.http2.open_stream(block, False)
-        except CannotOpenStream as error:
-            raise NotSentError(Code.UNAVAILABLE, "the server takes no more calls now") from error
-        self._newest_id = stream_id
+            stream_id = self.http2.open_stream(header_block, False)
+        except CannotOpenStreamError as error:
+            raise NotSentError(Code.UNAVAILABLE, "the server is not accepting new calls") from error
+        self._last_stream_id = stream_id
         self._streams[stream_id] = stream = ClientStream(self, stream_id)
-        if self._watching is None:
-            self._watch()
-        self.schedule()
+        if self._keepalive_timer is None:
+            self._start_keepalive()
+        self.schedule_flush()
         return stream
 
     def fail(self, stream_id: int, error: GrpcError) -> None:
-        """End a call; no effect where it is over."""
-        stream = self._stream(stream_id)
+        """End a call with `error`. Do nothing if it has already ended."""
+        stream = self._find_stream(stream_id)
         if stream is not None:
             stream.end(error)
 
-    def forget(self, stream_id: int) -> None:
+    def remove_stream(self, stream_id: int) -> None:
         del self._streams[stream_id]
-        self._unary.pop(stream_id, None)
-        self._make_room()
-        self.schedule()
+        self._unary_calls.pop(stream_id, None)
+        self._wake_stream_waiters()
+        self.schedule_flush()
 
-    async def room(self) -> None:
-        """Wait while as many calls are under way as the server allows."""
+    async def wait_for_free_stream(self) -> None:
+        """Wait until the server's limit on concurrent streams allows another call, or the connection becomes
+        unusable.
+        """
         while self.is_usable and not self.http2.streams_available:
             waiter: asyncio.Future[None] = self._loop.create_future()
-            self._waiting_for_room[waiter] = None
+            self._stream_waiters[waiter] = None
             try:
                 await waiter
             finally:
-                self._waiting_for_room.pop(waiter, None)
+                self._stream_waiters.pop(waiter, None)
 
-    def _make_room(self) -> None:
-        for waiter in self._waiting_for_room:
+    def _wake_stream_waiters(self) -> None:
+        for waiter in self._stream_waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
-    # --- time --------------------------------------------------------------------------------
+    # --- Deadlines and keep-alive ------------------------------------------------------------
 
     def now_s(self) -> float:
         return self._loop.time()
 
-    def _expire_at(self, deadline_s: float) -> None:
-        if self._expiring is not None:
-            self._expiring.cancel()
-        self._expires_s = deadline_s
-        self._expiring = self._loop.call_at(deadline_s, self._expire)
+    def _arm_deadline_timer(self, deadline_s: float) -> None:
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+        self._next_deadline_s = deadline_s
+        self._deadline_timer = self._loop.call_at(deadline_s, self._expire_calls)
 
-    def _expire(self) -> None:
-        # The loop may call a little early, by the resolution of its clock.
-        now_s = max(self._loop.time(), self._expires_s)
-        self._expiring = None
-        self._expires_s = _NEVER_S
-        late = [stream_id for stream_id, (_, deadline_s) in self._unary.items() if deadline_s <= now_s]
-        for stream_id in late:
-            self.fail(stream_id, GrpcError(Code.DEADLINE_EXCEEDED, "no answer within the time limit"))
-        earliest_s = min((deadline_s for _, deadline_s in self._unary.values()), default=_NEVER_S)
-        if earliest_s < _NEVER_S:
-            self._expire_at(earliest_s)
+    def _expire_calls(self) -> None:
+        # The timer may fire early by up to the resolution of the event loop's clock.
+        now_s = max(self._loop.time(), self._next_deadline_s)
+        self._deadline_timer = None
+        self._next_deadline_s = _NO_DEADLINE_S
+        expired_ids = [stream_id for stream_id, (_, deadline_s) in self._unary_calls.items() if deadline_s <= now_s]
+        for stream_id in expired_ids:
+            self.fail(stream_id, GrpcError(Code.DEADLINE_EXCEEDED, "no response before the deadline"))
+        earliest_s = min((deadline_s for _, deadline_s in self._unary_calls.values()), default=_NO_DEADLINE_S)
+        if earliest_s < _NO_DEADLINE_S:
+            self._arm_deadline_timer(earliest_s)
 
-    def _watch(self) -> None:
-        self.heard_s = self._loop.time()
-        self._watching = self._loop.call_later(PING_AFTER_S, self._watch_silence)
+    def _start_keepalive(self) -> None:
+        self.last_received_s = self._loop.time()
+        self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._check_keepalive)
 
-    def _watch_silence(self) -> None:
-        self._watching = None
-        if not (self._streams or self._unary) or self._transport is None:
+    def _check_keepalive(self) -> None:
+        self._keepalive_timer = None
+        if not (self._streams or self._unary_calls) or self._transport is None:
             return
-        silent_s = self._loop.time() - self.heard_s
-        if silent_s >= SILENCE_LIMIT_S:
+        silent_s = self._loop.time() - self.last_received_s
+        if silent_s >= MAX_SILENCE_S:
             self._transport.abort()
             return
-        if silent_s < PING_AFTER_S:
-            self._pinged = False
-        elif not self._pinged:
-            self._pinged = True
-            self.http2.ping(_PING)
-            self.schedule()
-        limit_s = SILENCE_LIMIT_S if self._pinged else PING_AFTER_S
-        self._watching = self._loop.call_later(limit_s - silent_s, self._watch_silence)
+        if silent_s < KEEPALIVE_INTERVAL_S:
+            self._ping_sent = False
+        elif not self._ping_sent:
+            self._ping_sent = True
+            self.http2.ping(_PING_PAYLOAD)
+            self.schedule_flush()
+        limit_s = MAX_SILENCE_S if self._ping_sent else KEEPALIVE_INTERVAL_S
+        self._keepalive_timer = self._loop.call_later(limit_s - silent_s, self._check_keepalive)
 
-    # --- writing -----------------------------------------------------------------------------
+    # --- Writing -----------------------------------------------------------------------------
 
-    def schedule(self) -> None:
-        """Write at the end of this turn."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
+    def schedule_flush(self) -> None:
+        """Schedule a write of the pending output for the end of this event loop iteration."""
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_scheduled = False
+        self._is_flush_scheduled = False
         transport = self._transport
-        if transport is None or self._paused:
+        if transport is None or self._is_write_paused:
             return
         output = self.http2.take_output()
         if output:
             transport.write(output)
-            self._written_id = self._newest_id
-        if self.http2.has_failed or (self._is_leaving and not (self._streams or self._unary)):
+            self._last_written_stream_id = self._last_stream_id
+        if self.http2.has_failed or (self._goaway_received and not (self._streams or self._unary_calls)):
             transport.close()
 
     def close(self) -> None:
-        for stream_id in [*self._streams, *self._unary]:
-            self.fail(stream_id, GrpcError(Code.CANCELLED, "no answer had come when the client left this server"))
+        for stream_id in [*self._streams, *self._unary_calls]:
+            self.fail(
+                stream_id, GrpcError(Code.CANCELLED, "the client closed the connection before a response arrived")
+            )
         if self._transport is not None:
             self.http2.terminate(ErrorCode.NO_ERROR, "")
-            self._paused = False
+            self._is_write_paused = False
             self._flush()
 
     def abort(self) -> None:
@@ -466,24 +484,24 @@ class ClientConnection(asyncio.Protocol):
             self._transport.abort()
 
 
-def _is_good_start(headers: Headers) -> bool:
-    """Remembered, because a server repeats its headers."""
-    is_good = headers.status == "200" and is_grpc(dict(headers.fields).get("content-type", ""))
-    if is_good:
-        headers.derived = _GOOD
-    return is_good
+def _check_headers_ok(headers: Headers) -> bool:
+    """Return whether these headers start a gRPC response. Success is cached, because servers repeat their headers."""
+    is_ok = headers.status == "200" and is_grpc_content_type(dict(headers.fields).get("content-type", ""))
+    if is_ok:
+        headers.derived = _KNOWN_OK
+    return is_ok
 
 
-def _is_good_end(trailers: Headers) -> bool:
-    is_good = status_of(trailers).code is Code.OK
-    if is_good:
-        trailers.derived = _GOOD
-    return is_good
+def _check_trailers_ok(trailers: Headers) -> bool:
+    is_ok = status_from_headers(trailers).code is Code.OK
+    if is_ok:
+        trailers.derived = _KNOWN_OK
+    return is_ok
 
 
-def _error_of_reset(event: StreamReset) -> GrpcError:
-    """After "Errors" in "gRPC over HTTP2"."""
-    message = f"the stream was reset (HTTP/2's code {event.code})"
+def _error_from_reset(event: StreamReset) -> GrpcError:
+    """Map an RST_STREAM error code to a gRPC status, as specified under "Errors" in "gRPC over HTTP2"."""
+    message = f"the stream was reset (HTTP/2 error code {event.code})"
     if event.code == ErrorCode.REFUSED_STREAM:
         return NotSentError(Code.UNAVAILABLE, message)
     if event.code == ErrorCode.CANCEL:

@@ -1,4 +1,4 @@
-"""One RPC on the server: the `Call` that a service holds."""
+"""The server-side state of one gRPC call, which services use through the `Call` interface."""
 
 from __future__ import annotations
 
@@ -8,54 +8,63 @@ from typing import TYPE_CHECKING
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import MessageDecoder
-from quorate.net.grpc.server.request_headers import RequestHead
+from quorate.net.grpc.server.request_headers import RequestInfo
 from quorate.net.grpc.status import Code
-from quorate.security.principal import ANYBODY, Principal
+from quorate.security.principal import ANONYMOUS, Principal
 
 if TYPE_CHECKING:
     from quorate.net.grpc.server.connection import ServerConnection
 
 
 class ServerCall:
-    """See `quorate.net.grpc.api.Call`.  Its connection makes it, keeps it while it is not over, and writes for it."""
+    """The server's implementation of `Call`, which holds the state of one RPC and sends through its connection."""
 
     __slots__ = (
-        *("connection", "deadline_s", "decoder", "excess_bytes", "half_closed", "handler", "head", "held_bytes"),
-        *("holds_back", "is_dispatched", "message", "responding", "stream_id", "unsent_streamed_bytes"),
+        *(
+            "connection",
+            "deadline_s",
+            "decoder",
+            "excess_bytes",
+            "half_closed",
+            "handler",
+            "request_info",
+            "held_bytes",
+        ),
+        *("is_paused", "is_dispatched", "message", "headers_sent", "stream_id", "unsent_streamed_bytes"),
     )
 
-    def __init__(self, connection: ServerConnection, stream_id: int, head: RequestHead) -> None:
+    def __init__(self, connection: ServerConnection, stream_id: int, request_info: RequestInfo) -> None:
         self.connection: ServerConnection | None = connection
-        """None once the call is over."""
+        """None once the call has ended."""
         self.stream_id = stream_id
-        self.head = head
+        self.request_info = request_info
         self.deadline_s: float | None = None
         self.decoder: MessageDecoder | None = None
         self.half_closed = False
-        """The client has sent all."""
-        self.responding = False
-        """The response's headers are sent."""
+        """Whether the client has finished sending."""
+        self.headers_sent = False
+        """Whether the response headers have been sent."""
 
-        # Of a unary method.
+        # State of a unary call.
         self.message: bytes | None = None
-        """The request, where it came in parts or must wait."""
+        """The request message, if it arrived in several frames or its dispatch is deferred."""
         self.held_bytes = 0
-        """The request's size."""
+        """The size of the request message."""
         self.is_dispatched = False
-        """The service has the request."""
+        """Whether the request has been passed to the service."""
 
-        # Of a streaming method.
+        # State of a streaming call.
         self.handler: StreamHandler | None = None
         self.unsent_streamed_bytes = 0
-        """As of the connection's last flush, and all that was sent since."""
+        """Bytes that were unsent after the connection's last flush, plus those queued since."""
         self.excess_bytes = 0
-        """Sent while more than the low-water mark was unsent."""
-        self.holds_back = False
-        """The service has seen that too much is unsent: it is owed a `writable`."""
+        """Bytes queued while the unsent data was already above the low-water mark."""
+        self.is_paused = False
+        """Whether the service has observed backpressure and must be notified with `on_writable`."""
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        return self.head.metadata
+        return self.request_info.metadata
 
     @property
     def peer(self) -> str:
@@ -63,19 +72,19 @@ class ServerCall:
 
     @property
     def principal(self) -> Principal:
-        return ANYBODY if self.connection is None else self.connection.principal
+        return ANONYMOUS if self.connection is None else self.connection.principal
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return self.connection is None
 
     def reply(self, message: bytes) -> None:
         if self.connection is not None:
             self.connection.reply(self, message)
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
+    def reply_chunked(self, message: ChunkedMessage) -> None:
         if self.connection is not None:
-            self.connection.reply_in_parts(self, message)
+            self.connection.reply_chunked(self, message)
 
     def fail(self, code: Code, message: str) -> None:
         if self.connection is not None:
@@ -85,9 +94,9 @@ class ServerCall:
         if self.connection is not None:
             self.connection.send(self, message)
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
+    def send_chunked(self, message: ChunkedMessage) -> None:
         if self.connection is not None:
-            self.connection.send_in_parts(self, message)
+            self.connection.send_chunked(self, message)
 
     def finish(self) -> None:
         if self.connection is not None:
@@ -96,5 +105,5 @@ class ServerCall:
     def unsent_bytes(self) -> int:
         return 0 if self.connection is None else self.connection.unsent_bytes(self)
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
-        return self.connection is not None and self.connection.must_wait(self, resume)
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
+        return self.connection is not None and self.connection.defer_if_backlogged(self, resume)

@@ -1,27 +1,27 @@
-"""One client's connection to the server: HTTP/2's events in, calls up, answers out.
+"""The server side of one gRPC connection: it turns HTTP/2 events into calls and writes their responses.
 
-What answers a client gathers in HTTP/2's output until the server flushes the connection, once at the end of each turn
-of the loop in which something was added.  So a batch of answers is one write.
+Responses accumulate in the HTTP/2 output buffer. The server flushes the connection once at the end of each event loop
+iteration that produced output, so a batch of responses takes one write.
 
-What a client can make the server hold is bounded on every side:
+Every way in which a client can make the server use memory is bounded:
 
-- Headers of calls that are open: beyond `MAX_HEADERS_BYTES` further calls are refused.
-- Requests that are not answered: beyond `MAX_HELD_BYTES`, or `server.MAX_HELD_BYTES` of all clients, the client gets no
-  more credit (HTTP/2's windows) until some are.  It is still read, so that its pings and cancellations are heard.
-- Compressed requests: they are decompressed as far as the same bounds allow, and some in each turn of the loop
-  (`server.MAX_INFLATED_BYTES`); the rest waits as it came, for which there is no more credit.
-- Messages of which only a part has come: beyond `MAX_PARTIAL_BYTES` the call that adds one more part is ended.
-- Unary answers that the client has asked for and does not take: beyond `max_unread_bytes` further unary requests wait,
-  and services let answers wait that they have yet to make (`Call.must_wait`).  A `ChunkedMessage` counts with the
-  memory that it holds, not with its size.
-- Streamed answers: a service pauses at `low_water_bytes` of each call and `max_unread_bytes` of all that is unsent
-  (`Call.unsent_bytes`).  Where it does not, and what it sent in excess comes to `max_unread_bytes`, the client is cut
-  off.
-- All of these together, and what is kept for open calls: beyond `unsent.MAX_UNSENT_BYTES` of all clients the slowest
-  one is cut off.
-- A socket that takes nothing is not read either, and a client of which nothing is heard is cut off (`look_after`).
+- Headers of open calls: above `MAX_HEADERS_BYTES`, new calls are rejected.
+- Pending requests: above `MAX_PENDING_REQUEST_BYTES`, or `server.MAX_TOTAL_REQUEST_BYTES` for all clients, the
+  flow-control windows are not replenished until some requests complete. The socket is still read, so that pings and
+  cancellations are processed.
+- Compressed requests: they are decompressed within the same limits, and only up to `server.MAX_DECOMPRESSED_BYTES` per
+  event loop iteration. The rest stays compressed, and its window updates are withheld.
+- Incomplete messages: above `MAX_PARTIAL_BYTES`, the call that adds more data fails.
+- Unread unary responses: above `max_unread_bytes`, new unary requests are deferred, and services postpone the responses
+  that they have not built yet (`Call.defer_if_backlogged`). A `ChunkedMessage` is charged for the memory that it holds,
+  not for its size.
+- Streaming responses: a service pauses at `low_water_bytes` per call or `max_unread_bytes` per connection
+  (`Call.unsent_bytes`). If it keeps sending and the excess reaches `max_unread_bytes`, the client is disconnected.
+- The total, including the overhead of open calls: above `output_budget.MAX_UNSENT_BYTES` for all clients, the slowest
+  client is disconnected.
+- A socket that is not writable is not read either, and a silent client is disconnected (`check_keepalive`).
 
-Where the server has an `HttpServer` beside it, that answers requests that are no gRPC (`plain`).
+If the server has an `HttpServer`, requests that are not gRPC are passed to it (see `http_fallback`).
 """
 
 from __future__ import annotations
@@ -37,154 +37,160 @@ from quorate.net.grpc.api import Call, Streaming, Unary
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDecoder, encode_message
 from quorate.net.grpc.server.call import ServerCall
-from quorate.net.grpc.server.half_closed_streams import Lingering
-from quorate.net.grpc.server.large_responses import LongAnswers
-from quorate.net.grpc.server.rejected_streams import NoCalls
+from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
+from quorate.net.grpc.server.large_responses import LargeResponseSender
+from quorate.net.grpc.server.rejected_streams import NonCallStreams
 from quorate.net.grpc.server.request_headers import (
     OK_RESPONSE,
     OK_TRAILERS,
-    ONLY_OK_TRAILERS,
+    OK_TRAILERS_ONLY,
     RESPONSE_HEADERS,
-    RequestHead,
-    head_of,
-    only_trailers,
-    trailers,
+    RequestInfo,
+    encode_trailers,
+    encode_trailers_only,
+    get_request_info,
 )
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.net.http2.connection import Connection, Role
+from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import (
     ConnectionFailed,
     DataReceived,
-    Drained,
     Event,
     RequestReceived,
+    StreamDrained,
     StreamReset,
     TrailersReceived,
 )
-from quorate.security.principal import ANYBODY, principal_of
+from quorate.security.principal import ANONYMOUS, principal_of
 
 if TYPE_CHECKING:
     from quorate.net.grpc.server.server import GrpcServer
 
 _log = logging.getLogger(__name__)
 
-MAX_HELD_BYTES: Final = 16 << 20
+MAX_PENDING_REQUEST_BYTES: Final = 16 << 20
 MAX_HEADERS_BYTES: Final = 16 << 20
-"""A client that has its 10,000 watches open sends some 300 bytes with each."""
+"""For comparison, a client with 10,000 open watches sends about 300 bytes of headers for each."""
 MAX_PARTIAL_BYTES: Final = 128 << 20
-"""More than for whole requests: no credit can be withheld here, because then none of the messages might ever be whole,
-and honest clients send many large ones side by side, a frame of each in turn."""
-CALL_BYTES: Final = 500
-"""Charged for an open call, beside its headers."""
-LITTLE_BYTES: Final = 64 << 10
-"""So much may be kept for the calls of each connection, and is not counted."""
-WOKEN_AT_ONCE: Final = 256
-"""Calls that go on in one turn of the loop after they held back: the first of them may fill the connection again."""
-ENDED_AT_ONCE: Final = 1_000
-"""Calls that are cancelled in one turn of the loop, as their connection was lost: it may have had 10,000 watches."""
-PING_AFTER_S: Final = 60.0
-"""A client of which nothing was heard for so long is asked for a sign of life; etcd's own default is two hours."""
-SILENCE_LIMIT_S: Final = 80.0
-"""And cut off after this time: it had 20 s for the answer, as with etcd."""
+"""Higher than the limit for complete requests, because flow control cannot enforce it: if window updates were withheld,
+none of the messages might ever complete. Legitimate clients also interleave the frames of many large messages.
+"""
+CALL_OVERHEAD_BYTES: Final = 500
+"""Memory charged for each open call in addition to its headers."""
+FREE_ALLOWANCE_BYTES: Final = 64 << 10
+"""A connection whose open calls use no more memory than this is not charged for them."""
+RESUME_BATCH_SIZE: Final = 256
+"""Maximum number of calls resumed per event loop iteration. The first few may fill the connection again."""
+CANCEL_BATCH_SIZE: Final = 1_000
+"""Maximum number of calls cancelled per event loop iteration after a disconnect. There may be 10,000 watches."""
+KEEPALIVE_INTERVAL_S: Final = 60.0
+"""The server sends a PING to a client that has been silent for this long. etcd's default is two hours."""
+MAX_SILENCE_S: Final = 80.0
+"""A client that has been silent for this long is disconnected. As in etcd, it has 20 s to acknowledge the PING."""
 
-STOPPING: Final = "the server is stopping"
-TOO_LONG_HEADERS: Final = only_trailers(Code.RESOURCE_EXHAUSTED, "too many calls with long headers on this connection")
+STOPPING_MESSAGE: Final = "the server is stopping"
+HEADERS_LIMIT_RESPONSE: Final = encode_trailers_only(
+    Code.RESOURCE_EXHAUSTED, "too many calls with long headers on this connection"
+)
 
-_PING: Final = b"quorate?"
+_PING_PAYLOAD: Final = b"quorate?"
 
 
 class ServerConnection(asyncio.Protocol):
-    """See the module.  Only its transport, its calls and the server call it."""
+    """The asyncio protocol that serves the gRPC calls of one client connection, within memory limits.
+
+    Only the transport, the connection's calls and the `GrpcServer` call its methods.
+    """
 
     __slots__ = (
         "_calls",
-        "_counted_bytes",
-        "_credit_bytes",
-        "_deferred",
+        "_compressed_backlog",
+        "_deferred_calls",
+        "_dirty_calls",
         "_excess_bytes",
+        "_half_closed_streams",
+        "_handshake_timer",
         "_headers_bytes",
-        "_heard_s",
-        "_held_bytes",
-        "_holding_back",
         "_http2",
-        "_is_leaving",
-        "_is_noted",
-        "_lingering",
-        "_long_answers",
+        "_is_draining",
+        "_is_in_output_budget",
+        "_is_write_paused",
+        "_large_responses",
+        "_last_received_s",
         "_loop",
-        "_no_calls",
+        "_non_call_streams",
         "_partial_bytes",
-        "_patience",
-        "_paused",
-        "_pinged",
-        "_postponed",
-        "_sending",
+        "_paused_calls",
+        "_pending_request_bytes",
+        "_ping_sent",
+        "_reported_request_bytes",
+        "_resume_callbacks",
         "_server",
-        "_starved",
         "_transport",
         "_unsent_bytes",
-        "_waiting",
-        "_withheld",
-        "is_scheduled",
+        "_window_blocked_calls",
+        "_window_update_bytes",
+        "_withheld_window_updates",
+        "has_queued_input",
+        "is_flush_scheduled",
         "peer",
         "principal",
-        "waits",
     )
 
     def __init__(self, server: GrpcServer) -> None:
         self.peer = ""
-        self.principal = ANYBODY
-        self.is_scheduled = False
-        """The server will flush it at the end of this turn."""
-        self.waits = False
-        """For its turn (`quorate.net.server.input_scheduler`)."""
+        self.principal = ANONYMOUS
+        self.is_flush_scheduled = False
+        """Whether the server will flush this connection at the end of the current event loop iteration."""
+        self.has_queued_input = False
+        """Whether received input is queued in the `InputScheduler`."""
         self._server = server
         self._loop = asyncio.get_running_loop()
-        self._http2 = Connection(Role.SERVER, server.limits)
+        self._http2 = Http2Connection(Role.SERVER, server.limits)
         self._transport: asyncio.Transport | None = None
-        self._patience: asyncio.TimerHandle | None = None
-        self._heard_s = self._loop.time()
-        self._pinged = False
+        self._handshake_timer: asyncio.TimerHandle | None = None
+        self._last_received_s = self._loop.time()
+        self._ping_sent = False
         self._calls: dict[int, ServerCall] = {}
-        self._paused = False
-        """The socket takes no more."""
-        self._is_leaving = False
+        self._is_write_paused = False
+        """Whether the socket's write buffer is full."""
+        self._is_draining = False
         self._unsent_bytes = 0
-        """Answers that are not in the kernel's hands, as of the last flush, and all that was added since."""
-        self._is_noted = False
-        """In `GrpcServer.unsent`."""
+        """Response bytes that had not reached the kernel after the last flush, plus those queued since."""
+        self._is_in_output_budget = False
+        """Whether `GrpcServer.output_budget` has an entry for this connection."""
         self._headers_bytes = 0
-        """Of open calls, as HTTP/2 counts them."""
-        self._held_bytes = 0
-        """Messages of unary calls that are not answered."""
-        self._counted_bytes = 0
-        """As many as the server knows of."""
+        """Total header list size of the open calls, as HTTP/2 defines it."""
+        self._pending_request_bytes = 0
+        """Total size of the request messages of unfinished unary calls."""
+        self._reported_request_bytes = 0
+        """The value of `_pending_request_bytes` that was last reported to the server."""
         self._partial_bytes = 0
-        """Beginnings of messages."""
-        self._credit_bytes = 0
-        """Of requests that came whole: to be given back with the next flush."""
-        self._withheld: list[tuple[int, int]] = []
-        """(stream, bytes) of data whose credit the client gets when it holds less."""
-        self._postponed: deque[tuple[ServerCall, bytes, bool]] = deque()
-        """(call, data, it is the last of the request) of compressed requests that are not decompressed yet."""
-        self._deferred: dict[ServerCall, None] = {}
-        """Whole unary requests of a client that should read first."""
-        self._waiting: dict[ServerCall, Callable[[Call], None]] = {}
-        """Dispatched ones, whose answers wait for the same -> what to call then."""
-        self._long_answers = LongAnswers(self._http2)
-        self._sending: dict[ServerCall, None] = {}
-        """Calls to look at when the output was written: they have streamed something, or hold back."""
-        self._starved: dict[ServerCall, None] = {}
-        """Calls whose streamed answers wait for the client's windows."""
-        self._holding_back: dict[ServerCall, None] = {}
-        """Calls that have nothing unsent themselves, and are to go on when the connection has room."""
-        self._lingering = Lingering(self._http2)
-        self._no_calls = NoCalls(self._http2, self._lingering, self._schedule)
+        """Total size of incomplete messages."""
+        self._window_update_bytes = 0
+        """Bytes of complete requests that the next flush returns to the connection's flow-control window."""
+        self._withheld_window_updates: list[tuple[int, int]] = []
+        """Window updates, as (stream id, bytes), that are withheld until memory use drops."""
+        self._compressed_backlog: deque[tuple[ServerCall, bytes, bool]] = deque()
+        """Request data that has not been decompressed yet, as (call, data, end of stream)."""
+        self._deferred_calls: dict[ServerCall, None] = {}
+        """Complete unary requests that are not dispatched until the client reads its pending responses."""
+        self._resume_callbacks: dict[ServerCall, Callable[[Call], None]] = {}
+        """Dispatched calls whose responses wait for the client to read, each with the callback that resumes it."""
+        self._large_responses = LargeResponseSender(self._http2)
+        self._dirty_calls: dict[ServerCall, None] = {}
+        """Streaming calls to re-examine after the next write, because they sent data or observed backpressure."""
+        self._window_blocked_calls: dict[ServerCall, None] = {}
+        """Streaming calls whose responses are blocked by the client's flow-control windows."""
+        self._paused_calls: dict[ServerCall, None] = {}
+        """Paused calls with no unsent data of their own, which resume when the connection's backlog drains."""
+        self._half_closed_streams = HalfClosedStreams(self._http2)
+        self._non_call_streams = NonCallStreams(self._http2, self._half_closed_streams, self._schedule_flush)
         self._excess_bytes = 0
-        """Streamed by calls that should have held back."""
+        """Bytes streamed by calls that should have paused."""
 
-    # --- the transport's side ----------------------------------------------------------------
+    # --- Transport callbacks -----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)
@@ -192,196 +198,212 @@ class ServerConnection(asyncio.Protocol):
         address = transport.get_extra_info("peername")
         self.peer = f"{address[0]}:{address[1]}" if isinstance(address, tuple) else str(address)
         if self._server.admit(self):
-            # Nothing is said before the client speaks: what it has not read would break the connection when it goes.
-            self._patience = self._loop.call_later(self._server.options.handshake_s, self._lose_patience)
+            # Send nothing until the client does. A client that closes with unread data would reset the connection.
+            self._handshake_timer = self._loop.call_later(
+                self._server.options.handshake_timeout_s, self._on_handshake_timeout
+            )
         else:
             transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        if self._patience is not None:
-            self._patience.cancel()
-        self._server.dismiss(self)
-        self._server.turns.forget(self)
-        self._server.unsent.note(self, 0)
-        self._postponed.clear()
-        self._long_answers.clear()
-        self._no_calls.close()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
+        self._server.unregister(self)
+        self._server.input_scheduler.remove(self)
+        self._server.output_budget.update(self, 0)
+        self._compressed_backlog.clear()
+        self._large_responses.clear()
+        self._non_call_streams.close()
         self._cancel_all()
 
     def _cancel_all(self) -> None:
-        """Some in each turn of the loop."""
-        for call in list(islice(self._calls.values(), ENDED_AT_ONCE)):
+        """Cancel all calls, one batch per event loop iteration."""
+        for call in list(islice(self._calls.values(), CANCEL_BATCH_SIZE)):
             self._cancel(call)
         if self._calls:
             self._loop.call_soon(self._cancel_all)
 
     def eof_received(self) -> bool:
-        return self._transport is not None and self._server.turns.close_soon(self._transport)
+        return self._transport is not None and self._server.input_scheduler.close_soon(self._transport)
 
     def pause_writing(self) -> None:
-        # What a client asks for while it does not read would only pile up.
-        self._paused = True
-        self._no_calls.pause(True)
-        self.adjust_reading()
+        # Stop reading too: responses to a client that does not read would only accumulate.
+        self._is_write_paused = True
+        self._non_call_streams.set_write_paused(True)
+        self.update_reading()
 
     def resume_writing(self) -> None:
-        self._paused = False
-        self._heard_s = self._loop.time()
-        self._no_calls.pause(False)
+        self._is_write_paused = False
+        self._last_received_s = self._loop.time()
+        self._non_call_streams.set_write_paused(False)
         if self._transport is not None:
-            self.adjust_reading()
-            self._schedule()
+            self.update_reading()
+            self._schedule_flush()
 
-    def adjust_reading(self) -> None:
+    def update_reading(self) -> None:
         if self._transport is None:
             return
-        if self._paused or self.waits:
+        if self._is_write_paused or self.has_queued_input:
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
 
     def data_received(self, data: bytes) -> None:
-        if self._server.turns.admit(self, data):
-            self.serve(data)
+        if self._server.input_scheduler.admit(self, data):
+            self.process_input(data)
 
-    def serve(self, data: bytes) -> None:
-        self._heard_s = now_s = self._loop.time()
+    def process_input(self, data: bytes) -> None:
+        self._last_received_s = now_s = self._loop.time()
         self._server.counters.received_bytes += len(data)
         calls = self._calls
         for event in self._http2.receive(data, now_s):
             if type(event) is RequestReceived:
-                self._request(event)
+                self._on_request(event)
             elif type(event) is DataReceived:
                 call = calls.get(event.stream_id)
                 if call is not None:
-                    self._part(call, event.data, event.end_stream)
+                    self._on_request_data(call, event.data, event.end_stream)
                 else:
-                    self._no_calls.body(event.stream_id, event.data, event.end_stream)
+                    self._non_call_streams.on_data(event.stream_id, event.data, event.end_stream)
             else:
-                self._other(event)
-        if self._patience is not None and self._http2.has_started:
-            self._patience.cancel()
-            self._patience = None
-        self._schedule()
+                self._on_other_event(event)
+        if self._handshake_timer is not None and self._http2.has_started:
+            self._handshake_timer.cancel()
+            self._handshake_timer = None
+        self._schedule_flush()
 
-    # --- requests ----------------------------------------------------------------------------
+    # --- Requests ----------------------------------------------------------------------------
 
-    def _request(self, event: RequestReceived) -> None:
+    def _on_request(self, event: RequestReceived) -> None:
         server = self._server
-        head = event.headers.derived
-        if type(head) is not RequestHead:
-            head = head_of(event.headers, server.methods, server.services)
-        method = head.method
-        if method is None or head.refusal is not None or self._headers_bytes > MAX_HEADERS_BYTES:
-            if head.is_grpc or server.http is None or self._transport is None:
-                server.counters.calls_refused += 1
-                self._no_calls.refuse(event, head.refusal or TOO_LONG_HEADERS)
+        request_info = event.headers.derived
+        if type(request_info) is not RequestInfo:
+            request_info = get_request_info(event.headers, server.methods, server.services)
+        method = request_info.method
+        if method is None or request_info.rejection is not None or self._headers_bytes > MAX_HEADERS_BYTES:
+            if request_info.is_grpc or server.http is None or self._transport is None:
+                server.counters.calls_rejected += 1
+                self._non_call_streams.reject(event, request_info.rejection or HEADERS_LIMIT_RESPONSE)
             else:
-                self._no_calls.take_plain(event, server.http, self._transport)
+                self._non_call_streams.forward_to_http(event, server.http, self._transport)
             return
         stream_id, data = event.stream_id, event.data
-        self._calls[stream_id] = call = ServerCall(self, stream_id, head)
-        self._headers_bytes += head.size_bytes
+        self._calls[stream_id] = call = ServerCall(self, stream_id, request_info)
+        self._headers_bytes += request_info.size_bytes
         server.counters.calls += 1
-        if head.timeout_s is not None:
-            call.deadline_s = self._heard_s + head.timeout_s
+        if request_info.timeout_s is not None:
+            call.deadline_s = self._last_received_s + request_info.timeout_s
             server.deadlines.add(call, call.deadline_s)
         if type(method) is Streaming:
-            self._open(call, method)
-            if call.is_over:
-                self._no_calls.body(stream_id, data, event.end_stream)
+            self._open_streaming_call(call, method)
+            if call.is_done:
+                self._non_call_streams.on_data(stream_id, data, event.end_stream)
                 return
         if data or event.end_stream:
-            self._part(call, data, event.end_stream)
+            self._on_request_data(call, data, event.end_stream)
 
-    def _open(self, call: ServerCall, method: Streaming) -> None:
+    def _open_streaming_call(self, call: ServerCall, method: Streaming) -> None:
         handler = method.open(call)
-        if call.is_over:
-            # It was ended from within `open`, when there was no handler to be told.
-            handler.closed()
+        if call.is_done:
+            # The call ended inside `open`, before there was a handler to notify.
+            handler.on_close()
         else:
             call.handler = handler
-            self._server.counters.streams_opened[call.head.path] += 1
+            self._server.counters.streams_opened[call.request_info.path] += 1
 
-    def _part(self, call: ServerCall, data: bytes, end_stream: bool) -> None:
+    def _on_request_data(self, call: ServerCall, data: bytes, end_stream: bool) -> None:
         call.half_closed = end_stream
         size = len(data)
-        if end_stream and call.head.is_plain_unary and call.decoder is None and size >= PREFIX_BYTES:
-            # The hot path: a unary request in one piece.
-            flag, length = PREFIX.unpack_from(data)
-            if not flag and length == size - PREFIX_BYTES and length <= self._server.options.max_message_bytes:
-                self._credit_bytes += size
+        if end_stream and call.request_info.is_uncompressed_unary and call.decoder is None and size >= PREFIX_BYTES:
+            # Fast path: a complete, uncompressed unary request.
+            compressed_flag, length = PREFIX.unpack_from(data)
+            if (
+                not compressed_flag
+                and length == size - PREFIX_BYTES
+                and length <= self._server.options.max_message_bytes
+            ):
+                self._window_update_bytes += size
                 call.held_bytes = size
-                self._held_bytes += size
+                self._pending_request_bytes += size
                 self._dispatch(call, data[PREFIX_BYTES:])
                 return
-        postpones = call.head.encoding != IDENTITY and (
-            bool(self._postponed) or self._held_bytes > MAX_HELD_BYTES or self._server.is_full
+        defer_decompression = call.request_info.encoding != IDENTITY and (
+            bool(self._compressed_backlog)
+            or self._pending_request_bytes > MAX_PENDING_REQUEST_BYTES
+            or self._server.must_defer_decompression
         )
         if size:
-            if postpones or self._held_bytes > MAX_HELD_BYTES or self._server.holds_too_much:
-                self._withheld.append((call.stream_id, size))
+            if (
+                defer_decompression
+                or self._pending_request_bytes > MAX_PENDING_REQUEST_BYTES
+                or self._server.is_over_memory_limit
+            ):
+                self._withheld_window_updates.append((call.stream_id, size))
             else:
-                self._http2.consumed(call.stream_id, size)
-        if postpones:
-            self._postponed.append((call, data, end_stream))
+                self._http2.acknowledge_data(call.stream_id, size)
+        if defer_decompression:
+            self._compressed_backlog.append((call, data, end_stream))
         else:
             self._decode(call, data, end_stream)
 
-    def _decode_postponed(self) -> None:
-        while self._postponed and self._held_bytes <= MAX_HELD_BYTES and not self._server.is_full:
-            call, data, end_stream = self._postponed.popleft()
-            if not call.is_over:
+    def _decompress_backlog(self) -> None:
+        while (
+            self._compressed_backlog
+            and self._pending_request_bytes <= MAX_PENDING_REQUEST_BYTES
+            and not self._server.must_defer_decompression
+        ):
+            call, data, end_stream = self._compressed_backlog.popleft()
+            if not call.is_done:
                 self._decode(call, data, end_stream)
-        if self._postponed and self._held_bytes <= MAX_HELD_BYTES:
-            if self._server.holds_too_much:
-                self._server.starve(self)
+        if self._compressed_backlog and self._pending_request_bytes <= MAX_PENDING_REQUEST_BYTES:
+            if self._server.is_over_memory_limit:
+                self._server.flush_when_memory_frees(self)
             else:
-                self._schedule()
+                self._schedule_flush()
 
     def _decode(self, call: ServerCall, data: bytes, end_stream: bool) -> None:
         try:
             if data:
-                self._take(call, data)
-            if end_stream and not call.is_over:
-                self._request_ended(call)
+                self._feed_decoder(call, data)
+            if end_stream and not call.is_done:
+                self._on_request_end(call)
         except GrpcError as error:
             self.fail(call, error.code, error.message)
 
-    def _take(self, call: ServerCall, data: bytes) -> None:
-        """Raises GrpcError where the call ends of it."""
+    def _feed_decoder(self, call: ServerCall, data: bytes) -> None:
+        """Decode `data` and deliver the complete messages. Raise `GrpcError` if the call must fail."""
         options = self._server.options
         decoder = call.decoder
         if decoder is None:
-            call.decoder = decoder = MessageDecoder(options.max_message_bytes, call.head.encoding)
-        before_bytes = decoder.buffered_bytes
+            call.decoder = decoder = MessageDecoder(options.max_message_bytes, call.request_info.encoding)
+        previous_bytes = decoder.buffered_bytes
         try:
             messages = decoder.feed(data)
         finally:
-            self._partial_bytes += decoder.buffered_bytes - before_bytes
+            self._partial_bytes += decoder.buffered_bytes - previous_bytes
         if self._partial_bytes > max(MAX_PARTIAL_BYTES, options.max_message_bytes):
-            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many messages on this connection have come only in part")
-        if call.head.encoding != IDENTITY:
-            self._server.inflated_bytes += sum(map(len, messages))
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many incomplete messages on this connection")
+        if call.request_info.encoding != IDENTITY:
+            self._server.decompressed_bytes += sum(map(len, messages))
         for message in messages:
-            if call.is_over:
+            if call.is_done:
                 return
             if call.handler is not None:
-                call.handler.message(message)
+                call.handler.on_message(message)
             elif call.message is not None:
-                raise GrpcError(Code.INTERNAL, "cardinality violation: a unary request has one message")
+                raise GrpcError(Code.INTERNAL, "cardinality violation: a unary request must have exactly one message")
             else:
                 call.message = message
                 call.held_bytes = len(message)
-                self._held_bytes += len(message)
+                self._pending_request_bytes += len(message)
 
-    def _request_ended(self, call: ServerCall) -> None:
-        """Raises GrpcError where the call ends of it, in the words of the grpc-go that is in etcd 3.4."""
+    def _on_request_end(self, call: ServerCall) -> None:
+        """Handle the end of the request stream. Errors have the same text as in the grpc-go version in etcd 3.4."""
         if call.decoder is not None and call.decoder.buffered_bytes:
             raise GrpcError(Code.UNKNOWN, "unexpected EOF")
         if call.handler is not None:
-            call.handler.half_closed()
+            call.handler.on_half_close()
         elif call.message is None:
             raise GrpcError(Code.UNKNOWN, "EOF")
         else:
@@ -389,85 +411,85 @@ class ServerConnection(asyncio.Protocol):
             self._dispatch(call, message)
 
     def _dispatch(self, call: ServerCall, message: bytes) -> None:
-        """A unary request is whole."""
-        if self._deferred or self._unsent_bytes > self._server.options.max_unread_bytes:
+        """Pass a complete unary request to its handler, or defer it if the client is not reading its responses."""
+        if self._deferred_calls or self._unsent_bytes > self._server.options.max_unread_bytes:
             call.message = message
-            self._deferred[call] = None
+            self._deferred_calls[call] = None
             return
-        method = call.head.method
+        method = call.request_info.method
         assert type(method) is Unary
         call.is_dispatched = True
         method.handle(call, message)
 
-    def _other(self, event: Event) -> None:
+    def _on_other_event(self, event: Event) -> None:
         if type(event) is StreamReset:
-            self._no_calls.reset(event.stream_id)
-            self._long_answers.drop(event.stream_id)
+            self._non_call_streams.on_reset(event.stream_id)
+            self._large_responses.discard(event.stream_id)
             call = self._calls.get(event.stream_id)
             if call is not None:
                 call.half_closed = True
                 self._cancel(call)
-        elif type(event) is Drained:
+        elif type(event) is StreamDrained:
             call = self._calls.get(event.stream_id)
-            if call is not None and self._starved.pop(call, self) is None:
-                self._sending[call] = None
+            if call is not None and self._window_blocked_calls.pop(call, self) is None:
+                self._dirty_calls[call] = None
             elif call is None:
-                self._no_calls.drained(event.stream_id)
+                self._non_call_streams.on_drained(event.stream_id)
         elif type(event) is TrailersReceived:
-            # gRPC's requests have none; they end the request like anything that ends it.
+            # gRPC requests have no trailers, so treat them only as the end of the request.
             call = self._calls.get(event.stream_id)
             if call is not None:
-                self._part(call, b"", True)
+                self._on_request_data(call, b"", True)
             else:
-                self._no_calls.body(event.stream_id, b"", True)
+                self._non_call_streams.on_data(event.stream_id, b"", True)
         elif type(event) is ConnectionFailed:
             self._server.counters.connections_failed += 1
             _log.info("closing %s: %s", self.peer, event.reason)
 
-    # --- answers -----------------------------------------------------------------------------
+    # --- Responses ---------------------------------------------------------------------------
 
     def reply(self, call: ServerCall, message: bytes) -> None:
-        if call.responding:
+        if call.headers_sent:
             self.send(call, message)
             self.finish(call)
             return
         self._http2.send_response(call.stream_id, OK_RESPONSE, encode_message(message))
         self._unsent_bytes += len(message)
-        self._end(call)
+        self._end_call(call)
 
-    def reply_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
-        self._queue_in_parts(call, message)
+    def reply_chunked(self, call: ServerCall, message: ChunkedMessage) -> None:
+        self._queue_chunked(call, message)
         self.finish(call)
 
-    def _queue_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
-        if not call.responding:
-            call.responding = True
+    def _queue_chunked(self, call: ServerCall, message: ChunkedMessage) -> None:
+        if not call.headers_sent:
+            call.headers_sent = True
             self._http2.send_headers(call.stream_id, RESPONSE_HEADERS, False)
-        before_bytes = self._long_answers.other_bytes
-        self._long_answers.add(call.stream_id, message)
-        self._unsent_bytes += self._long_answers.other_bytes - before_bytes
+        previous_bytes = self._large_responses.backlog_bytes
+        self._large_responses.add(call.stream_id, message)
+        self._unsent_bytes += self._large_responses.backlog_bytes - previous_bytes
 
     def fail(self, call: ServerCall, code: Code, message: str) -> None:
-        block = trailers(code, message) if call.responding else only_trailers(code, message)
-        self._long_answers.end(call.stream_id, block)
+        block = encode_trailers(code, message) if call.headers_sent else encode_trailers_only(code, message)
+        self._large_responses.end_stream(call.stream_id, block)
         self._count_failure(call, code)
-        self._end(call)
+        self._end_call(call)
 
     def _count_failure(self, call: ServerCall, code: Code) -> None:
-        if type(call.head.method) is Unary:
+        if type(call.request_info.method) is Unary:
             self._server.counters.calls_failed[code] += 1
 
     def finish(self, call: ServerCall) -> None:
-        self._long_answers.end(call.stream_id, OK_TRAILERS if call.responding else ONLY_OK_TRAILERS)
-        self._end(call)
+        self._large_responses.end_stream(call.stream_id, OK_TRAILERS if call.headers_sent else OK_TRAILERS_ONLY)
+        self._end_call(call)
 
     def send(self, call: ServerCall, message: bytes) -> None:
-        assert type(call.head.method) is Streaming, "a unary method answers by reply"
-        if not call.responding:
-            call.responding = True
+        assert type(call.request_info.method) is Streaming, "a unary method must respond with reply"
+        if not call.headers_sent:
+            call.headers_sent = True
             self._http2.send_headers(call.stream_id, RESPONSE_HEADERS, False)
         data = encode_message(message)
-        if not (self._long_answers.count and self._long_answers.add_behind(call.stream_id, data)):
+        if not (self._large_responses.stream_count and self._large_responses.append_if_queued(call.stream_id, data)):
             self._http2.send_data(call.stream_id, data, False)
         size = len(message) + PREFIX_BYTES
         if call.unsent_streamed_bytes > self._server.options.low_water_bytes:
@@ -475,98 +497,100 @@ class ServerConnection(asyncio.Protocol):
             self._excess_bytes += size
         call.unsent_streamed_bytes += size
         self._unsent_bytes += size
-        if call not in self._starved:
-            self._sending[call] = None
-        self._schedule()
+        if call not in self._window_blocked_calls:
+            self._dirty_calls[call] = None
+        self._schedule_flush()
 
-    def send_in_parts(self, call: ServerCall, message: ChunkedMessage) -> None:
-        assert type(call.head.method) is Streaming, "a unary method answers by reply"
+    def send_chunked(self, call: ServerCall, message: ChunkedMessage) -> None:
+        assert type(call.request_info.method) is Streaming, "a unary method must respond with reply"
         call.unsent_streamed_bytes += message.size_bytes + PREFIX_BYTES
-        self._queue_in_parts(call, message)
-        if call not in self._starved:
-            self._sending[call] = None
-        self._schedule()
+        self._queue_chunked(call, message)
+        if call not in self._window_blocked_calls:
+            self._dirty_calls[call] = None
+        self._schedule_flush()
 
     def unsent_bytes(self, call: ServerCall) -> int:
         unsent_bytes = call.unsent_streamed_bytes
-        if self._paused and self._transport is not None:
+        if self._is_write_paused and self._transport is not None:
             unsent_bytes += self._transport.get_write_buffer_size()
         if self._unsent_bytes > self._server.options.max_unread_bytes:
             unsent_bytes = self._unsent_bytes
         if unsent_bytes > self._server.options.low_water_bytes:
-            call.holds_back = True
-            if call not in self._starved:
-                self._sending[call] = None
+            call.is_paused = True
+            if call not in self._window_blocked_calls:
+                self._dirty_calls[call] = None
         return unsent_bytes
 
-    def must_wait(self, call: ServerCall, resume: Callable[[Call], None]) -> bool:
+    def defer_if_backlogged(self, call: ServerCall, resume: Callable[[Call], None]) -> bool:
         if self._unsent_bytes <= self._server.options.max_unread_bytes:
             return False
-        self._waiting[call] = resume
+        self._resume_callbacks[call] = resume
         return True
 
     def expire(self, call: ServerCall) -> None:
-        """Its deadline has passed."""
-        block = (trailers if call.responding else only_trailers)(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-        self._long_answers.end(call.stream_id, block)
+        """End `call` with DEADLINE_EXCEEDED."""
+        block = (encode_trailers if call.headers_sent else encode_trailers_only)(
+            Code.DEADLINE_EXCEEDED, "context deadline exceeded"
+        )
+        self._large_responses.end_stream(call.stream_id, block)
         self._count_failure(call, Code.DEADLINE_EXCEEDED)
         self._cancel(call)
 
     def _cancel(self, call: ServerCall) -> None:
-        """It ends without the service's doing."""
-        self._end(call)
+        """End a call that the service did not finish itself."""
+        self._end_call(call)
 
-    def _end(self, call: ServerCall) -> None:
-        """The call is over: nothing of it is kept."""
+    def _end_call(self, call: ServerCall) -> None:
+        """Release all state of a call, and notify its stream handler if it has one."""
         call.connection = None
         del self._calls[call.stream_id]
-        self._headers_bytes -= call.head.size_bytes
+        self._headers_bytes -= call.request_info.size_bytes
         if call.deadline_s is not None:
             self._server.deadlines.remove(call, call.deadline_s)
-        self._held_bytes -= call.held_bytes
+        self._pending_request_bytes -= call.held_bytes
         if call.is_dispatched:
-            if self._waiting:
-                self._waiting.pop(call, None)
+            if self._resume_callbacks:
+                self._resume_callbacks.pop(call, None)
         else:
             if call.decoder is not None:
                 self._partial_bytes -= call.decoder.buffered_bytes
-            self._deferred.pop(call, None)
-            self._sending.pop(call, None)
-            self._starved.pop(call, None)
-            self._holding_back.pop(call, None)
+            self._deferred_calls.pop(call, None)
+            self._dirty_calls.pop(call, None)
+            self._window_blocked_calls.pop(call, None)
+            self._paused_calls.pop(call, None)
             self._excess_bytes -= call.excess_bytes
-            handler, call.handler = call.handler, None  # they refer to each other
+            handler, call.handler = call.handler, None  # Break the reference cycle.
             if handler is not None:
-                self._server.counters.streams_ended[call.head.path] += 1
-                handler.closed()
+                self._server.counters.streams_ended[call.request_info.path] += 1
+                handler.on_close()
         if not call.half_closed:
-            self._lingering.add(call.stream_id)
-        if not self.is_scheduled:
-            self._schedule()
+            self._half_closed_streams.add(call.stream_id)
+        if not self.is_flush_scheduled:
+            self._schedule_flush()
 
-    # --- the end of a turn ---------------------------------------------------------------------
+    # --- Flushing ------------------------------------------------------------------------------
 
-    def _schedule(self) -> None:
-        if not self.is_scheduled:
-            self._server.schedule(self)
+    def _schedule_flush(self) -> None:
+        if not self.is_flush_scheduled:
+            self._server.schedule_flush(self)
 
     def flush(self) -> None:
-        """Write all that was answered in this turn, and see to what waited for that."""
-        self.is_scheduled = False
-        if self._held_bytes != self._counted_bytes:
-            self._server.hold(self._held_bytes - self._counted_bytes)
-            self._counted_bytes = self._held_bytes
+        """Write the output of this event loop iteration, then resume the calls that were waiting for it."""
+        self.is_flush_scheduled = False
+        if self._pending_request_bytes != self._reported_request_bytes:
+            self._server.adjust_request_bytes(self._pending_request_bytes - self._reported_request_bytes)
+            self._reported_request_bytes = self._pending_request_bytes
         transport, http2 = self._transport, self._http2
         if transport is None:
             return
-        if self._postponed:
-            self._decode_postponed()
-        self._give_credit()
-        if self._is_leaving:
-            self._end_streams()
-        if not self._paused or http2.has_failed:
-            if self._long_answers.count:
-                self._send_long_answers()
+        if self._compressed_backlog:
+            self._decompress_backlog()
+        self._replenish_windows()
+        if self._is_draining:
+            self._end_streaming_calls()
+        if not self._is_write_paused or http2.has_failed:
+            if self._large_responses.stream_count:
+                self._send_large_responses()
             output = http2.take_output()
             if output:
                 self._server.counters.sent_bytes += len(output)
@@ -574,156 +598,164 @@ class ServerConnection(asyncio.Protocol):
             if http2.has_failed or http2.is_drained:
                 transport.close()
                 return
-            self._settle(transport)
-        held_bytes = self._partial_bytes + self._headers_bytes + CALL_BYTES * len(self._calls)
-        if held_bytes <= LITTLE_BYTES:
+            self._after_write(transport)
+        held_bytes = self._partial_bytes + self._headers_bytes + CALL_OVERHEAD_BYTES * len(self._calls)
+        if held_bytes <= FREE_ALLOWANCE_BYTES:
             held_bytes = 0
-        held_bytes += self._unsent_bytes + self._long_answers.largest_bytes
-        if held_bytes or self._is_noted:
-            self._is_noted = held_bytes > 0
-            self._server.unsent.note(self, held_bytes)
+        held_bytes += self._unsent_bytes + self._large_responses.largest_bytes
+        if held_bytes or self._is_in_output_budget:
+            self._is_in_output_budget = held_bytes > 0
+            self._server.output_budget.update(self, held_bytes)
         if self._excess_bytes > self._server.options.max_unread_bytes:
-            self._cut_off(f"it has not read {self._excess_bytes} bytes")
+            self._disconnect(f"it has not read {self._excess_bytes} bytes")
 
-    def _send_long_answers(self) -> None:
-        # Streamed responses go first. A large response fills the socket at every flush, and would starve them.
-        if self._holding_back:
-            self._let_go_on()
-        if self._long_answers.send(self._long_answer_done):
-            self._schedule()
+    def _send_large_responses(self) -> None:
+        # Streaming responses go first. A large response fills the socket at every flush and would starve them.
+        if self._paused_calls:
+            self._resume_paused_calls()
+        if self._large_responses.send(self._on_large_response_done):
+            self._schedule_flush()
 
-    def _long_answer_done(self, stream_id: int, was_aborted: bool) -> None:
+    def _on_large_response_done(self, stream_id: int, was_aborted: bool) -> None:
         call = self._calls.get(stream_id)
         if call is None:
             return
         if was_aborted:
             self._cancel(call)
         else:
-            self._starved.pop(call, None)
-            self._sending[call] = None
+            self._window_blocked_calls.pop(call, None)
+            self._dirty_calls[call] = None
 
-    def _give_credit(self) -> None:
-        if self._credit_bytes:
-            # Stream 0: these requests have come to their ends, only the connection's window matters.
-            self._http2.consumed(0, self._credit_bytes)
-            self._credit_bytes = 0
-        if not self._withheld or self._postponed or self._held_bytes > MAX_HELD_BYTES:
+    def _replenish_windows(self) -> None:
+        if self._window_update_bytes:
+            # These requests are complete, so only the connection's window (stream 0) needs an update.
+            self._http2.acknowledge_data(0, self._window_update_bytes)
+            self._window_update_bytes = 0
+        if (
+            not self._withheld_window_updates
+            or self._compressed_backlog
+            or self._pending_request_bytes > MAX_PENDING_REQUEST_BYTES
+        ):
             return
-        if self._server.holds_too_much:
-            self._server.starve(self)
+        if self._server.is_over_memory_limit:
+            self._server.flush_when_memory_frees(self)
         else:
-            for stream_id, count in self._withheld:
-                self._http2.consumed(stream_id, count)
-            self._withheld.clear()
+            for stream_id, size_bytes in self._withheld_window_updates:
+                self._http2.acknowledge_data(stream_id, size_bytes)
+            self._withheld_window_updates.clear()
 
-    def _settle(self, transport: asyncio.Transport) -> None:
-        """What could be written is: who may go on?"""
+    def _after_write(self, transport: asyncio.Transport) -> None:
+        """Recompute the backlog after a write, and resume the calls that can now proceed."""
         http2 = self._http2
-        self._unsent_bytes = http2.queued_total() + self._long_answers.other_bytes
-        if self._paused:
+        self._unsent_bytes = http2.total_queued_bytes() + self._large_responses.backlog_bytes
+        if self._is_write_paused:
             self._unsent_bytes += transport.get_write_buffer_size()
-        if self._sending:
-            calls, self._sending = self._sending, {}
+        if self._dirty_calls:
+            calls, self._dirty_calls = self._dirty_calls, {}
             for call in calls:
-                self._settle_call(call)
-        if self._deferred and self._unsent_bytes <= self._server.options.max_unread_bytes:
+                self._update_call_backlog(call)
+        if self._deferred_calls and self._unsent_bytes <= self._server.options.max_unread_bytes:
             self._dispatch_deferred()
-        if self._waiting and self._unsent_bytes <= self._server.options.max_unread_bytes:
-            waiting, self._waiting = self._waiting, {}
-            for call, resume in waiting.items():
+        if self._resume_callbacks and self._unsent_bytes <= self._server.options.max_unread_bytes:
+            callbacks, self._resume_callbacks = self._resume_callbacks, {}
+            for call, resume in callbacks.items():
                 resume(call)
-        if self._holding_back and not self._paused:
-            self._let_go_on()
+        if self._paused_calls and not self._is_write_paused:
+            self._resume_paused_calls()
 
     def _dispatch_deferred(self) -> None:
-        for call in list(islice(self._deferred, WOKEN_AT_ONCE)):
+        for call in list(islice(self._deferred_calls, RESUME_BATCH_SIZE)):
             if self._unsent_bytes > self._server.options.max_unread_bytes:
                 return
-            if self._deferred.pop(call, self) is None:
-                method, message = call.head.method, call.message
+            if self._deferred_calls.pop(call, self) is None:
+                method, message = call.request_info.method, call.message
                 assert type(method) is Unary and message is not None
                 call.message = None
                 call.is_dispatched = True
                 method.handle(call, message)
-        if self._deferred:
-            self._schedule()
+        if self._deferred_calls:
+            self._schedule_flush()
 
-    def _let_go_on(self) -> None:
-        for call in list(islice(self._holding_back, WOKEN_AT_ONCE)):
+    def _resume_paused_calls(self) -> None:
+        for call in list(islice(self._paused_calls, RESUME_BATCH_SIZE)):
             if self._unsent_bytes > self._server.options.max_unread_bytes:
                 return
-            if self._holding_back.pop(call, self) is None:
-                call.holds_back = False
+            if self._paused_calls.pop(call, self) is None:
+                call.is_paused = False
                 assert call.handler is not None
-                call.handler.writable()
-        if self._holding_back:
-            self._schedule()
+                call.handler.on_writable()
+        if self._paused_calls:
+            self._schedule_flush()
 
-    def _settle_call(self, call: ServerCall) -> None:
-        if call.is_over:
+    def _update_call_backlog(self, call: ServerCall) -> None:
+        if call.is_done:
             return
         queued_bytes = self._http2.queued_bytes(call.stream_id)
-        if self._long_answers.count:
-            queued_bytes += self._long_answers.queued_bytes(call.stream_id)
+        if self._large_responses.stream_count:
+            queued_bytes += self._large_responses.queued_bytes(call.stream_id)
         call.unsent_streamed_bytes = queued_bytes
         if queued_bytes:
-            self._starved[call] = None
+            self._window_blocked_calls[call] = None
             return
         self._excess_bytes -= call.excess_bytes
         call.excess_bytes = 0
-        if call.holds_back:
-            self._holding_back[call] = None
+        if call.is_paused:
+            self._paused_calls[call] = None
 
-    # --- leaving -------------------------------------------------------------------------------
+    # --- Timeouts and shutdown -----------------------------------------------------------------
 
-    def _lose_patience(self) -> None:
-        self._patience = None
-        self._cut_off("there was no HTTP/2 in time")
+    def _on_handshake_timeout(self) -> None:
+        self._handshake_timer = None
+        self._disconnect("timed out waiting for the HTTP/2 connection preface")
 
-    def look_after(self, now_s: float) -> None:
-        """Called every few seconds: a client whose machine is gone says nothing, not even goodbye."""
-        silent_s = now_s - self._heard_s
-        if silent_s < PING_AFTER_S:
-            self._pinged = False
-        elif silent_s >= SILENCE_LIMIT_S:
-            self._cut_off(f"it has been silent for {silent_s:.0f} s")
-        elif not self._pinged:
-            self._pinged = True
-            self._http2.ping(_PING)
-            self._schedule()
+    def check_keepalive(self, now_s: float) -> None:
+        """Ping or disconnect a silent client. This runs periodically, because a dead host does not close its
+        connections.
+        """
+        silent_s = now_s - self._last_received_s
+        if silent_s < KEEPALIVE_INTERVAL_S:
+            self._ping_sent = False
+        elif silent_s >= MAX_SILENCE_S:
+            self._disconnect(f"it has been silent for {silent_s:.0f} s")
+        elif not self._ping_sent:
+            self._ping_sent = True
+            self._http2.ping(_PING_PAYLOAD)
+            self._schedule_flush()
 
     def go_away(self) -> None:
-        """Take no new calls.  The connection is closed behind the last unary call under way."""
-        self._is_leaving = True
-        self._lingering.leave()
+        """Send GOAWAY and accept no new calls. The connection closes after the last in-flight unary call."""
+        self._is_draining = True
+        self._half_closed_streams.start_draining()
         self._http2.go_away()
-        self._schedule()
+        self._schedule_flush()
 
-    def _end_streams(self) -> None:
-        """The server leaves: streams, which may have no end of their own, go on no longer than unary calls."""
+    def _end_streaming_calls(self) -> None:
+        """Fail all streaming calls once no unary call remains during shutdown, because a stream may never end on its
+        own.
+        """
         calls = list(self._calls.values())
-        if not any(isinstance(call.head.method, Unary) for call in calls):
+        if not any(isinstance(call.request_info.method, Unary) for call in calls):
             for call in calls:
-                if not call.is_over:
-                    self.fail(call, Code.UNAVAILABLE, STOPPING)
+                if not call.is_done:
+                    self.fail(call, Code.UNAVAILABLE, STOPPING_MESSAGE)
 
-    def end_calls(self) -> None:
-        """Tell whoever still waits that the server leaves, and close."""
+    def terminate(self) -> None:
+        """Fail all remaining calls with UNAVAILABLE and close the connection."""
         for call in list(self._calls.values()):
-            if not call.is_over:
-                self.fail(call, Code.UNAVAILABLE, STOPPING)
-        self._http2.terminate(ErrorCode.NO_ERROR, STOPPING)
-        self._schedule()
+            if not call.is_done:
+                self.fail(call, Code.UNAVAILABLE, STOPPING_MESSAGE)
+        self._http2.terminate(ErrorCode.NO_ERROR, STOPPING_MESSAGE)
+        self._schedule_flush()
 
     def abort(self) -> None:
         if self._transport is not None:
             self._transport.abort()
 
-    def fall_behind(self) -> None:
-        self._cut_off("it is slowest, and too much is held for all clients")
+    def on_budget_exceeded(self) -> None:
+        self._disconnect("it is the slowest client and the memory limit for all clients is exceeded")
 
-    def _cut_off(self, why: str) -> None:
+    def _disconnect(self, reason: str) -> None:
         if self._transport is not None:
-            self._server.counters.connections_cut += 1
-            _log.info("closing %s: %s", self.peer, why)
+            self._server.counters.connections_dropped += 1
+            _log.info("closing %s: %s", self.peer, reason)
             self._transport.abort()

@@ -1,6 +1,7 @@
-"""Requests on HTTP/2 that are no gRPC: over TLS curl and browsers speak HTTP/2 wherever it is offered.
+"""Serves ordinary HTTP requests that arrive over HTTP/2 on the gRPC port.
 
-They are answered by the `HttpServer` that has the clients of HTTP/1.1, too, within its bounds.
+Over TLS, curl and browsers use HTTP/2 whenever it is offered. Their requests go to the same `HttpServer` that serves
+HTTP/1.1 clients, and are subject to its limits.
 """
 
 from __future__ import annotations
@@ -12,135 +13,141 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
-from quorate.net.grpc.server.half_closed_streams import Lingering
-from quorate.net.http1.messages import Answer, Reply, Request, text_answer
+from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
+from quorate.net.http1.messages import AnyResponse, Request, Response, text_response
 from quorate.net.http1.server import HttpServer
-from quorate.net.http2.connection import Connection
+from quorate.net.http2.connection import Http2Connection
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
-from quorate.net.http2.headers import Headers, encode
+from quorate.net.http2.headers import Headers, encode_headers
 from quorate.security.principal import principal_of
 
 _log = logging.getLogger(__name__)
 
-MAX_EXCHANGES: Final = 100
-"""Of one connection.  One more is refused in a way upon which clients try again."""
+MAX_CONCURRENT_REQUESTS: Final = 100
+"""Limit per connection. Further requests are reset with REFUSED_STREAM, which clients can safely retry."""
 
 
 class _Exchange:
-    """A request and its answer."""
+    """The state of one HTTP request and its response."""
 
     def __init__(self, headers: Headers) -> None:
         self.headers = headers
         self.body = bytearray()
         self.body_bytes = 0
         self.held_bytes = 0
-        self.is_whole = False
-        self.answering: asyncio.Task[None] | None = None
-        self.has_moved = asyncio.Event()
-        """The client has taken something."""
+        self.is_request_complete = False
+        self.response_task: asyncio.Task[None] | None = None
+        self.output_drained = asyncio.Event()
+        """Set when queued output has drained, so that more of the response can be sent."""
 
 
-class PlainRequests:
-    """Those of one connection."""
+class HttpFallback:
+    """Forwards the non-gRPC requests of one HTTP/2 connection to an `HttpServer` and sends its responses."""
 
     def __init__(
         self,
         http: HttpServer,
-        http2: Connection,
+        http2: Http2Connection,
         transport: asyncio.Transport,
-        lingering: Lingering,
-        schedule: Callable[[], None],
+        half_closed_streams: HalfClosedStreams,
+        schedule_flush: Callable[[], None],
     ) -> None:
-        """`schedule`: have the output written."""
+        """Create the adapter. `schedule_flush` schedules a write of the connection's output."""
         self._http = http
         self._http2 = http2
         self._transport = transport
-        self._lingering = lingering
-        self._schedule = schedule
+        self._half_closed_streams = half_closed_streams
+        self._schedule_flush = schedule_flush
         self._principal = principal_of(transport)
         address = transport.get_extra_info("peername")
         self._host, self._port = (str(address[0]), int(address[1])) if isinstance(address, tuple) else ("", 0)
         self._exchanges: dict[int, _Exchange] = {}
-        """By stream."""
-        self._is_paused = False
-        """The socket takes no more."""
+        """Exchanges in progress, by stream id."""
+        self._is_write_paused = False
+        """Whether the socket's write buffer is full."""
 
-    # --- the connection's side -----------------------------------------------------------------
+    # --- Called by the connection --------------------------------------------------------------
 
-    def begin(self, event: RequestReceived) -> None:
-        if len(self._exchanges) >= MAX_EXCHANGES:
+    def on_request(self, event: RequestReceived) -> None:
+        if len(self._exchanges) >= MAX_CONCURRENT_REQUESTS:
             self._http2.reset(event.stream_id, ErrorCode.REFUSED_STREAM)
-            self._http2.consumed(0, len(event.data))
+            self._http2.acknowledge_data(0, len(event.data))
             return
         self._exchanges[event.stream_id] = _Exchange(event.headers)
-        self.part(event.stream_id, event.data, event.end_stream)
+        self.on_data(event.stream_id, event.data, event.end_stream)
 
-    def part(self, stream_id: int, data: bytes, end_stream: bool) -> bool:
-        """Of a request's body.  False where no request waits for it."""
+    def on_data(self, stream_id: int, data: bytes, end_stream: bool) -> bool:
+        """Append `data` to a request body. Return False if no request on this stream expects more data."""
         exchange = self._exchanges.get(stream_id)
-        if exchange is None or exchange.answering is not None:
+        if exchange is None or exchange.response_task is not None:
             return False
-        self._http2.consumed(stream_id, len(data))
+        self._http2.acknowledge_data(stream_id, len(data))
         exchange.body += data
         exchange.body_bytes = len(exchange.body)
-        exchange.is_whole = end_stream
-        self._account()
-        most_bytes = self._http.options.max_body_bytes
-        if len(exchange.body) > most_bytes:
-            refusal = text_answer(f"the body is larger than {most_bytes} bytes\n", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            self._answer(stream_id, exchange, refusal)
+        exchange.is_request_complete = end_stream
+        self._report_memory()
+        max_body_bytes = self._http.options.max_body_bytes
+        if len(exchange.body) > max_body_bytes:
+            rejection = text_response(
+                f"the body is larger than {max_body_bytes} bytes\n", HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+            )
+            self._start_response(stream_id, exchange, rejection)
         elif end_stream:
-            self._answer(stream_id, exchange, None)
+            self._start_response(stream_id, exchange, None)
         return True
 
-    def end(self, stream_id: int) -> None:
-        """The client has reset the stream."""
+    def on_reset(self, stream_id: int) -> None:
+        """Abandon the exchange on a stream that the client has reset."""
         exchange = self._exchanges.get(stream_id)
-        if exchange is not None and exchange.answering is not None:
-            exchange.answering.cancel()
+        if exchange is not None and exchange.response_task is not None:
+            exchange.response_task.cancel()
         elif exchange is not None:
-            self._forget(stream_id)
+            self._remove_exchange(stream_id)
 
-    def drain(self, stream_id: int) -> None:
-        """All that was queued of the stream is on its way."""
+    def on_drained(self, stream_id: int) -> None:
+        """Wake the response on a stream whose send queue has become empty."""
         exchange = self._exchanges.get(stream_id)
         if exchange is not None:
-            exchange.has_moved.set()
+            exchange.output_drained.set()
 
-    def pause(self, is_paused: bool) -> None:
-        self._is_paused = is_paused
+    def set_write_paused(self, is_paused: bool) -> None:
+        self._is_write_paused = is_paused
         if not is_paused:
             for exchange in self._exchanges.values():
-                exchange.has_moved.set()
+                exchange.output_drained.set()
 
     def close(self) -> None:
-        """The connection is lost."""
+        """Abandon all exchanges after the connection is lost."""
         for stream_id in list(self._exchanges):
-            self.end(stream_id)
+            self.on_reset(stream_id)
 
-    def fall_behind(self) -> None:
-        """`quorate.net.server.output_budget.Reader`."""
-        _log.info("closing %s:%d: it is slowest, and too much is held for all clients", self._host, self._port)
+    def on_budget_exceeded(self) -> None:
+        """Disconnect the client because the shared output budget is exceeded."""
+        _log.info(
+            "closing %s:%d: it is the slowest client and the memory limit for all clients is exceeded",
+            self._host,
+            self._port,
+        )
         self._transport.abort()
 
-    # --- answers -------------------------------------------------------------------------------
+    # --- Responses -----------------------------------------------------------------------------
 
-    def _account(self) -> None:
-        held = sum(exchange.body_bytes + exchange.held_bytes for exchange in self._exchanges.values())
-        self._http.unsent.note(self, held)
+    def _report_memory(self) -> None:
+        total_bytes = sum(exchange.body_bytes + exchange.held_bytes for exchange in self._exchanges.values())
+        self._http.output_budget.update(self, total_bytes)
 
-    def _forget(self, stream_id: int) -> None:
-        # The task keeps its error, whose traceback refers to the exchange: that would be a cycle.
-        self._exchanges.pop(stream_id).answering = None
-        self._account()
+    def _remove_exchange(self, stream_id: int) -> None:
+        # Break a reference cycle: the task keeps its exception, whose traceback refers to the exchange.
+        self._exchanges.pop(stream_id).response_task = None
+        self._report_memory()
 
-    def _answer(self, stream_id: int, exchange: _Exchange, refusal: Answer | None) -> None:
+    def _start_response(self, stream_id: int, exchange: _Exchange, rejection: Response | None) -> None:
         request = self._make_request(exchange)
-        work = self._respond(stream_id, exchange, request, refusal)
+        coroutine = self._respond(stream_id, exchange, request, rejection)
         loop = asyncio.get_running_loop()
-        exchange.answering = task = loop.create_task(work, name=f"{request.method} {request.path}")
-        task.add_done_callback(lambda done: self._answered(stream_id, done))
+        exchange.response_task = task = loop.create_task(coroutine, name=f"{request.method} {request.path}")
+        task.add_done_callback(lambda done: self._on_response_done(stream_id, done))
 
     def _make_request(self, exchange: _Exchange) -> Request:
         headers = {"host": exchange.headers.authority}
@@ -150,60 +157,62 @@ class PlainRequests:
         body = bytes(exchange.body)
         exchange.body.clear()
 
-        def hold(size_bytes: int) -> None:
+        def set_held_bytes(size_bytes: int) -> None:
             exchange.held_bytes = size_bytes
-            self._account()
+            self._report_memory()
 
         method = exchange.headers.method
-        return Request(method, path, query, headers, body, self._principal, self._host, self._port, hold)
+        return Request(method, path, query, headers, body, self._principal, self._host, self._port, set_held_bytes)
 
-    async def _respond(self, stream_id: int, exchange: _Exchange, request: Request, refusal: Answer | None) -> None:
-        reply = refusal or self._http.answer(request)
-        if isinstance(reply, Awaitable):
-            reply = await self._http.wait_for(request, reply)
+    async def _respond(self, stream_id: int, exchange: _Exchange, request: Request, rejection: Response | None) -> None:
+        response = rejection or self._http.handle(request)
+        if isinstance(response, Awaitable):
+            response = await self._http.await_response(request, response)
         has_body = request.method != "HEAD"
-        if isinstance(reply, Answer):
-            has_body = has_body and bool(reply.body)
-            self._send_head(stream_id, reply, has_body)
+        if isinstance(response, Response):
+            has_body = has_body and bool(response.body)
+            self._send_headers(stream_id, response, has_body)
             if has_body:
-                self._http2.send_data(stream_id, reply.body, True)
-            if not exchange.is_whole:
-                self._lingering.add(stream_id)
-            self._schedule()
+                self._http2.send_data(stream_id, response.body, True)
+            if not exchange.is_request_complete:
+                self._half_closed_streams.add(stream_id)
+            self._schedule_flush()
             return
         try:
-            self._send_head(stream_id, reply, has_body)
+            self._send_headers(stream_id, response, has_body)
             if has_body:
-                async for chunk in reply.chunks:
+                async for chunk in response.chunks:
                     self._http2.send_data(stream_id, chunk, False)
-                    self._schedule()
-                    await self._taken(stream_id, exchange)
+                    self._schedule_flush()
+                    await self._wait_until_drained(stream_id, exchange)
                 self._http2.send_data(stream_id, b"", True)
-            self._schedule()
+            self._schedule_flush()
         finally:
-            reply.ended()
-            if inspect.isasyncgen(reply.chunks):
-                await reply.chunks.aclose()
+            response.on_close()
+            if inspect.isasyncgen(response.chunks):
+                await response.chunks.aclose()
 
-    def _send_head(self, stream_id: int, reply: Reply, has_body: bool) -> None:
-        status = reply.status if isinstance(reply, Answer) else HTTPStatus.OK
-        fields = [(":status", str(status.value)), ("content-type", reply.content_type), *reply.headers]
-        if isinstance(reply, Answer):
-            fields.append(("content-length", str(len(reply.body))))
-        self._http2.send_headers(stream_id, encode([(name.lower(), value) for name, value in fields]), not has_body)
+    def _send_headers(self, stream_id: int, response: AnyResponse, has_body: bool) -> None:
+        status = response.status if isinstance(response, Response) else HTTPStatus.OK
+        fields = [(":status", str(status.value)), ("content-type", response.content_type), *response.headers]
+        if isinstance(response, Response):
+            fields.append(("content-length", str(len(response.body))))
+        self._http2.send_headers(
+            stream_id, encode_headers([(name.lower(), value) for name, value in fields]), not has_body
+        )
 
-    async def _taken(self, stream_id: int, exchange: _Exchange) -> None:
-        """Until the client has room for more."""
-        await asyncio.sleep(0)  # the output is written
-        async with asyncio.timeout(self._http.options.drain_s):
-            while self._is_paused or self._http2.queued_bytes(stream_id):
-                exchange.has_moved.clear()
-                await exchange.has_moved.wait()
+    async def _wait_until_drained(self, stream_id: int, exchange: _Exchange) -> None:
+        """Wait until the client can accept more data."""
+        await asyncio.sleep(0)  # Let the scheduled flush run.
+        async with asyncio.timeout(self._http.options.drain_timeout_s):
+            while self._is_write_paused or self._http2.queued_bytes(stream_id):
+                exchange.output_drained.clear()
+                await exchange.output_drained.wait()
 
-    def _answered(self, stream_id: int, task: asyncio.Task[None]) -> None:
-        self._forget(stream_id)
+    def _on_response_done(self, stream_id: int, task: asyncio.Task[None]) -> None:
+        self._remove_exchange(stream_id)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            _log.warning("%s was cut off: %s", task.get_name(), error or type(error).__name__)
+            _log.warning("%s was aborted: %s", task.get_name(), error or type(error).__name__)
             self._http2.reset(stream_id, ErrorCode.INTERNAL_ERROR)
-            self._schedule()
+            self._schedule_flush()

@@ -1,6 +1,7 @@
-"""Sends large responses under flow control, a few chunks per iteration of the event loop.
+"""Sends large gRPC responses under flow control, a few chunks per event loop iteration.
 
-Sent at once, they would fill the socket and stall the loop, however large the client's windows are.
+Sending such a response in one step would fill the socket and stall the event loop, however large the client's windows
+are.
 """
 
 from __future__ import annotations
@@ -11,17 +12,17 @@ from typing import Final
 
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.grpc.framing import PREFIX
-from quorate.net.grpc.server.request_headers import trailers
+from quorate.net.grpc.server.request_headers import encode_trailers
 from quorate.net.grpc.status import GrpcError
-from quorate.net.http2.connection import Connection
+from quorate.net.http2.connection import Http2Connection
 
-CHUNKS_AT_ONCE: Final = 8
-"""Per connection and loop iteration."""
-SENT_AT_ONCE_BYTES: Final = CHUNKS_AT_ONCE * CHUNK_BYTES
+MAX_CHUNKS_PER_FLUSH: Final = 8
+"""Limit per connection and event loop iteration."""
+MAX_BYTES_PER_FLUSH: Final = MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES
 
 
 class _StreamQueue:
-    """The unsent output of one stream, from its first large message on."""
+    """The unsent output of one stream, starting at its first large message."""
 
     def __init__(self) -> None:
         self.items: deque[ChunkedMessage | bytearray] = deque()
@@ -42,7 +43,7 @@ class _StreamQueue:
         return sum([len(item) if isinstance(item, bytearray) else item.held_bytes for item in self.items])
 
     def read_chunk(self) -> bytes:
-        """Return the next bytes. Raises GrpcError if their message was aborted."""
+        """Return the next chunk. Raise `GrpcError` if its message was aborted."""
         item = self.items[0]
         chunk = bytes(item) if isinstance(item, bytearray) else item.read_chunk()
         if isinstance(item, bytearray) or not item.size_bytes:
@@ -51,20 +52,20 @@ class _StreamQueue:
         return chunk
 
 
-class LongAnswers:
-    """The large responses of one connection. They take turns, so a short one does not wait for a long one."""
+class LargeResponseSender:
+    """Sends one connection's large responses in round-robin order, so that a long one does not delay the others."""
 
-    def __init__(self, http2: Connection) -> None:
-        self.count = 0
-        """Streams that have a large response in progress."""
+    def __init__(self, http2: Http2Connection) -> None:
+        self.stream_count = 0
+        """Number of streams with a large response in progress."""
         self.largest_bytes = 0
-        """Memory held by the stream that holds the most."""
-        self.other_bytes = 0
+        """Memory held by the largest stream queue."""
+        self.backlog_bytes = 0
         """Memory held by all other streams. Only this counts as the connection's backlog: one response of any size
         must not block the other calls of its connection."""
         self._http2 = http2
         self._queues: dict[int, _StreamQueue] = {}
-        """By stream id, in the order of their next turns."""
+        """Queues by stream id, in round-robin order."""
 
     def add(self, stream_id: int, message: ChunkedMessage) -> None:
         """Queue a large message. The response headers were already sent."""
@@ -76,67 +77,70 @@ class LongAnswers:
         queue.items.append(message)
         queue.size_bytes += message.size_bytes
 
-    def add_behind(self, stream_id: int, data: bytes) -> bool:
+    def append_if_queued(self, stream_id: int, data: bytes) -> bool:
         """Queue a framed message behind the stream's large messages. Return False if the stream has none."""
         queue = self._queues.get(stream_id)
         if queue is not None:
             queue.add_bytes(data)
         return queue is not None
 
-    def end(self, stream_id: int, block: bytes) -> None:
-        """End any stream with these trailers, after its queued messages."""
+    def end_stream(self, stream_id: int, trailer_block: bytes) -> None:
+        """End a stream with these trailers, after its queued messages if it has any."""
         queue = self._queues.get(stream_id)
         if queue is None:
-            self._http2.send_headers(stream_id, block, True)
+            self._http2.send_headers(stream_id, trailer_block, True)
         else:
-            queue.trailers = block
+            queue.trailers = trailer_block
 
     def queued_bytes(self, stream_id: int) -> int:
         queue = self._queues.get(stream_id)
         return 0 if queue is None else queue.size_bytes
 
-    def drop(self, stream_id: int) -> None:
-        """Forget the response of a stream that was reset. The next `send` updates the counts."""
+    def discard(self, stream_id: int) -> None:
+        """Discard the response of a stream that was reset. The next `send` updates the counters."""
         self._queues.pop(stream_id, None)
 
     def clear(self) -> None:
         self._queues.clear()
 
     def send(self, on_done: Callable[[int, bool], None]) -> bool:
-        """Send more chunks, as far as the windows allow. Return True if the next loop iteration should continue.
+        """Send as many chunks as the flow-control windows and the per-flush budget allow.
 
         Args:
-            on_done: Called with the id of each stream that has nothing queued any more, and whether it was aborted.
+            on_done: Called with the id of each stream whose queue is finished, and whether it was aborted.
+
+        Returns:
+            True if the budget ran out, so that sending should continue in the next event loop iteration.
         """
-        room = CHUNKS_AT_ONCE
+        chunk_budget = MAX_CHUNKS_PER_FLUSH
         for stream_id in list(self._queues):
-            if room and not self._http2.queued_bytes(stream_id):
-                room = self._send_chunks(stream_id, room, on_done)
-        self.count = self.largest_bytes = self.other_bytes = 0
+            if chunk_budget and not self._http2.queued_bytes(stream_id):
+                chunk_budget = self._send_chunks(stream_id, chunk_budget, on_done)
+        self.stream_count = self.largest_bytes = self.backlog_bytes = 0
         for queue in self._queues.values():
             self._account(queue.held_bytes())
-        return not room
+        return not chunk_budget
 
-    def _send_chunks(self, stream_id: int, room: int, on_done: Callable[[int, bool], None]) -> int:
-        """Send up to `room` chunks of one stream, and return the room that is left."""
+    def _send_chunks(self, stream_id: int, chunk_budget: int, on_done: Callable[[int, bool], None]) -> int:
+        """Send up to `chunk_budget` chunks of one stream, and return the remaining budget."""
         http2, queue = self._http2, self._queues.pop(stream_id)
         try:
-            while room and queue.items and not http2.queued_bytes(stream_id):
+            while chunk_budget and queue.items and not http2.queued_bytes(stream_id):
                 http2.send_data(stream_id, queue.read_chunk(), False)
-                room -= 1
+                chunk_budget -= 1
         except GrpcError as error:
-            http2.send_headers(stream_id, trailers(error.code, error.message), True)
+            http2.send_headers(stream_id, encode_trailers(error.code, error.message), True)
             on_done(stream_id, True)
-            return room
+            return chunk_budget
         if queue.items:
             self._queues[stream_id] = queue
-            return room
+            return chunk_budget
         if queue.trailers is not None:
             http2.send_headers(stream_id, queue.trailers, True)
         on_done(stream_id, False)
-        return room
+        return chunk_budget
 
     def _account(self, held_bytes: int) -> None:
-        self.count += 1
-        self.other_bytes += min(held_bytes, self.largest_bytes)
+        self.stream_count += 1
+        self.backlog_bytes += min(held_bytes, self.largest_bytes)
         self.largest_bytes = max(held_bytes, self.largest_bytes)

@@ -1,4 +1,4 @@
-"""Streams of a connection that are no calls, or no more: refused ones, and requests that are no gRPC."""
+"""Handles HTTP/2 streams without an active gRPC call: rejected calls, finished calls and ordinary HTTP requests."""
 
 from __future__ import annotations
 
@@ -6,88 +6,92 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from quorate.net.grpc.server.half_closed_streams import Lingering
-from quorate.net.grpc.server.http_fallback import PlainRequests
+from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
+from quorate.net.grpc.server.http_fallback import HttpFallback
 from quorate.net.http1.server import HttpServer
-from quorate.net.http2.connection import Connection
+from quorate.net.http2.connection import Http2Connection
 from quorate.net.http2.events import RequestReceived
 
-REFUSAL_PATIENCE_S: Final = 0.02
-"""A call that is refused for its headers is told so when its request ends, or after this long.
+REJECTION_DELAY_S: Final = 0.02
+"""A call that is rejected for its headers receives the error when its request ends, or after this delay.
 
-An answer in the middle of a request is right by the RFC, and there are clients that hang or hide it (curl 7.88).
+RFC 9113 allows a response before the request is complete, but some clients then hang or hide the response (curl 7.88).
 """
 
 
-class NoCalls:
-    """Those of one connection."""
+class NonCallStreams:
+    """Handles the streams of one connection that have no active gRPC call, by rejecting, discarding or forwarding."""
 
-    def __init__(self, http2: Connection, lingering: Lingering, schedule: Callable[[], None]) -> None:
-        """`schedule`: have the output written."""
+    def __init__(
+        self, http2: Http2Connection, half_closed_streams: HalfClosedStreams, schedule_flush: Callable[[], None]
+    ) -> None:
+        """Create the handler. `schedule_flush` schedules a write of the connection's output."""
         self._http2 = http2
-        self._lingering = lingering
-        self._schedule = schedule
-        self._refused: dict[int, bytes] = {}
-        """Streams that are refused -> the answer, which waits for the end of the request."""
-        self._plain: PlainRequests | None = None
-        """Once there was one."""
+        self._half_closed_streams = half_closed_streams
+        self._schedule_flush = schedule_flush
+        self._pending_rejections: dict[int, bytes] = {}
+        """Encoded error responses that wait for the end of their requests, by stream id."""
+        self._http_fallback: HttpFallback | None = None
+        """Created for the first request that is not gRPC."""
         self._is_closed = False
 
-    def refuse(self, event: RequestReceived, refusal: bytes) -> None:
-        self._refused[event.stream_id] = refusal
-        self.body(event.stream_id, event.data, event.end_stream)
-        if event.stream_id in self._refused:
+    def reject(self, event: RequestReceived, rejection: bytes) -> None:
+        self._pending_rejections[event.stream_id] = rejection
+        self.on_data(event.stream_id, event.data, event.end_stream)
+        if event.stream_id in self._pending_rejections:
             loop = asyncio.get_running_loop()
-            loop.call_later(REFUSAL_PATIENCE_S, self._answer_refused, event.stream_id, False)
+            loop.call_later(REJECTION_DELAY_S, self._send_rejection, event.stream_id, False)
 
-    def _answer_refused(self, stream_id: int, has_ended: bool) -> None:
-        refusal = self._refused.pop(stream_id, None)
-        if refusal is not None and not self._is_closed:
-            self._http2.send_headers(stream_id, refusal, True)
-            if not has_ended:
-                self._lingering.add(stream_id)
-            self._schedule()
+    def _send_rejection(self, stream_id: int, is_request_complete: bool) -> None:
+        rejection = self._pending_rejections.pop(stream_id, None)
+        if rejection is not None and not self._is_closed:
+            self._http2.send_headers(stream_id, rejection, True)
+            if not is_request_complete:
+                self._half_closed_streams.add(stream_id)
+            self._schedule_flush()
 
-    def take_plain(self, event: RequestReceived, http: HttpServer, transport: asyncio.Transport) -> None:
-        """A request that is no gRPC."""
-        if self._plain is None:
-            self._plain = PlainRequests(http, self._http2, transport, self._lingering, self._schedule)
-        self._plain.begin(event)
+    def forward_to_http(self, event: RequestReceived, http: HttpServer, transport: asyncio.Transport) -> None:
+        """Pass a request that is not gRPC to the HTTP server."""
+        if self._http_fallback is None:
+            self._http_fallback = HttpFallback(
+                http, self._http2, transport, self._half_closed_streams, self._schedule_flush
+            )
+        self._http_fallback.on_request(event)
 
-    def body(self, stream_id: int, data: bytes, end_stream: bool) -> None:
-        """A part of a request's."""
-        if self._plain is not None and self._plain.part(stream_id, data, end_stream):
+    def on_data(self, stream_id: int, data: bytes, end_stream: bool) -> None:
+        """Pass request data to the HTTP fallback, or discard it if no request expects it."""
+        if self._http_fallback is not None and self._http_fallback.on_data(stream_id, data, end_stream):
             return
-        self._http2.consumed(0, len(data))
+        self._http2.acknowledge_data(0, len(data))
         if end_stream:
-            self._lingering.ended(stream_id)
-            self._answer_refused(stream_id, True)
+            self._half_closed_streams.discard(stream_id)
+            self._send_rejection(stream_id, True)
 
-    def reset(self, stream_id: int) -> None:
-        """By the client, or for what it has sent."""
-        self._lingering.ended(stream_id)
-        self._refused.pop(stream_id, None)
-        if self._plain is not None:
-            self._plain.end(stream_id)
+    def on_reset(self, stream_id: int) -> None:
+        """Clean up a stream that was reset by the client or because of a stream error."""
+        self._half_closed_streams.discard(stream_id)
+        self._pending_rejections.pop(stream_id, None)
+        if self._http_fallback is not None:
+            self._http_fallback.on_reset(stream_id)
 
-    def drained(self, stream_id: int) -> None:
-        if self._plain is not None:
-            self._plain.drain(stream_id)
+    def on_drained(self, stream_id: int) -> None:
+        if self._http_fallback is not None:
+            self._http_fallback.on_drained(stream_id)
 
-    def pause(self, is_paused: bool) -> None:
-        """The socket takes no more, or takes something again."""
-        if self._plain is not None:
-            self._plain.pause(is_paused)
+    def set_write_paused(self, is_paused: bool) -> None:
+        """Record whether the socket's write buffer is full."""
+        if self._http_fallback is not None:
+            self._http_fallback.set_write_paused(is_paused)
 
     def close(self) -> None:
-        """The connection is lost."""
+        """Release all state after the connection is lost."""
         self._is_closed = True
-        if self._plain is not None:
-            self._plain.close()
-            self._plain = None
-        # The connection refers to this, and `_schedule` to the connection: only the garbage collector would free them,
-        # much later, and with all that the client has sent.
-        self._schedule = _do_nothing
+        if self._http_fallback is not None:
+            self._http_fallback.close()
+            self._http_fallback = None
+        # Break the reference cycle with the connection. Otherwise both objects, and all data that the client sent,
+        # would stay in memory until the garbage collector runs.
+        self._schedule_flush = _do_nothing
 
 
 def _do_nothing() -> None:

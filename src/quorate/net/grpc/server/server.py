@@ -1,4 +1,4 @@
-"""A gRPC server on asyncio: it listens, keeps its connections, and flushes them at the end of each turn of the loop."""
+"""The gRPC server: it accepts connections, enforces global limits and flushes output once per loop iteration."""
 
 from __future__ import annotations
 
@@ -10,43 +10,47 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
 from quorate.net.grpc.api import Method, ServerOptions
-from quorate.net.grpc.deadlines import Deadlines
+from quorate.net.grpc.deadlines import DeadlineQueue
 from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.status import Code
 from quorate.net.http1.server import HttpServer
 from quorate.net.http2.limits import Limits
 from quorate.net.server.acceptor import listen, start_accepting
-from quorate.net.server.error_reporting import report_contained
-from quorate.net.server.input_scheduler import Turns
-from quorate.net.server.output_budget import Unsent
-from quorate.net.server.protocol_sniffer import HTTP2, Newcomers
-from quorate.net.server.standalone_input_scheduler import own_turns
+from quorate.net.server.error_reporting import report_contained_error
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.server.output_budget import BufferBudget
+from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
+from quorate.net.server.standalone_input_scheduler import default_input_scheduler
 from quorate.net.tls.credentials import Credentials
-from quorate.net.tls.server import Entrance
+from quorate.net.tls.server import TlsAcceptor
 
-LOOK_AFTER_S: Final = 10.0
-MAX_HELD_BYTES: Final = 32 << 20
-"""Requests of all connections that are not answered, before clients that send large ones get no more credit."""
-MAX_INFLATED_BYTES: Final = 4 << 20
-"""Compressed messages in one turn of the loop, as they are without: some 20 ms.  A kilobyte may become a megabyte."""
-FLUSH_S: Final = 0.01
-"""Connections are flushed for so long in one turn of the loop: 10,000 may have something to be told."""
-CLOSING_S: Final = 1.0
-"""How long a client that was told of the server's end has to take its last answers."""
+KEEPALIVE_CHECK_INTERVAL_S: Final = 10.0
+MAX_TOTAL_REQUEST_BYTES: Final = 32 << 20
+"""Above this total size of pending requests on all connections, clients that send large requests get no more window
+updates.
+"""
+MAX_DECOMPRESSED_BYTES: Final = 4 << 20
+"""Limit on decompressed output per event loop iteration, which takes about 20 ms. A kilobyte can expand to a
+megabyte.
+"""
+FLUSH_BUDGET_S: Final = 0.01
+"""Time spent flushing connections per event loop iteration. There may be 10,000 connections with pending output."""
+CLOSE_TIMEOUT_S: Final = 1.0
+"""How long a client has to read its last responses after the server has terminated its connection."""
 
 
-class Counters:
-    """Since the start, for metrics."""
+class ServerCounters:
+    """Cumulative connection, call and traffic counts of a gRPC server, for metrics."""
 
     __slots__ = (
         "calls",
         "calls_failed",
-        "calls_refused",
+        "calls_rejected",
         "connections",
-        "connections_cut",
+        "connections_dropped",
         "connections_failed",
-        "connections_refused",
+        "connections_rejected",
         "received_bytes",
         "sent_bytes",
         "streams_ended",
@@ -55,72 +59,82 @@ class Counters:
 
     def __init__(self) -> None:
         self.connections = 0
-        self.connections_refused = 0
-        """There were too many."""
+        self.connections_rejected = 0
+        """Connections rejected because of the connection limit."""
         self.connections_failed = 0
-        """Their clients broke the rules of HTTP/2."""
-        self.connections_cut = 0
-        """No HTTP/2 in time, silent for too long, or answers not read."""
+        """Connections closed because the client violated the HTTP/2 protocol."""
+        self.connections_dropped = 0
+        """Connections dropped for a handshake timeout, prolonged silence or unread responses."""
         self.calls = 0
-        self.calls_refused = 0
-        """Of no method of ours, or not gRPC."""
+        self.calls_rejected = 0
+        """Calls rejected for their headers, such as an unknown method or a content type other than gRPC."""
         self.calls_failed: Counter[Code] = Counter()
-        """Unary ones that ended with another status than OK, refused ones apart."""
+        """Unary calls that ended with a status other than OK, excluding rejected calls."""
         self.streams_opened: Counter[str] = Counter()
-        """By the method's path; they are among the calls."""
+        """Streaming calls by method path. They are also included in `calls`."""
         self.streams_ended: Counter[str] = Counter()
         self.received_bytes = 0
         self.sent_bytes = 0
 
 
 class GrpcServer:
-    """Serves `methods`, `/package.Service/Method` -> what handles it.
+    """Serves gRPC methods on one address, using asyncio's event loop, uvloop or the simulated loop.
 
-    The loop may be asyncio's, uvloop's or the simulated one.
+    Example:
+        ```python
+        server = GrpcServer({"/echo.Echo/Echo": Unary(lambda call, message: call.reply(message))}, ServerOptions())
+        await server.start("127.0.0.1", 2379)
+        await server.stop()
+        ```
     """
 
     def __init__(
         self,
         methods: Mapping[str, Method],
         options: ServerOptions,
-        turns: Turns | None = None,
+        input_scheduler: InputScheduler | None = None,
         http: HttpServer | None = None,
     ) -> None:
-        """`turns`: shared with the loop's other listeners.
+        """Create a server that does not listen yet.
 
-        `http` answers whoever comes to the same address and speaks no gRPC, within the same bounds of connections and
-        memory.
+        Args:
+            methods: Handlers by path, in the form `/package.Service/Method`.
+            options: Limits and timeouts.
+            input_scheduler: The scheduler shared with the other listeners on this event loop.
+            http: Serves requests on the same address that are not gRPC, within the same connection and memory limits.
         """
         self.methods = methods
         self.http = http
         self.services = frozenset(path.split("/")[1] for path in methods)
         self.options = options
-        streams = options.max_streams
-        # Who may open so many streams may open or cancel them all at once, with some frames for each.
+        max_streams = options.max_streams
+        # A client may open or cancel all of its streams in one burst, with several frames for each.
         self.limits = Limits(
-            max_streams=streams, reset_burst=max(streams, 1_000), control_burst=max(10 * streams, 10_000)
+            max_streams=max_streams, reset_burst=max(max_streams, 1_000), control_burst=max(10 * max_streams, 10_000)
         )
-        self.counters = Counters()
-        self.deadlines: Deadlines[ServerCall]
-        self.turns = turns or own_turns()
+        self.counters = ServerCounters()
+        self.deadlines: DeadlineQueue[ServerCall]
+        self.input_scheduler = input_scheduler or default_input_scheduler()
         self._loop: asyncio.AbstractEventLoop
         self._server: asyncio.Server | None = None
-        self._entrance: Entrance | None = None
-        """Where it speaks TLS."""
-        self._newcomers: Newcomers | None = None
-        """Where others are served, too."""
-        self._open: dict[ServerConnection, None] = {}
-        """No set, whose order is that of addresses in memory: a simulated run is the same every time."""
-        self._scheduled: list[ServerConnection] = []
-        self._starved: dict[ServerConnection, None] = {}
-        """To be given credit when less is held."""
-        self._held_bytes = 0
-        """Of unary calls that are not answered, as of each connection's last flush."""
-        self.unsent = Unsent() if http is None else http.unsent
-        self.inflated_bytes = 0
-        """In this turn."""
-        self._looking: asyncio.TimerHandle | None = None
-        self._empty: asyncio.Event
+        self._tls_acceptor: TlsAcceptor | None = None
+        """Set if the server uses TLS."""
+        self._sniffer: ProtocolSniffer | None = None
+        """Set if the server also serves HTTP/1.1."""
+        self._connections: dict[ServerConnection, None] = {}
+        """A dict rather than a set, because set order depends on memory addresses and simulations must be
+        deterministic.
+        """
+        self._flush_queue: list[ServerConnection] = []
+        self._memory_waiters: dict[ServerConnection, None] = {}
+        """Connections to flush, so that they send their withheld window updates, when memory use drops."""
+        self._pending_request_bytes = 0
+        """Total request size of unfinished unary calls, as of each connection's last flush."""
+        self.output_budget = BufferBudget() if http is None else http.output_budget
+        self.decompressed_bytes = 0
+        """Bytes decompressed in this event loop iteration."""
+        self._keepalive_timer: asyncio.TimerHandle | None = None
+        self._all_closed: asyncio.Event
         self._is_stopping = False
 
     async def start(
@@ -131,22 +145,36 @@ class GrpcServer:
         *,
         start_serving: bool = True,
     ) -> None:
-        """Raises OSError where the address cannot be listened on.  Without `credentials`: HTTP/2 with prior knowledge.
+        """Listen on `host` and `port`.
 
-        Without `start_serving`, connections are refused until the method of that name is called.
+        Args:
+            host: The address to bind to.
+            port: The port to bind to, or 0 for any free port.
+            credentials: The TLS configuration. If None, the server uses plaintext HTTP/2 with prior knowledge.
+            start_serving: If False, connections are refused until the `start_serving` method is called.
+
+        Raises:
+            OSError: The address cannot be bound.
         """
         self._loop = asyncio.get_running_loop()
-        self.deadlines = Deadlines(_expire)
-        self._empty = asyncio.Event()
-        arrive: Callable[[], asyncio.Protocol] = lambda: ServerConnection(self)  # noqa: E731
+        self.deadlines = DeadlineQueue(_expire_call)
+        self._all_closed = asyncio.Event()
+        protocol_factory: Callable[[], asyncio.Protocol] = lambda: ServerConnection(self)  # noqa: E731
         if self.http is not None:
-            self._newcomers = Newcomers(self._go_on, self._is_crowded, self.options.handshake_s, self.turns)
-            arrive = self._newcomers.arrive
+            self._sniffer = ProtocolSniffer(
+                self._route_connection,
+                self._check_over_capacity,
+                self.options.handshake_timeout_s,
+                self.input_scheduler,
+            )
+            protocol_factory = self._sniffer.create_protocol
         if credentials is not None:
-            self._entrance = Entrance(credentials, self.turns, arrive, self.options.handshake_s)
-            arrive = self._entrance.arrive
-        self._server = await listen(arrive, host, port, start_serving=start_serving)
-        self._looking = self._loop.call_later(LOOK_AFTER_S, self._look_after)
+            self._tls_acceptor = TlsAcceptor(
+                credentials, self.input_scheduler, protocol_factory, self.options.handshake_timeout_s
+            )
+            protocol_factory = self._tls_acceptor.create_protocol
+        self._server = await listen(protocol_factory, host, port, start_serving=start_serving)
+        self._keepalive_timer = self._loop.call_later(KEEPALIVE_CHECK_INTERVAL_S, self._check_keepalives)
 
     async def start_serving(self) -> None:
         assert self._server is not None
@@ -154,142 +182,144 @@ class GrpcServer:
 
     @property
     def port(self) -> int:
-        """Where it listens."""
+        """The port on which the server listens."""
         assert self._server is not None
-        sockets: Sequence[socket.socket] = cast(Any, self._server).sockets  # uvloop has a list, not a tuple
+        sockets: Sequence[socket.socket] = cast(Any, self._server).sockets  # uvloop returns a list, not a tuple
         port: int = sockets[0].getsockname()[1]
         return port
 
-    def connections(self) -> int:
-        return len(self._open) + (0 if self.http is None else len(self.http.connections))
+    def connection_count(self) -> int:
+        return len(self._connections) + (0 if self.http is None else len(self.http.connections))
 
     async def stop(self) -> None:
-        """Say GOAWAY, wait for unary calls under way up to `drain_s`, end what is left with UNAVAILABLE."""
+        """Send GOAWAY, wait up to `drain_timeout_s` for in-flight unary calls, and fail the rest with UNAVAILABLE."""
         if self._server is None:
             return
         self._is_stopping = True
         self._server.close()
-        if self._entrance is not None:
-            self._entrance.close()
-        if self._newcomers is not None:
-            self._newcomers.close()
-        assert self._looking is not None
-        self._looking.cancel()
-        for connection in list(self._open):
+        if self._tls_acceptor is not None:
+            self._tls_acceptor.close()
+        if self._sniffer is not None:
+            self._sniffer.close()
+        assert self._keepalive_timer is not None
+        self._keepalive_timer.cancel()
+        for connection in list(self._connections):
             connection.go_away()
-        others = self._loop.create_task(self.http.stop(self.options.drain_s)) if self.http is not None else None
-        if not await self._emptied(self.options.drain_s):
-            for connection in list(self._open):
-                connection.end_calls()
-            if not await self._emptied(CLOSING_S):
-                for connection in list(self._open):
+        http_stop_task = (
+            self._loop.create_task(self.http.stop(self.options.drain_timeout_s)) if self.http is not None else None
+        )
+        if not await self._wait_all_closed(self.options.drain_timeout_s):
+            for connection in list(self._connections):
+                connection.terminate()
+            if not await self._wait_all_closed(CLOSE_TIMEOUT_S):
+                for connection in list(self._connections):
                     connection.abort()
-                await self._emptied(CLOSING_S)
-        if others is not None:
-            await others
+                await self._wait_all_closed(CLOSE_TIMEOUT_S)
+        if http_stop_task is not None:
+            await http_stop_task
         self.deadlines.close()
 
-    async def _emptied(self, limit_s: float) -> bool:
-        """Wait for the last connection's end; False where it does not come in time."""
-        if self._open:
-            self._empty.clear()
+    async def _wait_all_closed(self, timeout_s: float) -> bool:
+        """Wait until all connections have closed. Return False on timeout."""
+        if self._connections:
+            self._all_closed.clear()
             try:
-                await asyncio.wait_for(self._empty.wait(), limit_s)
+                await asyncio.wait_for(self._all_closed.wait(), timeout_s)
             except TimeoutError:
                 return False
         return True
 
-    # --- its connections' side -----------------------------------------------------------------
+    # --- Called by connections -----------------------------------------------------------------
 
-    def _go_on(self, transport: asyncio.Transport, opening: bytes) -> None:
-        """A newcomer has begun to speak."""
-        if not opening.startswith(HTTP2):
+    def _route_connection(self, transport: asyncio.Transport, initial_data: bytes) -> None:
+        """Hand a new connection to the gRPC or HTTP/1.1 server, depending on its first bytes."""
+        if not initial_data.startswith(HTTP2_PREFIX):
             assert self.http is not None
-            self.http.adopt(transport, opening)
+            self.http.adopt(transport, initial_data)
             return
         connection = ServerConnection(self)
         transport.set_protocol(connection)
         connection.connection_made(transport)
-        connection.data_received(opening)
+        connection.data_received(initial_data)
 
-    def _is_crowded(self) -> bool:
-        assert self._newcomers is not None
-        if self.connections() + len(self._newcomers.waiting) <= self.options.max_connections:
+    def _check_over_capacity(self) -> bool:
+        assert self._sniffer is not None
+        if self.connection_count() + len(self._sniffer.pending) <= self.options.max_connections:
             return False
-        self.counters.connections_refused += 1
+        self.counters.connections_rejected += 1
         return True
 
     def admit(self, connection: ServerConnection) -> bool:
-        """False where there are too many, or the server has stopped listening since."""
+        """Register a connection. Return False if the connection limit is reached or the server is stopping."""
         if self._is_stopping:
             return False
-        if self.connections() >= self.options.max_connections:
-            self.counters.connections_refused += 1
+        if self.connection_count() >= self.options.max_connections:
+            self.counters.connections_rejected += 1
             return False
         self.counters.connections += 1
-        self._open[connection] = None
+        self._connections[connection] = None
         return True
 
-    def dismiss(self, connection: ServerConnection) -> None:
-        """No effect where it was not admitted."""
-        self._open.pop(connection, None)
-        self._starved.pop(connection, None)
-        if not self._open:
-            self._empty.set()
+    def unregister(self, connection: ServerConnection) -> None:
+        """Unregister a connection. Do nothing if it was not admitted."""
+        self._connections.pop(connection, None)
+        self._memory_waiters.pop(connection, None)
+        if not self._connections:
+            self._all_closed.set()
 
-    def schedule(self, connection: ServerConnection) -> None:
-        """Flush it at the end of this turn; it is not scheduled yet."""
-        connection.is_scheduled = True
-        if not self._scheduled:
+    def schedule_flush(self, connection: ServerConnection) -> None:
+        """Flush `connection` at the end of this event loop iteration. It must not be scheduled already."""
+        connection.is_flush_scheduled = True
+        if not self._flush_queue:
             self._loop.call_soon(self._flush)
-        self._scheduled.append(connection)
+        self._flush_queue.append(connection)
 
-    def hold(self, more_bytes: int) -> None:
-        """A connection holds so much more, or less, than when it last said so."""
-        self._held_bytes += more_bytes
-        if self._starved and not self.holds_too_much:
-            starved, self._starved = self._starved, {}
-            for connection in starved:
-                if not connection.is_scheduled:
-                    self.schedule(connection)
-
-    @property
-    def holds_too_much(self) -> bool:
-        return self._held_bytes > MAX_HELD_BYTES
+    def adjust_request_bytes(self, delta_bytes: int) -> None:
+        """Record a change in the total size of a connection's pending requests."""
+        self._pending_request_bytes += delta_bytes
+        if self._memory_waiters and not self.is_over_memory_limit:
+            waiters, self._memory_waiters = self._memory_waiters, {}
+            for connection in waiters:
+                if not connection.is_flush_scheduled:
+                    self.schedule_flush(connection)
 
     @property
-    def is_full(self) -> bool:
-        """Nothing should be decompressed now."""
-        return self.holds_too_much or self.inflated_bytes > MAX_INFLATED_BYTES
+    def is_over_memory_limit(self) -> bool:
+        return self._pending_request_bytes > MAX_TOTAL_REQUEST_BYTES
 
-    def starve(self, connection: ServerConnection) -> None:
-        """Flush it when there is room."""
-        self._starved[connection] = None
+    @property
+    def must_defer_decompression(self) -> bool:
+        """Whether decompression must wait, because of the memory limit or the budget for this iteration."""
+        return self.is_over_memory_limit or self.decompressed_bytes > MAX_DECOMPRESSED_BYTES
+
+    def flush_when_memory_frees(self, connection: ServerConnection) -> None:
+        """Flush `connection` once the pending requests are below the memory limit again."""
+        self._memory_waiters[connection] = None
 
     def _flush(self) -> None:
-        connections, self._scheduled = self._scheduled, []
-        self.inflated_bytes = 0
-        clock = self.turns.clock
-        until_s = clock() + FLUSH_S
-        for flushed, connection in enumerate(connections, 1):
+        connections, self._flush_queue = self._flush_queue, []
+        self.decompressed_bytes = 0
+        clock = self.input_scheduler.clock
+        deadline_s = clock() + FLUSH_BUDGET_S
+        for flushed_count, connection in enumerate(connections, 1):
             try:
                 connection.flush()
             except Exception as error:
                 # A flush also dispatches the requests that this connection has queued.
                 connection.abort()
-                report_contained(error)
-            if clock() > until_s:
-                for remaining in connections[flushed:]:
-                    self.schedule(remaining)
+                report_contained_error(error)
+            if clock() > deadline_s:
+                for remaining in connections[flushed_count:]:
+                    self.schedule_flush(remaining)
                 return
 
-    def _look_after(self) -> None:
+    def _check_keepalives(self) -> None:
         now_s = self._loop.time()
-        for connection in list(self._open):
-            connection.look_after(now_s)
-        self._looking = self._loop.call_later(LOOK_AFTER_S, self._look_after)
+        for connection in list(self._connections):
+            connection.check_keepalive(now_s)
+        self._keepalive_timer = self._loop.call_later(KEEPALIVE_CHECK_INTERVAL_S, self._check_keepalives)
 
 
-def _expire(call: ServerCall) -> None:
+def _expire_call(call: ServerCall) -> None:
     if call.connection is not None:
         call.connection.expire(call)

@@ -1,6 +1,8 @@
-"""Users, roles and permissions, as etcd has them.
+"""Authentication for the etcd frontend: auth tokens, client certificates and passwords.
 
-`accounts` is their replicated state and `rights` what a user may do: both are part of the store, so a command is judged
-when it is applied.  The rest belongs to the door: who calls (`callers`, by `tokens` or a certificate), what is checked
-there (`gate`), passwords beside the loop (`passwords`), and the calls of the Auth service (`calls`).
+Start with `authenticator`, which identifies the user of a call. `tokens` and `jwt_tokens` implement the two token
+types, and `passwords` runs bcrypt in worker threads.
+
+Users, roles and permission checks are part of the replicated store (`store.auth_store`, `store.permissions`), so that a
+command is authorized when it is applied. The Auth service's handlers are in `rpc.auth`.
 """

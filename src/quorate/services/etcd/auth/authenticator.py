@@ -1,10 +1,10 @@
-"""Who makes a call, and whether this node may read for it.
+"""Identifies the user of an etcd call, and authorizes the reads that this node serves.
 
-A caller is known by a token in the call's metadata, else by the certificate of its connection.  What was found out
-about a token is remembered as long as nothing is changed about users and roles, so a call costs two look-ups.
+A user is identified by the auth token in the call's metadata, or else by the connection's client certificate. A
+verified token is cached until users or roles change, so authenticating a call normally costs two lookups.
 
-Commands carry their user with them, and are judged by the store when they are applied.  What never goes through the log
-is judged here: reads behind their barrier, and watches again whenever rights have changed.
+Commands carry their user's name, and the store authorizes them when it applies them. Requests that bypass the log are
+authorized on this node: a read after its read index is reached, and a watch again whenever permissions change.
 """
 
 from __future__ import annotations
@@ -16,211 +16,241 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.net.grpc.api import Call
-from quorate.security.principal import Principal, Proof
-from quorate.services.etcd.auth.tokens import Ahead, Tokens
+from quorate.security.principal import AuthMethod, Principal
+from quorate.services.etcd.auth.tokens import AuthRevisionAhead, TokenProvider
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.auth_store import Accounts
-from quorate.services.etcd.store.permissions import NOBODY, Rights
+from quorate.services.etcd.store.auth_store import AuthStore
+from quorate.services.etcd.store.permissions import ANONYMOUS, UserPermissions
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 _FOREVER_MS: Final = 1 << 62
-FORGET_INTERVAL_MS: Final = 10_000
-_TOKEN: Final = re.compile(r"(?:Bearer )?([\w.-]+={0,2})", re.ASCII)
-"""Decoders pass over whatever else is in one, so that it could be written, and remembered, in any number of ways."""
+EVICTION_INTERVAL_MS: Final = 10_000
+_TOKEN_PATTERN: Final = re.compile(r"(?:Bearer )?([\w.-]+={0,2})", re.ASCII)
+"""Accepts only token characters. Base64 decoders skip other characters, which would allow unlimited spellings of one
+token, each with its own cache entry.
+"""
 
 
-class Caller:
-    """Whom a token or a certificate stands for."""
+class AuthenticatedUser:
+    """The cached identity and permissions of the user behind an auth token or client certificate."""
 
-    __slots__ = ("changes", "ends_ms", "head", "name", "rights")
+    __slots__ = ("auth_change_count", "command_prefix", "expires_ms", "name", "permissions")
 
-    def __init__(self, name: str, revision: int, accounts: Accounts, ends_ms: int) -> None:
+    def __init__(self, name: str, revision: int, auth_store: AuthStore, expires_ms: int) -> None:
         self.name: Final = name
-        self.head: Final = commands.as_user(name, revision)
-        self.rights: Final = accounts.rights(name, revision)
-        self.changes: Final = accounts.changes
-        """When this was found out: it holds as long as there are no others."""
-        self.ends_ms = ends_ms
-        """In the loop's time."""
+        self.command_prefix: Final = commands.encode_user_prefix(name, revision)
+        self.permissions: Final = auth_store.permissions_for(name, revision)
+        self.auth_change_count: Final = auth_store.change_count
+        """This entry is valid only while `AuthStore.change_count` has this value."""
+        self.expires_ms = expires_ms
+        """The expiry time on the event loop's clock."""
 
 
-class StreamCaller:
-    """The user of a long-lived stream, which is authenticated once.
+class StreamAuthenticator:
+    """Authenticates the user of a long-lived stream once, and provides that user's current permissions.
 
     A client cannot replace the token of an open stream, so the stream outlives the token's expiry. It does not outlive
-    the user or the user's password, and its permissions are always the current ones.
+    the user or the user's password.
     """
 
-    __slots__ = ("_call", "_callers", "_credentials", "_name")
+    __slots__ = ("_authenticator", "_call", "_credentials", "_name")
 
-    def __init__(self, callers: Callers, call: Call) -> None:
-        self._callers = callers
+    def __init__(self, authenticator: Authenticator, call: Call) -> None:
+        self._authenticator = authenticator
         self._call = call
         self._name = ""
-        """Empty until a token was accepted."""
+        """Empty until a token has been accepted."""
         self._credentials: tuple[bytes, int] | None = None
         # The token may expire before the first request. An invalid token is reported at that request.
-        with suppress(Refusal):
-            self.limits()
+        with suppress(EtcdRequestError):
+            self.permissions_if_enabled()
 
-    def limits(self) -> Rights | None:
-        """Return the user's current permissions, or None if authentication is disabled. Raises Refusal."""
-        accounts = self._callers.accounts
-        if not accounts.enabled:
+    def permissions_if_enabled(self) -> UserPermissions | None:
+        """Return the user's current permissions, or None if authentication is disabled.
+
+        Raises:
+            EtcdRequestError: The stream has to be authenticated again, and its token is invalid.
+        """
+        auth_store = self._authenticator.auth_store
+        if not auth_store.enabled:
             return None
         if self._name and self._credentials == self._credentials_of(self._name):
-            self._callers.renew(self._call)
-            return accounts.rights(self._name, accounts.revision)
-        rights = self._callers.rights(self._call)
-        credentials = self._credentials_of(rights.name)
+            self._authenticator.renew(self._call)
+            return auth_store.permissions_for(self._name, auth_store.revision)
+        permissions = self._authenticator.permissions(self._call)
+        credentials = self._credentials_of(permissions.name)
         # A JWT from before the last change of users or roles may be older than the current password.
-        if credentials is not None and rights.key_error is not EtcdError.AUTH_REVISION_OLD:
-            self._name, self._credentials = rights.name, credentials
-        return rights
+        if credentials is not None and permissions.key_error is not EtcdError.AUTH_REVISION_OLD:
+            self._name, self._credentials = permissions.name, credentials
+        return permissions
 
     def _credentials_of(self, name: str) -> tuple[bytes, int] | None:
-        accounts = self._callers.accounts
-        user = accounts.users.get(name)
-        return None if user is None else (user.password, accounts.switch.enabled_revision)
+        auth_store = self._authenticator.auth_store
+        user = auth_store.users.get(name)
+        return None if user is None else (user.password, auth_store.state.enabled_revision)
 
 
-class Callers:
-    def __init__(self, store: Store, tokens: Tokens, now_ms: int) -> None:
-        self.accounts: Final = store.accounts
+class Authenticator:
+    """Resolves the auth token or client certificate of a call to a user and permissions, and caches the result."""
+
+    def __init__(self, store: Store, tokens: TokenProvider, now_ms: int) -> None:
+        self.auth_store: Final = store.auth_store
         self._store = store
         self._tokens = tokens
-        self._known: dict[str, Caller] = {}
-        """By token."""
-        self._certified: dict[str, Caller] = {}
-        """By the name in their certificates."""
+        self._users_by_token: dict[str, AuthenticatedUser] = {}
+        self._users_by_cert_name: dict[str, AuthenticatedUser] = {}
         self._now_ms = 0
-        """As of the last tick, which is near enough."""
+        """The time of the last tick, which is precise enough for token expiry."""
         self._batch_ms = 0
-        """The cluster's time: of the last batch, as its leader stamped it, and when this node saw it first."""
+        """The leader's timestamp on the last applied batch. `_batch_seen_ms` is the local time when this node first saw
+        it.
+        """
         self._batch_seen_ms = 0
-        self._forget_at_ms = 0
-        self._checks: Final[Mapping[type, Callable[[Rights, Any], None]]] = MappingProxyType(
+        self._next_eviction_ms = 0
+        self._read_checks: Final[Mapping[type, Callable[[UserPermissions, Any], None]]] = MappingProxyType(
             {
-                pb.RangeRequest: lambda rights, request: rights.check_read(request.key, request.range_end),
-                pb.TxnRequest: lambda rights, request: rights.check_txn(request, store.bars),
+                pb.RangeRequest: lambda permissions, request: permissions.check_read(request.key, request.range_end),
+                pb.TxnRequest: lambda permissions, request: permissions.check_txn(request, store.has_unwritable_key),
             }
         )
-        """Of reads of keys, by what is asked for."""
+        """The permission check for each type of request that reads keys."""
         self.tick(now_ms)
 
     def tick(self, now_ms: int) -> None:
+        """Advance the clock, and periodically evict expired tokens from the cache."""
         self._now_ms = now_ms
         if self._store.time_ms != self._batch_ms:
             self._batch_ms, self._batch_seen_ms = self._store.time_ms, now_ms
-        if now_ms >= self._forget_at_ms:
-            self._forget_at_ms = now_ms + FORGET_INTERVAL_MS
-            self._known = {token: caller for token, caller in self._known.items() if caller.ends_ms > now_ms}
+        if now_ms >= self._next_eviction_ms:
+            self._next_eviction_ms = now_ms + EVICTION_INTERVAL_MS
+            self._users_by_token = {
+                token: user for token, user in self._users_by_token.items() if user.expires_ms > now_ms
+            }
 
     @property
-    def cluster_ms(self) -> int:
-        """What all members agree on however wrong their clocks are: so none takes another's token for too old."""
-        # A batch may have come since the last tick: the very first one is a leap of decades.
+    def cluster_time_ms(self) -> int:
+        """The cluster's time, on which members agree despite clock skew, so that they accept each other's tokens."""
+        # A batch may have been applied since the last tick, and the very first one advances the time by decades.
         return max(self._store.time_ms, self._batch_ms + self._now_ms - self._batch_seen_ms)
 
-    def _caller(self, call: Call) -> Caller | None:
-        """None for somebody unknown.  Raises Refusal, Ahead."""
+    def _authenticate(self, call: Call) -> AuthenticatedUser | None:
+        """Return the user of `call`, or None if it has no credentials.
+
+        Raises:
+            EtcdRequestError: The token is invalid or has expired.
+            AuthRevisionAhead: The token has an auth revision that this node has not applied yet.
+        """
         metadata = call.metadata
         token = metadata.get("token") or metadata.get("authorization")
         if token is None:
-            return self._by_certificate(call.principal.name)
-        caller = self._known.get(token)
-        if caller is None or caller.changes != self.accounts.changes or caller.ends_ms <= self._now_ms:
-            caller = self._find_out(token, caller)
-        if self._tokens.renewed_ms is not None:
-            caller.ends_ms = self._now_ms + self._tokens.renewed_ms
-        return caller
+            return self._authenticate_certificate(call.principal.name)
+        user = self._users_by_token.get(token)
+        if user is None or user.auth_change_count != self.auth_store.change_count or user.expires_ms <= self._now_ms:
+            user = self._verify_token(token, user)
+        if self._tokens.renewal_ttl_ms is not None:
+            user.expires_ms = self._now_ms + self._tokens.renewal_ttl_ms
+        return user
 
-    def _by_certificate(self, name: str) -> Caller | None:
+    def _authenticate_certificate(self, name: str) -> AuthenticatedUser | None:
         if not name:
             return None
-        caller = self._certified.get(name)
-        if caller is None or caller.changes != self.accounts.changes:
-            self._certified[name] = caller = Caller(name, self.accounts.revision, self.accounts, _FOREVER_MS)
-        return caller
+        user = self._users_by_cert_name.get(name)
+        if user is None or user.auth_change_count != self.auth_store.change_count:
+            self._users_by_cert_name[name] = user = AuthenticatedUser(
+                name, self.auth_store.revision, self.auth_store, _FOREVER_MS
+            )
+        return user
 
-    def _find_out(self, token: str, before: Caller | None) -> Caller:
-        written = _TOKEN.fullmatch(token)
-        claim = None if written is None else self._tokens.read(written[1], self.cluster_ms)
-        if claim is not None:
-            ends_ms = self._now_ms + claim.left_ms if before is None else before.ends_ms
-            if ends_ms > self._now_ms:
-                revision = self.accounts.revision if claim.revision is None else claim.revision
-                self._known[token] = caller = Caller(claim.name, revision, self.accounts, ends_ms)
-                return caller
-        self._known.pop(token, None)
-        raise Refusal(EtcdError.INVALID_TOKEN)
+    def _verify_token(self, token: str, cached: AuthenticatedUser | None) -> AuthenticatedUser:
+        token_match = _TOKEN_PATTERN.fullmatch(token)
+        claims = None if token_match is None else self._tokens.verify(token_match[1], self.cluster_time_ms)
+        if claims is not None:
+            expires_ms = self._now_ms + claims.remaining_ms if cached is None else cached.expires_ms
+            if expires_ms > self._now_ms:
+                revision = self.auth_store.revision if claims.revision is None else claims.revision
+                self._users_by_token[token] = user = AuthenticatedUser(
+                    claims.name, revision, self.auth_store, expires_ms
+                )
+                return user
+        self._users_by_token.pop(token, None)
+        raise EtcdRequestError(EtcdError.INVALID_TOKEN)
 
     def principal(self, call: Call) -> Principal:
-        """Whom to name: the user of a token, else whom the connection tells."""
-        try:
-            caller = self._caller(call) if self.accounts.enabled else None
-        except (Refusal, Ahead):
-            caller = None
-        known = call.principal
-        return known if caller is None or caller.name == known.name else Principal(caller.name, Proof.TOKEN)
-
-    # --- where there are users (`Accounts.enabled`) ---------------------------------------------
-
-    def sign(self, command: bytes, call: Call) -> bytes:
-        """The command as its caller's.  Raises Refusal, and Ahead also of nobody: users may be off by now.
-
-        So strangers cost a barrier, and nothing of theirs comes into the log.
+        """Return the principal to attribute `call` to: the token's user if valid, or else the connection's
+        principal.
         """
-        caller = self._caller(call)
-        if caller is None:
-            raise Ahead
-        return caller.head + command
-
-    def why_unknown(self, call: Call) -> EtcdError | None:
-        """Behind that barrier; None of somebody known."""
         try:
-            return EtcdError.NO_USER if self._caller(call) is None else None
-        except Ahead:
+            user = self._authenticate(call) if self.auth_store.enabled else None
+        except (EtcdRequestError, AuthRevisionAhead):
+            user = None
+        connection_principal = call.principal
+        return (
+            connection_principal
+            if user is None or user.name == connection_principal.name
+            else Principal(user.name, AuthMethod.TOKEN)
+        )
+
+    # --- used while authentication is enabled (`AuthStore.enabled`) ---------------------------------------
+
+    def add_user_prefix(self, command: bytes, call: Call) -> bytes:
+        """Return `command` with the prefix that names the user of `call`.
+
+        Raises:
+            EtcdRequestError: The token is invalid or has expired.
+            AuthRevisionAhead: This node is behind the token, or the call has no credentials. In the latter case,
+                authentication may have been disabled without this node knowing yet. An unauthenticated request
+                therefore costs a read index, but never enters the log.
+        """
+        user = self._authenticate(call)
+        if user is None:
+            raise AuthRevisionAhead
+        return user.command_prefix + command
+
+    def authentication_error(self, call: Call) -> EtcdError | None:
+        """Return why `call` cannot be authenticated, or None if it can. Call this after reaching a read index."""
+        try:
+            return EtcdError.NO_USER if self._authenticate(call) is None else None
+        except AuthRevisionAhead:
             return EtcdError.INVALID_TOKEN
-        except Refusal as refusal:
-            return refusal.error
+        except EtcdRequestError as rejection:
+            return rejection.error
 
-    def rights(self, call: Call) -> Rights:
-        """Raises Refusal."""
+    def permissions(self, call: Call) -> UserPermissions:
+        """Return the permissions of the user of `call`. Raise `EtcdRequestError` if its token is invalid."""
         try:
-            caller = self._caller(call)
-        except Ahead:
-            raise Refusal(EtcdError.INVALID_TOKEN) from None
-        return NOBODY if caller is None else caller.rights
+            user = self._authenticate(call)
+        except AuthRevisionAhead:
+            raise EtcdRequestError(EtcdError.INVALID_TOKEN) from None
+        return ANONYMOUS if user is None else user.permissions
 
-    def limits(self, call: Call) -> Rights | None:
-        """None where there are none: users are switched off.  Raises Refusal."""
-        return self.rights(call) if self.accounts.enabled else None
+    def permissions_if_enabled(self, call: Call) -> UserPermissions | None:
+        """Like `permissions`, but return None if authentication is disabled."""
+        return self.permissions(call) if self.auth_store.enabled else None
 
     def renew(self, call: Call) -> None:
         """Count this as a use of the call's token, which extends the lifetime of a simple token that is still valid."""
-        if self._tokens.renewed_ms is not None:
-            with suppress(Refusal):
-                self.rights(call)
+        if self._tokens.renewal_ttl_ms is not None:
+            with suppress(EtcdRequestError):
+                self.permissions(call)
 
-    def is_ahead(self, call: Call) -> bool:
-        """This node has yet to hear of what its token rests on: it will have behind a barrier."""
+    def is_token_ahead(self, call: Call) -> bool:
+        """Return whether the call's token has an auth revision that this node must first reach through a read index."""
         try:
-            self._caller(call)
-        except Ahead:
+            self._authenticate(call)
+        except AuthRevisionAhead:
             return True
-        except Refusal:
+        except EtcdRequestError:
             pass
         return False
 
     def check_read(self, call: Call, request: object) -> None:
-        """Raises Refusal where the caller may not read that.  Reads of other things than keys look to it themselves."""
+        """Raise `EtcdRequestError` if the user may not read the requested keys. Other reads do their own checks."""
         if type(request) is bytes:
-            # One key: the commonest read.
-            rights = self.rights(call)
-            if not rights.may_read_key(request):
-                raise Refusal(rights.key_error)
-        elif (check := self._checks.get(type(request))) is not None:
-            check(self.rights(call), request)
+            # A bytes request is a read of a single key, which is the most common read.
+            permissions = self.permissions(call)
+            if not permissions.may_read_key(request):
+                raise EtcdRequestError(permissions.key_error)
+        elif (check := self._read_checks.get(type(request))) is not None:
+            check(self.permissions(call), request)

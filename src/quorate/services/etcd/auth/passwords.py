@@ -1,8 +1,10 @@
-"""Passwords, hashed and checked beside the loop: a check takes some 50 ms, and is meant to.
+"""Hashes and verifies passwords with bcrypt in worker threads, since each call deliberately takes about 50 ms.
 
-Half of the cores do it, so that the loop keeps its own.  Connections take turns, and who has given up costs nothing.
-A password that was right is known again by a keyed digest: so a service of a thousand clients comes back within
-moments, also while somebody tries wrong ones.
+The pool uses half of the CPU cores, which leaves capacity for the event loop. Connections are served round-robin, and
+jobs whose call has already ended are skipped.
+
+A password that was verified once is recognized later by a keyed digest. A thousand clients that share it can therefore
+reconnect quickly, even while an attacker is trying wrong passwords.
 """
 
 from __future__ import annotations
@@ -22,108 +24,120 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 from quorate.net.server.errors import ContainedError
 from quorate.runtime.random_source import RandomSource
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-MAX_BYTES: Final = 72
-"""bcrypt looks at no more."""
-MAX_WAITING: Final = 1_000
-MAX_KNOWN: Final = 10_000
-_ALPHABET: Final = "./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
-"""Of bcrypt's own base 64."""
+MAX_PASSWORD_BYTES: Final = 72
+"""bcrypt ignores any further bytes."""
+MAX_QUEUED_JOBS: Final = 1_000
+MAX_CACHED_PASSWORDS: Final = 10_000
+_BCRYPT_ALPHABET: Final = "./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
+"""The alphabet of bcrypt's base64 variant."""
 
 
 class _Job(NamedTuple):
+    """A queued bcrypt operation, with the call that needs it and the callback for its result."""
+
     call: Call
     work: Callable[[], Any]
-    then: Callable[[Any], None]
+    on_done: Callable[[Any], None]
 
 
-class Passwords:
+class PasswordHasher:
+    """Runs bcrypt hashing and verification in a thread pool, with fair queuing and a cache of verified passwords."""
+
     def __init__(self, cost: int, random: RandomSource) -> None:
         self._cost = cost
         self._random = random
-        self._key = b""
-        """Drawn when it is first needed."""
-        self._known: dict[bytes, None] = {}
-        """Digests of hashes, each with its password."""
-        self._waiting: OrderedDict[str, deque[_Job]] = OrderedDict()
-        """By connection; the next one first."""
-        self._count = 0
-        """Of all that wait."""
-        self._workers = max(1, (os.cpu_count() or 1) // 2)
-        self._idle = self._workers
-        self._pool: Final = ThreadPoolExecutor(self._workers, "password")
-        """Has no thread before there is anything to do."""
+        self._cache_key = b""
+        """The random HMAC key for the cache, generated on first use."""
+        self._verified_digests: dict[bytes, None] = {}
+        """The keyed digest of each verified pair of hash and password."""
+        self._queues: OrderedDict[str, deque[_Job]] = OrderedDict()
+        """The queued jobs of each connection, in round-robin order."""
+        self._queued_count = 0
+        """The total number of queued jobs."""
+        self._worker_count = max(1, (os.cpu_count() or 1) // 2)
+        self._idle_workers = self._worker_count
+        self._pool: Final = ThreadPoolExecutor(self._worker_count, "password")
+        """Starts its threads on demand."""
 
     def stop(self) -> None:
-        self._waiting.clear()
+        self._queues.clear()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def hash(self, password: str, call: Call, then: Callable[[bytes], None]) -> None:
-        """Raises Refusal."""
+    def hash(self, password: str, call: Call, on_done: Callable[[bytes], None]) -> None:
+        """Hash `password` and pass the hash to `on_done`.
+
+        Raises:
+            EtcdRequestError: The password is too long, or too many jobs are queued.
+        """
         encoded = password.encode()
-        if len(encoded) > MAX_BYTES:
-            raise Refusal(EtcdError.PASSWORD_TOO_LONG)
-        # 128 bits: 21 digits of six bits and one of two.
-        digits = [_ALPHABET[self._random.randrange(0, 64)] for _ in range(21)]
+        if len(encoded) > MAX_PASSWORD_BYTES:
+            raise EtcdRequestError(EtcdError.PASSWORD_TOO_LONG)
+        # The salt has 128 bits: 21 characters of six bits and one of two bits.
+        digits = [_BCRYPT_ALPHABET[self._random.randrange(0, 64)] for _ in range(21)]
         salt = f"$2a${self._cost:02}${''.join(digits)}{'.Oeu'[self._random.randrange(0, 4)]}"
-        self._add(_Job(call, partial(bcrypt.hashpw, encoded, salt.encode()), then))
+        self._enqueue(_Job(call, partial(bcrypt.hashpw, encoded, salt.encode()), on_done))
 
-    def check(self, password: str, hashed: bytes, call: Call, then: Callable[[bool], None]) -> None:
-        """Raises Refusal."""
+    def check(self, password: str, hashed: bytes, call: Call, on_done: Callable[[bool], None]) -> None:
+        """Verify `password` against `hashed` and pass the result to `on_done`, immediately if it is cached.
+
+        Raises:
+            EtcdRequestError: Too many jobs are queued.
+        """
         encoded = password.encode()
-        if not self._key:
-            self._key = self._random.randrange(0, 1 << 256).to_bytes(32)
-        digest = hmac.digest(self._key, hashed + b"\0" + encoded, "sha256")
-        if digest in self._known:
-            then(True)
+        if not self._cache_key:
+            self._cache_key = self._random.randrange(0, 1 << 256).to_bytes(32)
+        digest = hmac.digest(self._cache_key, hashed + b"\0" + encoded, "sha256")
+        if digest in self._verified_digests:
+            on_done(True)
             return
 
-        def look_again() -> bool:
-            return digest in self._known or _is_right(encoded, hashed)
+        def verify() -> bool:
+            return digest in self._verified_digests or _verify_password(encoded, hashed)
 
-        def note(is_right: bool) -> None:
-            if is_right:
-                if len(self._known) >= MAX_KNOWN:
-                    self._known.clear()
-                self._known[digest] = None
-            then(is_right)
+        def on_verified(is_valid: bool) -> None:
+            if is_valid:
+                if len(self._verified_digests) >= MAX_CACHED_PASSWORDS:
+                    self._verified_digests.clear()
+                self._verified_digests[digest] = None
+            on_done(is_valid)
 
-        self._add(_Job(call, look_again, note))
+        self._enqueue(_Job(call, verify, on_verified))
 
-    def _add(self, job: _Job) -> None:
-        if self._count >= MAX_WAITING:
-            raise Refusal(EtcdError.TOO_MANY_REQUESTS)
-        self._waiting.setdefault(job.call.peer, deque()).append(job)
-        self._count += 1
-        self._begin()
+    def _enqueue(self, job: _Job) -> None:
+        if self._queued_count >= MAX_QUEUED_JOBS:
+            raise EtcdRequestError(EtcdError.TOO_MANY_REQUESTS)
+        self._queues.setdefault(job.call.peer, deque()).append(job)
+        self._queued_count += 1
+        self._start_jobs()
 
-    def _begin(self) -> None:
-        while self._waiting and self._idle:
-            peer, jobs = self._waiting.popitem(last=False)
+    def _start_jobs(self) -> None:
+        while self._queues and self._idle_workers:
+            peer, jobs = self._queues.popitem(last=False)
             job = jobs.popleft()
-            self._count -= 1
+            self._queued_count -= 1
             if jobs:
-                self._waiting[peer] = jobs
-            if not job.call.is_over:
-                self._idle -= 1
-                done = asyncio.get_running_loop().run_in_executor(self._pool, job.work)
-                done.add_done_callback(partial(self._end, job))
+                self._queues[peer] = jobs
+            if not job.call.is_done:
+                self._idle_workers -= 1
+                future = asyncio.get_running_loop().run_in_executor(self._pool, job.work)
+                future.add_done_callback(partial(self._on_job_done, job))
 
-    def _end(self, job: _Job, done: asyncio.Future[Any]) -> None:
-        self._idle += 1
-        if done.cancelled():
+    def _on_job_done(self, job: _Job, future: asyncio.Future[Any]) -> None:
+        self._idle_workers += 1
+        if future.cancelled():
             return
-        if (error := done.exception()) is not None:
+        if (error := future.exception()) is not None:
             job.call.fail(Code.INTERNAL, "the password could not be hashed or checked: see the server's log")
-            self._begin()
+            self._start_jobs()
             raise ContainedError(f"bcrypt failed: {error!r}") from error
-        job.then(done.result())
-        self._begin()
+        job.on_done(future.result())
+        self._start_jobs()
 
 
-def _is_right(password: bytes, hashed: bytes) -> bool:
+def _verify_password(password: bytes, hashed: bytes) -> bool:
     try:
-        return bcrypt.checkpw(password[:MAX_BYTES], hashed)
+        return bcrypt.checkpw(password[:MAX_PASSWORD_BYTES], hashed)
     except ValueError:
-        return False  # The hash is none: somebody has set it so.
+        return False  # A client stored a value that is not a valid bcrypt hash.

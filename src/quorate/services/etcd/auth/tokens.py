@@ -1,9 +1,10 @@
-"""What a user shows instead of a password: etcd's "simple" tokens.
+"""The interface for auth tokens, and a stateless implementation of etcd's "simple" tokens.
 
-etcd draws them, replicates them, and every member remembers them.  Ours need no memory: they are signed with what all
-members know of the user and nobody else does, the hash of its password.  So they are void as soon as the password
-changes, the user is deleted, or users were switched off in between.  As with etcd's, a member takes a token for some
-minutes after it was given out, and after each use.
+etcd generates random tokens, replicates them and stores them on every member. These tokens need no stored state. They
+are signed with the user's password hash, a secret that only the members know. A token therefore becomes invalid as soon
+as the password changes, the user is deleted, or authentication is disabled and enabled again.
+
+As in etcd, a member accepts a token for a few minutes after it was issued, and after each use.
 """
 
 from __future__ import annotations
@@ -15,64 +16,76 @@ from struct import error as struct_error
 from typing import Final, NamedTuple, Protocol
 
 from quorate.services.etcd.store.auth_records import User
-from quorate.services.etcd.store.auth_store import Accounts
+from quorate.services.etcd.store.auth_store import AuthStore
 
-_HEAD: Final = Struct(">QQ")
-"""When it was given out; revision of users and roles then."""
+_PAYLOAD_HEADER: Final = Struct(">QQ")
+"""The time of issue in milliseconds, and the auth revision at that time."""
 _SIGNATURE_BYTES: Final = 16
 
 
-class Claim(NamedTuple):
-    """What a token says, and is right about."""
+class TokenClaims(NamedTuple):
+    """The verified contents of an auth token: its user, auth revision and remaining lifetime."""
 
     name: str
     revision: int | None
-    """Of users and roles, on which its calls rest.  None: the one that there is when they come."""
-    left_ms: int
+    """The auth revision for requests with this token. None means the current one when each request arrives."""
+    remaining_ms: int
 
 
-class Ahead(Exception):
-    """Given out by a member that knows more of users than this one does yet."""
+class AuthRevisionAhead(Exception):
+    """Raised when a call cannot be authenticated until this node has caught up with the cluster's auth revision."""
 
 
-class Tokens(Protocol):
-    renewed_ms: int | None
-    """Each use gives it so much time again; None: no use does."""
+class TokenProvider(Protocol):
+    """Issues and verifies auth tokens."""
+
+    renewal_ttl_ms: int | None
+    """Each use resets a token's remaining lifetime to this. None if use does not extend a token."""
 
     def issue(self, user: User, now_ms: int) -> str:
-        """`now_ms`: the cluster's time.  Raises Refusal."""
+        """Return a new token for `user`. `now_ms` is the cluster's time.
+
+        Raises:
+            EtcdRequestError: This node cannot sign tokens.
+        """
         ...
 
-    def read(self, token: str, now_ms: int) -> Claim | None:
-        """None where it is void.  Raises Ahead."""
+    def verify(self, token: str, now_ms: int) -> TokenClaims | None:
+        """Return the claims of `token`, or None if it is invalid. The caller checks whether it has expired.
+
+        Raises:
+            AuthRevisionAhead: The token has an auth revision that this node has not applied yet.
+        """
         ...
 
 
 class SimpleTokens:
-    def __init__(self, accounts: Accounts, ttl_ms: int) -> None:
-        self._accounts = accounts
-        self.renewed_ms: int | None = ttl_ms
+    """A `TokenProvider` for etcd's "simple" tokens, which it signs with an HMAC keyed by the user's password hash."""
+
+    def __init__(self, auth_store: AuthStore, ttl_ms: int) -> None:
+        self._auth_store = auth_store
+        self.renewal_ttl_ms: int | None = ttl_ms
         self._ttl_ms = ttl_ms
 
     def issue(self, user: User, now_ms: int) -> str:
-        said = _HEAD.pack(now_ms, self._accounts.revision) + user.name.encode()
-        return urlsafe_b64encode(self._sign(user, said) + said).decode().rstrip("=")
+        payload = _PAYLOAD_HEADER.pack(now_ms, self._auth_store.revision) + user.name.encode()
+        return urlsafe_b64encode(self._sign(user, payload) + payload).decode().rstrip("=")
 
-    def _sign(self, user: User, said: bytes) -> bytes:
-        since = self._accounts.switch.enabled_revision.to_bytes(8)
-        return hmac.digest(user.password, since + said, "sha256")[:_SIGNATURE_BYTES]
+    def _sign(self, user: User, payload: bytes) -> bytes:
+        enabled_revision = self._auth_store.state.enabled_revision.to_bytes(8)
+        return hmac.digest(user.password, enabled_revision + payload, "sha256")[:_SIGNATURE_BYTES]
 
-    def read(self, token: str, now_ms: int) -> Claim | None:
+    def verify(self, token: str, now_ms: int) -> TokenClaims | None:
         try:
             decoded = urlsafe_b64decode(token + "=" * (-len(token) % 4))
-            signature, said = decoded[:_SIGNATURE_BYTES], decoded[_SIGNATURE_BYTES:]
-            issued_ms, revision = _HEAD.unpack_from(said)
-            name = said[_HEAD.size :].decode()
+            signature, payload = decoded[:_SIGNATURE_BYTES], decoded[_SIGNATURE_BYTES:]
+            issued_ms, revision = _PAYLOAD_HEADER.unpack_from(payload)
+            name = payload[_PAYLOAD_HEADER.size :].decode()
         except (ValueError, struct_error):
             return None
-        if revision > self._accounts.revision:
-            raise Ahead
-        user = self._accounts.users.get(name)
-        if user is None or not user.password or not hmac.compare_digest(signature, self._sign(user, said)):
+        if revision > self._auth_store.revision:
+            raise AuthRevisionAhead
+        user = self._auth_store.users.get(name)
+        if user is None or not user.password or not hmac.compare_digest(signature, self._sign(user, payload)):
             return None
-        return Claim(name, None, issued_ms + self._ttl_ms - now_ms)
+        return TokenClaims(name, None, issued_ms + self._ttl_ms - now_ms)

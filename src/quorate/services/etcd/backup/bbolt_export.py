@@ -1,7 +1,10 @@
-"""The store as the database that etcd keeps: what `etcdctl snapshot save` is given, and what hashes are made of.
+"""Converts the store to etcd's bbolt buckets, for `etcdctl snapshot save` and the Hash and HashKV calls.
 
-etcd keeps each change under its revision, a number that counts the changes in it, and a mark if the key was deleted.
-Members are not written, because whoever restores the file begins a new cluster.  Nor are alarms: they are of members.
+etcd stores each change under a key that consists of its revision, its sub-revision (its index within the revision), and
+a mark if it is a deletion.
+
+Members are not exported, because restoring the file starts a new cluster. Alarms belong to members, so they are not
+exported either.
 
 Source: etcd 3.5's `server/mvcc` and `server/lease`.
 """
@@ -18,145 +21,154 @@ from msgspec.structs import replace
 
 from quorate.runtime.steps import Steps, sort_keys
 from quorate.services.etcd.backup.bbolt.writer import Bucket
-from quorate.services.etcd.mvcc.costs import SORTING_COST
+from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import Version, encode_key_value
 from quorate.services.etcd.store.auth_records import Role, User, permission_message
-from quorate.services.etcd.store.export import Export
+from quorate.services.etcd.store.export import StoreExport
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.fast_encode import bytes_field, integer_field
 
-KEY, META, LEASE = b"key", b"meta", b"lease"
-AUTH, USERS, ROLES = b"auth", b"authUsers", b"authRoles"
-EMPTY: Final = (b"alarm", b"cluster", b"members", b"members_removed")
-"""Buckets that etcd's tools expect, and that have nothing in them."""
-REVISION: Final = Struct(">Q1sQ")
-"""revision, "_", number of the change in it."""
-TOMBSTONE: Final = b"t"
-"""Behind the revision of a deletion."""
-FINISHED_COMPACTION, SCHEDULED_COMPACTION = b"finishedCompactRev", b"scheduledCompactRev"
-CONSISTENT_INDEX, TERM = b"consistent_index", b"term"
-ENABLED, AUTH_REVISION = b"authEnabled", b"authRevision"
+KEY_BUCKET, META_BUCKET, LEASE_BUCKET = b"key", b"meta", b"lease"
+AUTH_BUCKET, USERS_BUCKET, ROLES_BUCKET = b"auth", b"authUsers", b"authRoles"
+EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
+"""Buckets that etcd's tools expect, and that are exported empty."""
+REVISION_KEY: Final = Struct(">Q1sQ")
+"""The revision, an underscore and the sub-revision."""
+TOMBSTONE_MARK: Final = b"t"
+"""Appended to the revision key of a deletion."""
+FINISHED_COMPACTION_KEY, SCHEDULED_COMPACTION_KEY = b"finishedCompactRev", b"scheduledCompactRev"
+CONSISTENT_INDEX_KEY, TERM_KEY = b"consistent_index", b"term"
+AUTH_ENABLED_KEY, AUTH_REVISION_KEY = b"authEnabled", b"authRevision"
 _LEASE: Final = Struct(">qq")
-"""id, which alone is its key, and TTL in seconds."""
-NUMBER: Final = Struct(">Q")
-HASHED_AT_ONCE: Final = 250
-HASHED_BYTES: Final = 1 << 20
-"""With the entry that passes this a piece ends."""
+"""The lease ID, which is also its key in the bucket, and the TTL in seconds."""
+UINT64: Final = Struct(">Q")
+HASH_BATCH_SIZE: Final = 250
+HASH_BATCH_BYTES: Final = 1 << 20
+"""A step ends after the entry that brings its values to this size."""
 
 Entry: TypeAlias = tuple[bytes, bytes]
 
 
-def buckets(export: Export, index: int, term: int) -> Steps[list[Bucket]]:
-    """`index` and `term` are of the last entry that was applied."""
+def build_buckets(export: StoreExport, index: int, term: int) -> Steps[list[Bucket]]:
+    """Return etcd's buckets for `export`, sorted by name. `index` and `term` identify the last applied log entry."""
     packed = (_LEASE.pack(lease.lease_id, lease.ttl_s) for lease in export.leases)
-    leases = yield from sort_keys(packed, SORTING_COST)
-    position = [(CONSISTENT_INDEX, NUMBER.pack(index)), (TERM, NUMBER.pack(term))]
+    leases = yield from sort_keys(packed, SORT_CHUNK_COST)
+    applied_entries = [(CONSISTENT_INDEX_KEY, UINT64.pack(index)), (TERM_KEY, UINT64.pack(term))]
     return sorted(
         [
-            Bucket(KEY, partial(_changes, export)),
-            Bucket(LEASE, lambda: map(_lease, leases)),
-            Bucket(AUTH, lambda: [(ENABLED, bytes([export.switch.enabled])), (AUTH_REVISION, _revision(export))]),
-            Bucket(USERS, lambda: sorted(map(_user, export.users))),
-            Bucket(ROLES, lambda: sorted(map(_role, export.roles))),
-            Bucket(META, lambda: sorted([*position, *_compactions(export)])),
-            *(Bucket(name, tuple) for name in EMPTY),
+            Bucket(KEY_BUCKET, partial(_key_entries, export)),
+            Bucket(LEASE_BUCKET, lambda: map(_lease_entry, leases)),
+            Bucket(
+                AUTH_BUCKET,
+                lambda: [
+                    (AUTH_ENABLED_KEY, bytes([export.auth_state.enabled])),
+                    (AUTH_REVISION_KEY, _encode_auth_revision(export)),
+                ],
+            ),
+            Bucket(USERS_BUCKET, lambda: sorted(map(_user_entry, export.users))),
+            Bucket(ROLES_BUCKET, lambda: sorted(map(_role_entry, export.roles))),
+            Bucket(META_BUCKET, lambda: sorted([*applied_entries, *_compaction_entries(export)])),
+            *(Bucket(name, tuple) for name in EMPTY_BUCKETS),
         ]
     )
 
 
-def _changes(export: Export) -> Iterator[Entry]:
-    return (_change(number, version) for number, version in export.changes())
+def _key_entries(export: StoreExport) -> Iterator[Entry]:
+    return (_key_entry(sub_revision, version) for sub_revision, version in export.changes())
 
 
-def _change(number: int, version: Version) -> Entry:
-    key = REVISION.pack(version.mod_revision, b"_", number)
+def _key_entry(sub_revision: int, version: Version) -> Entry:
+    key = REVISION_KEY.pack(version.mod_revision, b"_", sub_revision)
     if not version.version:
-        return key + TOMBSTONE, bytes_field(1, version.key)
+        return key + TOMBSTONE_MARK, bytes_field(1, version.key)
     if version.lease:
-        # etcd writes fields in the order of their numbers, which our own answers do not.
+        # etcd writes fields in numerical order, whereas `encode_key_value` writes the lease before the value.
         return key, encode_key_value(replace(version, lease=0)) + integer_field(6, version.lease)
     return key, encode_key_value(version)
 
 
-def _lease(packed: bytes) -> Entry:
+def _lease_entry(packed: bytes) -> Entry:
     lease_id, ttl_s = _LEASE.unpack(packed)
     return packed[:8], integer_field(1, lease_id) + integer_field(2, ttl_s)
 
 
-def _revision(export: Export) -> bytes:
-    return NUMBER.pack(export.switch.revision)
+def _encode_auth_revision(export: StoreExport) -> bytes:
+    return UINT64.pack(export.auth_state.revision)
 
 
-def _user(user: User) -> Entry:
+def _user_entry(user: User) -> Entry:
     name, options = user.name.encode(), pb.UserAddOptions(no_password=not user.has_password)
     stored = pb.StoredUser(name=name, password=user.password, roles=user.roles, options=options)
     return name, stored.SerializeToString()
 
 
-def _role(role: Role) -> Entry:
+def _role_entry(role: Role) -> Entry:
     name = role.name.encode()
     return name, pb.StoredRole(name=name, keyPermission=map(permission_message, role.permissions)).SerializeToString()
 
 
-def _compactions(export: Export) -> list[Entry]:
+def _compaction_entries(export: StoreExport) -> list[Entry]:
     if export.compacted_revision < 0:
         return []
-    revision = REVISION.pack(export.compacted_revision, b"_", 0)
-    return [(FINISHED_COMPACTION, revision), (SCHEDULED_COMPACTION, revision)]
+    revision = REVISION_KEY.pack(export.compacted_revision, b"_", 0)
+    return [(FINISHED_COMPACTION_KEY, revision), (SCHEDULED_COMPACTION_KEY, revision)]
 
 
 # --- hashes ----------------------------------------------------------------------------------
 
 
-def hash_all(export: Export) -> Steps[int]:
-    """etcd's Hash: of all buckets, but for how far the log was applied."""
-    total = 0
-    for bucket in (yield from buckets(export, 0, 0)):
-        total = extend(total, bucket.name)
+def hash_all(export: StoreExport) -> Steps[int]:
+    """Compute etcd's Hash: a checksum of all buckets, excluding the applied index and term."""
+    crc = 0
+    for bucket in (yield from build_buckets(export, 0, 0)):
+        crc = extend(crc, bucket.name)
         entries = bucket.entries()
-        if bucket.name == META:
-            entries = _compactions(export)
-        total = yield from _hash(total, entries)
-    return total
+        if bucket.name == META_BUCKET:
+            entries = _compaction_entries(export)
+        crc = yield from _hash_entries(crc, entries)
+    return crc
 
 
-def hash_changes(export: Export, revision: int) -> Steps[int]:
-    """etcd's HashKV: of all changes up to a revision, without what a compaction at that revision would forget.
+def hash_kv(export: StoreExport, revision: int) -> Steps[int]:
+    """Compute etcd's HashKV: a checksum of the retained changes up to `revision`.
 
-    Members of which one has compacted more than the other have other hashes, and say up to where they have.
+    Versions up to the compacted revision count only if a compaction at `revision` would keep them. Members with
+    different compacted revisions have different hashes, which is why the response also reports the compacted revision.
     """
-    kept_at = revision if (yield from _has_keys(export, revision)) else export.compacted_revision
-    return (yield from _hash(extend(0, KEY), _kept(export, revision, kept_at)))
+    keep_revision = revision if (yield from _has_keys(export, revision)) else export.compacted_revision
+    return (yield from _hash_entries(extend(0, KEY_BUCKET), _hash_kv_entries(export, revision, keep_revision)))
 
 
-def _has_keys(export: Export, revision: int) -> Steps[bool]:
-    """If there are none at the revision, etcd counts all that the last compaction has left."""
-    for number, (_, version) in enumerate(export.changes(), 1):
+def _has_keys(export: StoreExport, revision: int) -> Steps[bool]:
+    """Return whether any key exists at `revision`. If none does, etcd hashes all versions that the last compaction
+    kept.
+    """
+    for visited, (_, version) in enumerate(export.changes(), 1):
         if version.version and export.is_latest_at(version, revision):
             return True
-        if not number % HASHED_AT_ONCE:
-            yield HASHED_AT_ONCE
+        if not visited % HASH_BATCH_SIZE:
+            yield HASH_BATCH_SIZE
     return False
 
 
-def _kept(export: Export, revision: int, kept_at: int) -> Iterator[Entry]:
-    for number, version in export.changes():
+def _hash_kv_entries(export: StoreExport, revision: int, keep_revision: int) -> Iterator[Entry]:
+    for sub_revision, version in export.changes():
         if version.mod_revision > revision:
             return
-        if version.mod_revision > export.compacted_revision or export.is_latest_at(version, kept_at):
-            yield _change(number, version)
+        if version.mod_revision > export.compacted_revision or export.is_latest_at(version, keep_revision):
+            yield _key_entry(sub_revision, version)
 
 
-def _hash(total: int, entries: Iterable[Entry]) -> Steps[int]:
+def _hash_entries(crc: int, entries: Iterable[Entry]) -> Steps[int]:
     batch: list[bytes] = []
     size_bytes = 0
     for key, value in entries:
         batch += (key, value)
         size_bytes += len(value)
-        if len(batch) >= 2 * HASHED_AT_ONCE or size_bytes >= HASHED_BYTES:
-            total = extend(total, b"".join(batch))
-            yield HASHED_AT_ONCE
+        if len(batch) >= 2 * HASH_BATCH_SIZE or size_bytes >= HASH_BATCH_BYTES:
+            crc = extend(crc, b"".join(batch))
+            yield HASH_BATCH_SIZE
             batch.clear()
             size_bytes = 0
-    total = extend(total, b"".join(batch))
-    return total
+    crc = extend(crc, b"".join(batch))
+    return crc

@@ -1,1 +1,1 @@
-"""Configuration and response headers, used throughout the etcd service."""
+"""Definitions used throughout the etcd service: its options (`config`) and the response header encoder."""

@@ -1,4 +1,4 @@
-"""What the etcd service can be told.  The defaults are etcd's."""
+"""Configuration options of the etcd service. Options that etcd also has use etcd's defaults."""
 
 from __future__ import annotations
 
@@ -6,39 +6,50 @@ from dataclasses import dataclass
 from typing import Final
 
 ADMIN_METHOD: Final = "/quorate.Node/Admin"
-"""Not etcd's: the answer is host:port of the node's admin listener, as text, so that any port finds the cluster."""
+"""A Quorate extension that returns the `host:port` of the node's admin listener as text, so that tools can find the
+cluster through the etcd port.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdOptions:
-    """Sizes in bytes, times in milliseconds."""
+    """Limits, timeouts, authentication settings and watch pacing for the etcd service."""
 
     quota_bytes: int = 2 << 30
-    """Writes are refused with NOSPACE when keys and values, with their history, take more than this."""
+    """Writes are rejected with NOSPACE once the keys and values, including their history, exceed this size."""
     max_txn_ops: int = 128
-    """Operations in one branch of a transaction, counted with those nested in it."""
+    """The maximum number of operations in one branch of a transaction, including nested operations."""
     max_request_bytes: int = 3 << 19
-    """The largest command: 1.5 MiB."""
+    """The maximum size of a command, 1.5 MiB by default."""
     request_timeout_ms: int = 5_000
-    """How long a request waits for its answer, and two election timeouts more."""
+    """A request times out after this long plus two election timeouts."""
     watch_progress_interval_ms: int = 600_000
-    """A watch that asked for it is told of progress after this long without events."""
+    """A watch with `progress_notify` receives a progress notification after this long without events."""
     auth_token: str = "simple"
-    """What users are given when they log in: as etcd's `--auth-token` (`auth.jwt_tokens`)."""
+    """The type of auth token to issue, in the syntax of etcd's `--auth-token` (see `auth.jwt_tokens`)."""
     bcrypt_cost: int = 10
-    """Of hashing a password: each more takes twice as long."""
+    """The bcrypt cost for password hashes. Each increment doubles the hashing time."""
     token_ttl_ms: int = 300_000
-    """A user who was not heard of for so long has to log in again; of simple tokens."""
+    """A simple token expires after this long without use."""
     watch_step: int = 2_000
-    """A step of catching up: so many changes looked at, and events for one watch each.  About a millisecond."""
+    """The work in one step of watch catch-up, counted in changes visited and events delivered. It takes about a
+    millisecond.
+    """
     watch_step_delay_ms: int = 0
-    """Delay before each step.  The simulator sets it, because code takes no virtual time: without a delay, no request
-    could arrive between two steps."""
+    """The delay before each step. The simulator sets it because code takes no virtual time, so without a delay no
+    request could arrive between two steps.
+    """
     watch_turn_bytes: int = 256 << 10
-    """Events sent to one stream in one iteration of the event loop: enough for one to each of a thousand watches."""
+    """The bytes of events sent to one stream per event loop iteration. This is enough for one event to each of a
+    thousand watches.
+    """
     watch_response_bytes: int = 1 << 20
-    """Limit for the events of a response that holds several revisions.  gRPC clients accept 4 MiB by default."""
+    """Limits the events in a response that spans several revisions. gRPC clients accept 4 MiB by default."""
     watch_rounds: int = 50
-    """Steps for which a large fan-out waits for its clients to read.  The remaining watches then catch up later."""
+    """The number of steps for which a large fan-out waits for its clients to read. The remaining watches catch up
+    later.
+    """
     history_ms: int = 0
-    """How long older versions of keys are kept (`compacting`); 0: until a client compacts them."""
+    """How long old versions of keys are retained (see `rpc.auto_compaction`). With 0, they stay until a client compacts
+    them.
+    """

@@ -1,11 +1,12 @@
-"""etcd's API as JSON over HTTP, and the pages that stand beside it on its port.
+"""etcd's JSON-over-HTTP gateway, and the health and metrics endpoints that share its port.
 
-routes      which path stands for which call
-reading     JSON of a request becomes its message
-writing     the bytes of an answer become JSON, in pieces
-pace        ... a bounded part of them in each turn of the loop
-call        what handlers of the gRPC calls are given
-gateway     one request, one answer or a stream of them
-pages       /version, /health, /livez, /readyz, /metrics
-metrics     the figures that dashboards for etcd show
+Start with `gateway`, which turns an HTTP request into a call of a gRPC handler.
+
+- `routes` maps URL paths to gRPC methods.
+- `json_decode` converts a JSON request to protobuf.
+- `json_encode` converts a protobuf response to JSON, incrementally.
+- `cpu_budget` limits the time spent on these conversions in one event loop iteration.
+- `call` presents an HTTP request to the handlers as a gRPC call.
+- `http_endpoints` serves /version, /health, /livez, /readyz and /metrics.
+- `metrics` produces the metrics that etcd dashboards expect.
 """

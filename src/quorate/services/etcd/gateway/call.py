@@ -1,4 +1,4 @@
-"""A call as handlers see it, whose client speaks HTTP."""
+"""Adapts an HTTP request to the gRPC `Call` interface, so that the gateway can reuse the gRPC handlers."""
 
 from __future__ import annotations
 
@@ -14,108 +14,117 @@ from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import Request
 
 LOW_WATER_BYTES: Final = ServerOptions().low_water_bytes
-METADATA: Final = "grpc-metadata-"
-"""Headers whose names begin so are metadata of the call."""
+METADATA_PREFIX: Final = "grpc-metadata-"
+"""HTTP headers with this prefix become gRPC metadata."""
 
 
 class HttpCall:
-    """`quorate.net.grpc.api.Call`.  What is sent waits here until it is fetched."""
+    """A gRPC `Call` made over HTTP, which buffers the handler's responses until the gateway takes them."""
 
     def __init__(self, request: Request) -> None:
-        """Raises GrpcError."""
-        self.metadata: Final[Mapping[str, str]] = _metadata_of(request)
+        """Start a call for `request`. Raises `GrpcError` if its `grpc-timeout` header is invalid."""
+        self.metadata: Final[Mapping[str, str]] = _extract_metadata(request)
         self.peer: Final = f"{request.host}:{request.port}"
         self.principal: Final = request.principal
-        self.is_over = False
-        """Nothing more is taken."""
+        self.is_done = False
+        """True once the call has ended. Later responses are discarded."""
         self._handler: StreamHandler | None = None
-        """Of a stream that is open."""
-        self._hold = request.hold
-        self._messages: deque[ChunkedMessage] = deque()
+        """The handler of a streaming call, while the stream is open."""
+        self._report_buffered = request.set_held_bytes
+        self._responses: deque[ChunkedMessage] = deque()
         self._unsent_bytes = 0
-        """Of messages that the client has not taken."""
+        """Total size of the responses that the client has not yet received."""
         self._fetched_bytes = 0
-        """Of the last one that was fetched."""
+        """Size of the response that `next_response` returned last. It counts as unsent until the next one is
+        requested.
+        """
         self._error: tuple[Code, str] | None = None
-        """Not the exception itself: its traceback would refer to this call, in a cycle."""
-        self._owes_word = False
-        """The service has seen that too much is unsent, and waits to hear that there is room."""
-        self._news = asyncio.Event()
-        self._deadline: asyncio.TimerHandle | None = None
+        """The error status. Storing the exception would create a reference cycle through its traceback."""
+        self._must_notify_writable = False
+        """The handler saw the buffer above the low-water mark, and is waiting to be notified that it has drained."""
+        self._changed = asyncio.Event()
+        self._deadline_timer: asyncio.TimerHandle | None = None
         if (timeout := request.headers.get("grpc-timeout")) is not None:
-            late = (Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-            self._deadline = asyncio.get_running_loop().call_later(_seconds(timeout), self.fail, *late)
+            timeout_status = (Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+            self._deadline_timer = asyncio.get_running_loop().call_later(
+                _parse_timeout_s(timeout), self.fail, *timeout_status
+            )
 
-    # --- the service's side --------------------------------------------------------------------
+    # --- called by the handler -----------------------------------------------------------------
 
     def reply(self, message: bytes) -> None:
-        self.reply_in_parts(ChunkedMessage((message,)))
+        self.reply_chunked(ChunkedMessage((message,)))
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
-        self.send_in_parts(message)
+    def reply_chunked(self, message: ChunkedMessage) -> None:
+        self.send_chunked(message)
         self.finish()
 
     def fail(self, code: Code, message: str) -> None:
-        if not self.is_over:
+        if not self.is_done:
             self._error = (code, message)
             self._end()
 
     def send(self, message: bytes) -> None:
-        self.send_in_parts(ChunkedMessage((message,)))
+        self.send_chunked(ChunkedMessage((message,)))
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
-        if not self.is_over:
-            self._messages.append(message)
+    def send_chunked(self, message: ChunkedMessage) -> None:
+        if not self.is_done:
+            self._responses.append(message)
             self._unsent_bytes += message.held_bytes
-            self._hold(self._unsent_bytes)
-            self._news.set()
+            self._report_buffered(self._unsent_bytes)
+            self._changed.set()
 
     def finish(self) -> None:
-        if not self.is_over:
+        if not self.is_done:
             self._end()
 
     def unsent_bytes(self) -> int:
-        self._owes_word |= self._unsent_bytes > LOW_WATER_BYTES
+        self._must_notify_writable |= self._unsent_bytes > LOW_WATER_BYTES
         return self._unsent_bytes
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
-        """Never: a connection has one call at a time, and the next one begins when this one's answer is read."""
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
+        """Return False: an HTTP connection starts its next call only after the client has read the previous
+        response.
+        """
         return False
 
     def _end(self) -> None:
-        self.is_over = True
-        self._news.set()
-        if self._deadline is not None:
-            self._deadline.cancel()
+        self.is_done = True
+        self._changed.set()
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
         handler, self._handler = self._handler, None
         if handler is not None:
-            handler.closed()
+            handler.on_close()
 
-    # --- the client's side ---------------------------------------------------------------------
+    # --- called by the gateway -----------------------------------------------------------------
 
     def open(self, method: Streaming) -> StreamHandler:
         handler = method.open(self)
-        if self.is_over:
-            # It was ended from within, when there was no handler to be told.
-            handler.closed()
+        if self.is_done:
+            # The call ended inside `method.open`, before there was a handler to notify.
+            handler.on_close()
         else:
             self._handler = handler
         return handler
 
-    async def fetch(self) -> ChunkedMessage | None:
-        """The next message, once the client has taken the last; None at the end.  Raises GrpcError."""
+    async def next_response(self) -> ChunkedMessage | None:
+        """Wait for the next response and return it, or return None at the end of the stream.
+
+        Call this only after the client has received the previous response. Raises `GrpcError` if the call failed.
+        """
         self._unsent_bytes -= self._fetched_bytes
         self._fetched_bytes = 0
-        if self._owes_word and self._unsent_bytes <= LOW_WATER_BYTES:
-            self._owes_word = False
+        if self._must_notify_writable and self._unsent_bytes <= LOW_WATER_BYTES:
+            self._must_notify_writable = False
             if self._handler is not None:
-                self._handler.writable()
-        self._hold(self._unsent_bytes)
-        while not (self._messages or self.is_over):
-            self._news.clear()
-            await self._news.wait()
-        if self._messages:
-            message = self._messages.popleft()
+                self._handler.on_writable()
+        self._report_buffered(self._unsent_bytes)
+        while not (self._responses or self.is_done):
+            self._changed.clear()
+            await self._changed.wait()
+        if self._responses:
+            message = self._responses.popleft()
             self._fetched_bytes = message.held_bytes
             return message
         if self._error is not None:
@@ -123,23 +132,25 @@ class HttpCall:
         return None
 
     def close(self) -> None:
-        """The client has its answer, or has gone."""
+        """End the call and drop buffered responses, because the client has its response or has disconnected."""
         self.finish()
-        self._messages.clear()
+        self._responses.clear()
 
 
-def _seconds(timeout: str) -> float:
-    """Raises GrpcError."""
+def _parse_timeout_s(timeout: str) -> float:
+    """Return a `grpc-timeout` header value in seconds. Raises `GrpcError` if it is invalid."""
     try:
         return parse_timeout(timeout)
     except ValueError:
         raise GrpcError(Code.INVALID_ARGUMENT, f"invalid grpc-timeout: {timeout}") from None
 
 
-def _metadata_of(request: Request) -> Mapping[str, str]:
-    """What etcd's gateway passes on: the token, and what is meant for it."""
+def _extract_metadata(request: Request) -> Mapping[str, str]:
+    """Return the headers that etcd's gateway forwards as metadata: `authorization` and `grpc-metadata-*`."""
     headers = request.headers
-    metadata = {name[len(METADATA) :]: value for name, value in headers.items() if name.startswith(METADATA)}
+    metadata = {
+        name[len(METADATA_PREFIX) :]: value for name, value in headers.items() if name.startswith(METADATA_PREFIX)
+    }
     if "authorization" in headers:
         metadata["authorization"] = headers["authorization"]
     return metadata

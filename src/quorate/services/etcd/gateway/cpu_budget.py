@@ -1,7 +1,7 @@
-"""JSON takes a bounded part of each turn of the loop, whoever it is for.
+"""Limits the CPU time that JSON conversion takes in one event loop iteration, across all clients.
 
-What a client sends is read in turns (`quorate.net.server.input_scheduler`), but that says little here: a small request
-may mean much work, and answers come when they are ready, many at a time.
+`quorate.net.server.input_scheduler` already limits how much input is read per iteration, but that is not enough here. A
+small request can cause a lot of work, and many responses can become ready at the same moment.
 """
 
 from __future__ import annotations
@@ -10,40 +10,42 @@ import asyncio
 from collections import deque
 from typing import Final
 
-TURN_US: Final = 3_000
-PIECE_US: Final = 1_500
-"""Of a long answer."""
+ITERATION_BUDGET_US: Final = 3_000
+CHUNK_COST_US: Final = 1_500
+"""Estimated time to encode one chunk of a large response."""
 
 
-class Pace:
+class CpuBudget:
+    """A budget of CPU time that is refilled in each event loop iteration and granted in FIFO order."""
+
     def __init__(self) -> None:
-        self._room_us = TURN_US
-        """Left of this turn."""
-        self._waiting: deque[tuple[asyncio.Future[None], int]] = deque()
-        self._is_due = False
+        self._remaining_us = ITERATION_BUDGET_US
+        """Budget left in the current iteration."""
+        self._waiters: deque[tuple[asyncio.Future[None], int]] = deque()
+        self._refill_scheduled = False
 
-    async def take(self, cost_us: int) -> None:
-        """Wait for the turn to do something that takes about so long."""
-        if self._waiting or self._room_us <= 0:
-            turn = asyncio.get_running_loop().create_future()
-            self._waiting.append((turn, cost_us))
-            await turn
+    async def acquire(self, cost_us: int) -> None:
+        """Wait until there is budget left, then charge `cost_us` microseconds of estimated work to it."""
+        if self._waiters or self._remaining_us <= 0:
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters.append((waiter, cost_us))
+            await waiter
         else:
-            self._room_us -= cost_us
-            self._schedule()
+            self._remaining_us -= cost_us
+            self._schedule_refill()
 
-    def _schedule(self) -> None:
-        if not self._is_due:
-            self._is_due = True
-            asyncio.get_running_loop().call_soon(self._begin_turn)
+    def _schedule_refill(self) -> None:
+        if not self._refill_scheduled:
+            self._refill_scheduled = True
+            asyncio.get_running_loop().call_soon(self._refill)
 
-    def _begin_turn(self) -> None:
-        self._is_due = False
-        self._room_us = TURN_US
-        while self._waiting and self._room_us > 0:
-            turn, cost_us = self._waiting.popleft()
-            if not turn.done():  # its client may have gone
-                turn.set_result(None)
-                self._room_us -= cost_us
-        if self._room_us < TURN_US:
-            self._schedule()
+    def _refill(self) -> None:
+        self._refill_scheduled = False
+        self._remaining_us = ITERATION_BUDGET_US
+        while self._waiters and self._remaining_us > 0:
+            waiter, cost_us = self._waiters.popleft()
+            if not waiter.done():  # cancelled if the client has disconnected
+                waiter.set_result(None)
+                self._remaining_us -= cost_us
+        if self._remaining_us < ITERATION_BUDGET_US:
+            self._schedule_refill()

@@ -1,6 +1,7 @@
-"""One request over HTTP, one call, and its answers as JSON: as in etcd 3.5, by way of the handlers of gRPC.
+"""Serves etcd's API as JSON over HTTP by translating each request into a call of a gRPC handler.
 
-Source of the forms: grpc-gateway 1.16, `runtime/errors.go` and `runtime/handler.go`.
+Responses and errors have the same format as in etcd 3.5. Source: grpc-gateway 1.16, `runtime/errors.go` and
+`runtime/handler.go`.
 """
 
 from __future__ import annotations
@@ -16,29 +17,35 @@ import msgspec
 
 from quorate.net.grpc.api import Method, StreamHandler, Streaming, Unary
 from quorate.net.grpc.chunked_message import ChunkedMessage
-from quorate.net.grpc.headers import unknown_path
+from quorate.net.grpc.headers import unknown_path_error
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.net.http1.messages import Answer, Answering, Reply, Request, Stream, text_answer
+from quorate.net.http1.messages import AnyResponse, HandlerResult, Request, Response, StreamingResponse, text_response
 from quorate.services.etcd.gateway.call import HttpCall
-from quorate.services.etcd.gateway.cpu_budget import PIECE_US, Pace
-from quorate.services.etcd.gateway.json_decode import MAX_ELEMENTS, Unreadable, count_elements, encode, values_of
-from quorate.services.etcd.gateway.json_encode import MessageWindow, write
+from quorate.services.etcd.gateway.cpu_budget import CHUNK_COST_US, CpuBudget
+from quorate.services.etcd.gateway.json_decode import (
+    MAX_ELEMENTS,
+    InvalidJsonError,
+    count_elements,
+    parse_values,
+    to_protobuf,
+)
+from quorate.services.etcd.gateway.json_encode import MessageWindow, to_json_chunks
 from quorate.services.etcd.gateway.routes import Route, make_routes
 
-JSON: Final = "application/json"
-FOREIGN: Final = (
-    "A web page has sent this request, and its reader may know nothing of it.  Pages cannot use this port: ask from a "
-    "program, or by way of a server of your own.\n"
+JSON_CONTENT_TYPE: Final = "application/json"
+BROWSER_REJECTED_MESSAGE: Final = (
+    "Requests from web pages are rejected on this port, because a page can send them without the user's knowledge. "
+    "Send the request from a program or through your own backend.\n"
 )
-SHORT_BYTES: Final = 32 << 10
-"""A longer answer is written in pieces."""
+MAX_UNCHUNKED_BYTES: Final = 32 << 10
+"""Larger responses are encoded and sent in chunks."""
 ELEMENTS_PER_OPERATION: Final = 24
 """JSON elements that one compare and one operation in each branch need. Scales the limit with `etcd.max_txn_ops`."""
-REQUEST_US: Final = 200
-"""What a small one takes (`Pace`)."""
-REQUESTS_AT_ONCE: Final = 50
-"""Of one call, in one turn of the loop."""
-STATUSES: Final[Mapping[Code, HTTPStatus]] = MappingProxyType(
+REQUEST_COST_US: Final = 200
+"""Estimated CPU time of a small request, which is charged to the `CpuBudget`."""
+REQUEST_BATCH_SIZE: Final = 50
+"""Requests of one stream that are handled between two charges to the `CpuBudget`."""
+HTTP_STATUS_BY_CODE: Final[Mapping[Code, HTTPStatus]] = MappingProxyType(
     {
         Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
         Code.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
@@ -55,187 +62,220 @@ STATUSES: Final[Mapping[Code, HTTPStatus]] = MappingProxyType(
         Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
     }
 )
-"""All others are INTERNAL_SERVER_ERROR."""
+"""All other codes map to INTERNAL_SERVER_ERROR."""
 
-Page = Callable[[Request], Answering]
+EndpointHandler = Callable[[Request], HandlerResult]
 
 
 class Gateway:
-    """Of one door."""
+    """Routes HTTP requests on the etcd port to the gRPC handlers, converting between JSON and protobuf."""
 
     def __init__(
-        self, methods: Mapping[str, Method], pages: Mapping[str, Page], max_message_bytes: int, max_txn_ops: int
+        self,
+        methods: Mapping[str, Method],
+        endpoints: Mapping[str, EndpointHandler],
+        max_message_bytes: int,
+        max_txn_ops: int,
     ) -> None:
-        """`methods`: those of the gRPC server.  `pages`: by path, for GET."""
+        """Create a gateway for the gRPC server's `methods`, and for the GET `endpoints`. Both are keyed by path."""
         self._methods = methods
         self._services = frozenset(path.split("/")[1] for path in methods)
         self._routes = make_routes()
-        self._pages = pages
+        self._endpoints = endpoints
         self._max_message_bytes = max_message_bytes
         self._max_elements = max(MAX_ELEMENTS, ELEMENTS_PER_OPERATION * max_txn_ops)
-        self._pace = Pace()
+        self._cpu_budget = CpuBudget()
 
-    def answer(self, request: Request) -> Answering:
-        """`quorate.net.http1.server.HttpServer`."""
+    def handle(self, request: Request) -> HandlerResult:
+        """Handle one HTTP request. This is the callback of `quorate.net.http1.server.HttpServer`."""
         if "origin" in request.headers:
-            # Else any page that somebody looks at could write to the cluster on his machine, and read it.
-            return text_answer(FOREIGN, HTTPStatus.FORBIDDEN)
+            # Otherwise any web page that a user visits could read and write a cluster on the user's machine.
+            return text_response(BROWSER_REJECTED_MESSAGE, HTTPStatus.FORBIDDEN)
         path = request.path
         if path.startswith("/v3beta/"):
             path = f"/v3/{path.removeprefix('/v3beta/')}"
-        if (page := self._pages.get(path)) is not None:
-            return page(request) if request.method == "GET" else refuse(HTTPStatus.METHOD_NOT_ALLOWED, allowed="GET")
+        if (endpoint := self._endpoints.get(path)) is not None:
+            return (
+                endpoint(request)
+                if request.method == "GET"
+                else plain_error(HTTPStatus.METHOD_NOT_ALLOWED, allowed="GET")
+            )
         if (route := self._routes.get(path)) is not None:
-            return self._call(route, request) if request.method == "POST" else refuse(HTTPStatus.METHOD_NOT_ALLOWED)
-        return refuse(HTTPStatus.NOT_FOUND, "" if path.startswith("/v3/") else "404 page not found")
+            return (
+                self._dispatch(route, request)
+                if request.method == "POST"
+                else plain_error(HTTPStatus.METHOD_NOT_ALLOWED)
+            )
+        return plain_error(HTTPStatus.NOT_FOUND, "" if path.startswith("/v3/") else "404 page not found")
 
-    async def _call(self, route: Route, request: Request) -> Reply:
+    async def _dispatch(self, route: Route, request: Request) -> AnyResponse:
         try:
             method = self._methods.get(route.method)
             if method is None:
-                raise unknown_path(route.method, self._services)
+                raise unknown_path_error(route.method, self._services)
             elements = count_elements(request.body)
             if elements > self._max_elements:
                 raise GrpcError(Code.INVALID_ARGUMENT, f"the request has more than {self._max_elements} elements")
-            await self._pace.take(REQUEST_US + 3 * elements + len(request.body) // 100)
-            return await (self._open if route.gives_many else self._ask)(method, route, request)
+            await self._cpu_budget.acquire(REQUEST_COST_US + 3 * elements + len(request.body) // 100)
+            return await (self._call_streaming if route.server_streaming else self._call_unary)(method, route, request)
         except GrpcError as error:
-            return _error(error)
+            return _error_response(error)
 
-    async def _ask(self, method: Method, route: Route, request: Request) -> Reply:
-        """One request, one answer.  Raises GrpcError."""
-        message = self._encode(route, next(self._values_of(route, request), None))
+    async def _call_unary(self, method: Method, route: Route, request: Request) -> AnyResponse:
+        """Call a method that has one request and one response. Raises `GrpcError` if the call fails."""
+        message = self._to_protobuf(route, next(self._parse_body(route, request), None))
         call = HttpCall(request)
         try:
             if isinstance(method, Unary):
                 method.handle(call, message)
             else:
                 handler = call.open(method)
-                handler.message(message)
-                if not call.is_over:
-                    handler.half_closed()
-            answer = await call.fetch()
+                handler.on_message(message)
+                if not call.is_done:
+                    handler.on_half_close()
+            response = await call.next_response()
         finally:
             call.close()
-        assert answer is not None, "a unary call is answered or fails"
-        if answer.size_bytes > SHORT_BYTES:
-            return Stream(JSON, self._write(request, route, answer))
-        await self._pace.take(_cost_us(answer))
-        return Answer(HTTPStatus.OK, JSON, b"".join(write(route.answer, MessageWindow(answer))))
+        assert response is not None, "a unary call must either respond or fail"
+        if response.size_bytes > MAX_UNCHUNKED_BYTES:
+            return StreamingResponse(JSON_CONTENT_TYPE, self._encode_response(request, route, response))
+        await self._cpu_budget.acquire(_encoding_cost_us(response))
+        return Response(
+            HTTPStatus.OK, JSON_CONTENT_TYPE, b"".join(to_json_chunks(route.response_schema, MessageWindow(response)))
+        )
 
-    async def _open(self, method: Method, route: Route, request: Request) -> Reply:
-        """Answers one after another.  Raises GrpcError where not even the first request is one."""
+    async def _call_streaming(self, method: Method, route: Route, request: Request) -> AnyResponse:
+        """Call a method that streams its responses. Raises `GrpcError` if the first request cannot be decoded."""
         assert isinstance(method, Streaming)
-        values = self._values_of(route, request)
-        first = [self._encode(route, value) for value in islice(values, 1)]
+        values = self._parse_body(route, request)
+        first_messages = [self._to_protobuf(route, value) for value in islice(values, 1)]
         call = HttpCall(request)
         handler = call.open(method)
         try:
-            await self._send(call, handler, route, first or [b""] * (not route.takes_many), values)
-            answer = await call.fetch()
+            await self._send_requests(
+                call, handler, route, first_messages or [b""] * (not route.client_streaming), values
+            )
+            response = await call.next_response()
         except GrpcError as error:
-            return Answer(STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR), JSON, _last_word(error))
+            return Response(
+                HTTP_STATUS_BY_CODE.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR),
+                JSON_CONTENT_TYPE,
+                _encode_stream_error(error),
+            )
         except BaseException:
             call.close()
             raise
-        return Stream(JSON, self._go_on(call, request, route, answer), ended=call.close)
+        return StreamingResponse(
+            JSON_CONTENT_TYPE, self._stream_responses(call, request, route, response), on_close=call.close
+        )
 
-    async def _send(
-        self, call: HttpCall, handler: StreamHandler, route: Route, first: Iterable[bytes], values: Iterator[object]
+    async def _send_requests(
+        self,
+        call: HttpCall,
+        handler: StreamHandler,
+        route: Route,
+        first_messages: Iterable[bytes],
+        values: Iterator[object],
     ) -> None:
-        """All that the client has to say.  As in etcd, what cannot be read ends it."""
-        for message in first:
-            handler.message(message)
+        """Pass all requests in the body to `handler`, then half-close. As in etcd, an invalid request ends the
+        input.
+        """
+        for message in first_messages:
+            handler.on_message(message)
         with contextlib.suppress(GrpcError):
-            for number, value in enumerate(values if route.takes_many else (), 1):
-                if call.is_over:
+            for count, value in enumerate(values if route.client_streaming else (), 1):
+                if call.is_done:
                     return
-                handler.message(self._encode(route, value))
-                if number % REQUESTS_AT_ONCE == 0:
-                    await self._pace.take(PIECE_US)
-        if not call.is_over:
-            handler.half_closed()
+                handler.on_message(self._to_protobuf(route, value))
+                if count % REQUEST_BATCH_SIZE == 0:
+                    await self._cpu_budget.acquire(CHUNK_COST_US)
+        if not call.is_done:
+            handler.on_half_close()
 
-    async def _go_on(
-        self, call: HttpCall, request: Request, route: Route, answer: ChunkedMessage | None
+    async def _stream_responses(
+        self, call: HttpCall, request: Request, route: Route, response: ChunkedMessage | None
     ) -> AsyncIterator[bytes]:
         try:
-            while answer is not None:
-                async for piece in self._write(request, route, answer, '{"result":', "}\n"):
-                    yield piece
-                answer = await call.fetch()
+            while response is not None:
+                async for chunk in self._encode_response(request, route, response, '{"result":', "}\n"):
+                    yield chunk
+                response = await call.next_response()
         except GrpcError as error:
-            yield _last_word(error)
+            yield _encode_stream_error(error)
 
-    async def _write(
-        self, request: Request, route: Route, answer: ChunkedMessage, before: str = "", behind: str = ""
+    async def _encode_response(
+        self, request: Request, route: Route, response: ChunkedMessage, prefix: str = "", suffix: str = ""
     ) -> AsyncIterator[bytes]:
-        """A short one in one piece: there are clients that take each chunk for a whole answer."""
-        is_short = answer.size_bytes <= SHORT_BYTES
-        await self._pace.take(_cost_us(answer) if is_short else PIECE_US)
-        window = MessageWindow(answer)
-        pieces = write(route.answer, window, before, behind)
-        if is_short:
-            yield b"".join(pieces)
+        """Yield `response` as JSON. A small one is a single chunk, because some clients parse each chunk on its own."""
+        is_small = response.size_bytes <= MAX_UNCHUNKED_BYTES
+        await self._cpu_budget.acquire(_encoding_cost_us(response) if is_small else CHUNK_COST_US)
+        window = MessageWindow(response)
+        chunks = to_json_chunks(route.response_schema, window, prefix, suffix)
+        if is_small:
+            yield b"".join(chunks)
             return
-        for number, piece in enumerate(pieces, 1):
-            yield piece
-            # The amount drops at every second piece, which marks the client as one that is reading.
-            request.hold(answer.held_bytes + len(window.data) + number % 2)
-            await self._pace.take(PIECE_US)
+        for count, chunk in enumerate(chunks, 1):
+            yield chunk
+            # The reported size drops with every second chunk, which shows the server that the client is still reading.
+            request.set_held_bytes(response.held_bytes + len(window.data) + count % 2)
+            await self._cpu_budget.acquire(CHUNK_COST_US)
 
     # --- requests ------------------------------------------------------------------------------
 
-    def _values_of(self, route: Route, request: Request) -> Iterator[object]:
-        """Raises GrpcError, here and where it goes on."""
+    def _parse_body(self, route: Route, request: Request) -> Iterator[object]:
+        """Yield the JSON values in the request body. Iteration raises `GrpcError` at invalid JSON."""
         try:
-            yield from values_of(request.body)
-        except Unreadable as error:
-            raise _unreadable(route, error) from error
+            yield from parse_values(request.body)
+        except InvalidJsonError as error:
+            raise _to_grpc_error(route, error) from error
 
-    def _encode(self, route: Route, value: object) -> bytes:
-        """Raises GrpcError."""
+    def _to_protobuf(self, route: Route, value: object) -> bytes:
+        """Convert a JSON value to the route's request message. Raises `GrpcError` if it is invalid or too large."""
         try:
-            message = encode(route.request, value)
-        except Unreadable as error:
-            raise _unreadable(route, error) from error
+            message = to_protobuf(route.request_type, value)
+        except InvalidJsonError as error:
+            raise _to_grpc_error(route, error) from error
         if len(message) > self._max_message_bytes:
-            words = f"grpc: received message larger than max ({len(message)} vs. {self._max_message_bytes})"
-            raise GrpcError(Code.RESOURCE_EXHAUSTED, words)
+            text = f"grpc: received message larger than max ({len(message)} vs. {self._max_message_bytes})"
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, text)
         return message
 
 
-def _cost_us(answer: ChunkedMessage) -> int:
-    """To write a short one."""
-    return 100 + answer.size_bytes // 16
+def _encoding_cost_us(response: ChunkedMessage) -> int:
+    """Estimate the CPU time needed to encode a small response as JSON."""
+    return 100 + response.size_bytes // 16
 
 
-def _unreadable(route: Route, error: Unreadable) -> GrpcError:
-    return GrpcError(Code.UNKNOWN if route.takes_many else Code.INVALID_ARGUMENT, str(error))
+def _to_grpc_error(route: Route, error: InvalidJsonError) -> GrpcError:
+    return GrpcError(Code.UNKNOWN if route.client_streaming else Code.INVALID_ARGUMENT, str(error))
 
 
-# --- answers that are none ---------------------------------------------------------------------------
+# --- error responses ---------------------------------------------------------------------------------
 
 
-def _error(error: GrpcError) -> Answer:
+def _error_response(error: GrpcError) -> Response:
     body = {"error": error.message, "code": int(error.code), "message": error.message}
-    return Answer(STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR), JSON, msgspec.json.encode(body))
+    return Response(
+        HTTP_STATUS_BY_CODE.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR),
+        JSON_CONTENT_TYPE,
+        msgspec.json.encode(body),
+    )
 
 
-def _last_word(error: GrpcError) -> bytes:
-    """Of a stream."""
-    status = STATUSES.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
-    about = {
+def _encode_stream_error(error: GrpcError) -> bytes:
+    """Return the JSON object that ends a failed stream."""
+    status = HTTP_STATUS_BY_CODE.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    details = {
         "grpc_code": int(error.code),
         "http_code": status.value,
         "message": error.message,
         "http_status": status.phrase,
     }
-    return msgspec.json.encode({"error": about})
+    return msgspec.json.encode({"error": details})
 
 
-def refuse(status: HTTPStatus, words: str = "", allowed: str = "") -> Answer:
-    """As Go's servers say it."""
-    answer = text_answer(f"{words or status.phrase}\n", status)
-    more = (("x-content-type-options", "nosniff"), *((("allow", allowed),) if allowed else ()))
-    return msgspec.structs.replace(answer, headers=more)
+def plain_error(status: HTTPStatus, text: str = "", allowed: str = "") -> Response:
+    """Return a plain-text error response in the format of Go's `http.Error`."""
+    response = text_response(f"{text or status.phrase}\n", status)
+    headers = (("x-content-type-options", "nosniff"), *((("allow", allowed),) if allowed else ()))
+    return msgspec.structs.replace(response, headers=headers)

@@ -1,4 +1,4 @@
-"""What etcd shows beside its API on the same port, for probes and dashboards.
+"""The /version, /health, /livez, /readyz and /metrics endpoints that etcd serves on its client port.
 
 Source: etcd 3.5.33, `etcdhttp/health.go` and `etcdhttp/version.go`.
 """
@@ -14,118 +14,124 @@ import msgspec
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import GrpcError
-from quorate.net.http1.messages import Answer, Reply, Request, text_answer
+from quorate.net.http1.messages import AnyResponse, Request, Response, text_response
 from quorate.services.api import Group
 from quorate.services.etcd.gateway.call import HttpCall
-from quorate.services.etcd.gateway.gateway import JSON, Page, refuse
+from quorate.services.etcd.gateway.gateway import JSON_CONTENT_TYPE, EndpointHandler, plain_error
 from quorate.services.etcd.rpc.maintenance import STORAGE_VERSION
 from quorate.wire.etcd.etcd_pb2 import CORRUPT, AlarmMember, AlarmType
 
-Check = Callable[[Request], Awaitable[str]]
-"""Why not; empty where all is well."""
+HealthCheck = Callable[[Request], Awaitable[str]]
+"""Returns the reason why the check failed, or an empty string if it passed."""
 _OK: Final = ""
 
 
-class Pages:
-    """Of one door."""
+class HttpEndpoints:
+    """Serves the version, health and metrics endpoints of one node, for probes and dashboards."""
 
     def __init__(
         self,
         group: Group,
         version: str,
         alarms: Callable[[], list[AlarmMember]],
-        read: Callable[[Call], None],
-        metrics: Callable[[], bytes],
+        probe_read: Callable[[Call], None],
+        render_metrics: Callable[[], bytes],
     ) -> None:
-        """`read`: answer a call with anything, once a linearizable read is possible."""
+        """Create the endpoints. `probe_read` must reply to its call as soon as a linearizable read is possible."""
         self._group = group
         self._version = version
         self._alarms = alarms
-        self._read = read
-        self._metrics = metrics
-        self._livez: Mapping[str, Check] = {"serializable_read": self._can_read_here}
-        self._readyz: Mapping[str, Check] = {
-            "data_corruption": self._is_sound,
-            "serializable_read": self._can_read_here,
-            "linearizable_read": self._can_read,
-            "non_learner": self._is_no_learner,
+        self._probe_read = probe_read
+        self._render_metrics = render_metrics
+        self._liveness_checks: Mapping[str, HealthCheck] = {"serializable_read": self._check_serializable_read}
+        self._readiness_checks: Mapping[str, HealthCheck] = {
+            "data_corruption": self._check_data_corruption,
+            "serializable_read": self._check_serializable_read,
+            "linearizable_read": self._check_linearizable_read,
+            "non_learner": self._check_non_learner,
         }
 
-    def by_path(self) -> Mapping[str, Page]:
-        pages: dict[str, Page] = {"/version": self._say_version, "/health": self._health, "/metrics": self._measure}
-        for path, checks in (("/livez", self._livez), ("/readyz", self._readyz)):
-            pages[path] = _probe(checks)
-            pages |= {f"{path}/{name}": _probe({name: check}) for name, check in checks.items()}
-        return pages
+    def handlers(self) -> Mapping[str, EndpointHandler]:
+        endpoints: dict[str, EndpointHandler] = {
+            "/version": self._get_version,
+            "/health": self._get_health,
+            "/metrics": self._get_metrics,
+        }
+        for path, checks in (("/livez", self._liveness_checks), ("/readyz", self._readiness_checks)):
+            endpoints[path] = _make_probe_handler(checks)
+            endpoints |= {f"{path}/{name}": _make_probe_handler({name: check}) for name, check in checks.items()}
+        return endpoints
 
-    def _say_version(self, request: Request) -> Answer:
-        cluster = f"{self._version.rpartition('.')[0]}.0"
-        versions = {"etcdserver": self._version, "etcdcluster": cluster, "storage": STORAGE_VERSION}
-        return Answer(HTTPStatus.OK, JSON, msgspec.json.encode(versions))
+    def _get_version(self, request: Request) -> Response:
+        cluster_version = f"{self._version.rpartition('.')[0]}.0"
+        versions = {"etcdserver": self._version, "etcdcluster": cluster_version, "storage": STORAGE_VERSION}
+        return Response(HTTPStatus.OK, JSON_CONTENT_TYPE, msgspec.json.encode(versions))
 
-    def _measure(self, request: Request) -> Answer:
-        return Answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", self._metrics())
+    def _get_metrics(self, request: Request) -> Response:
+        return Response(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", self._render_metrics())
 
     # --- /health -------------------------------------------------------------------------------
 
-    async def _health(self, request: Request) -> Reply:
-        """As `etcdctl endpoint health` and older probes ask."""
+    async def _get_health(self, request: Request) -> AnyResponse:
+        """Serve /health, in the format that `etcdctl endpoint health` and older probes expect."""
         query = parse_qs(request.query)
-        why = await self._sickness(request, query.get("exclude", []), query.get("serializable", [""])[0] == "true")
-        body = msgspec.json.encode({"health": "false" if why else "true", "reason": why}).decode()
-        return refuse(HTTPStatus.SERVICE_UNAVAILABLE, body) if why else text_answer(body)
+        reason = await self._unhealthy_reason(
+            request, query.get("exclude", []), query.get("serializable", [""])[0] == "true"
+        )
+        body = msgspec.json.encode({"health": "false" if reason else "true", "reason": reason}).decode()
+        return plain_error(HTTPStatus.SERVICE_UNAVAILABLE, body) if reason else text_response(body)
 
-    async def _sickness(self, request: Request, excluded: list[str], is_local: bool) -> str:
+    async def _unhealthy_reason(self, request: Request, excluded: list[str], serializable: bool) -> str:
         for alarm in self._alarms():
             if (name := AlarmType.Name(alarm.alarm)) not in excluded:
                 return f"ALARM {name}"
-        if is_local:
+        if serializable:
             return _OK
         if self._group.leadership.leader is None:
             return "RAFT NO LEADER"
-        why = await self._can_read(request)
-        return why and f"RANGE ERROR:{why}"
+        reason = await self._check_linearizable_read(request)
+        return reason and f"RANGE ERROR:{reason}"
 
     # --- checks --------------------------------------------------------------------------------
 
-    async def _can_read(self, request: Request) -> str:
+    async def _check_linearizable_read(self, request: Request) -> str:
         call = HttpCall(request)
         try:
-            self._read(call)
-            await call.fetch()
+            self._probe_read(call)
+            await call.next_response()
         except GrpcError as error:
             return error.message
         finally:
             call.close()
         return _OK
 
-    async def _can_read_here(self, request: Request) -> str:
-        """This is an answer."""
+    async def _check_serializable_read(self, request: Request) -> str:
+        """Always pass: a node that can handle this request can also read its local store."""
         return _OK
 
-    async def _is_sound(self, request: Request) -> str:
-        is_damaged = any(alarm.alarm == CORRUPT for alarm in self._alarms())
-        return "alarm activated: CORRUPT" if is_damaged else _OK
+    async def _check_data_corruption(self, request: Request) -> str:
+        is_corrupt = any(alarm.alarm == CORRUPT for alarm in self._alarms())
+        return "alarm activated: CORRUPT" if is_corrupt else _OK
 
-    async def _is_no_learner(self, request: Request) -> str:
+    async def _check_non_learner(self, request: Request) -> str:
         return "not supported for learner" if self._group.node_id in self._group.describe()["learners"] else _OK
 
 
-def _probe(checks: Mapping[str, Check]) -> Page:
-    """`?exclude=NAME` leaves a check out, `?verbose` tells of each."""
+def _make_probe_handler(checks: Mapping[str, HealthCheck]) -> EndpointHandler:
+    """Return a handler that runs `checks`. `?exclude=NAME` skips a check, and `?verbose` reports each result."""
 
-    async def answer(request: Request) -> Reply:
+    async def handle(request: Request) -> AnyResponse:
         query = parse_qs(request.query, keep_blank_values=True)
         lines = []
-        is_well = True
+        is_healthy = True
         for name, check in checks.items():
             if name not in query.get("exclude", []):
-                why = await check(request)
-                lines.append(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n")
-                is_well = is_well and not why
-        told = "".join(lines)
-        if not is_well:
-            return refuse(HTTPStatus.SERVICE_UNAVAILABLE, told)
-        return text_answer(f"{told if 'verbose' in query else ''}ok\n")
+                reason = await check(request)
+                lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
+                is_healthy = is_healthy and not reason
+        report = "".join(lines)
+        if not is_healthy:
+            return plain_error(HTTPStatus.SERVICE_UNAVAILABLE, report)
+        return text_response(f"{report if 'verbose' in query else ''}ok\n")
 
-    return answer
+    return handle

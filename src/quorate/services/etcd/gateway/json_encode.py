@@ -1,8 +1,9 @@
-"""The bytes of an answer become JSON, in the forms of grpc-gateway 1.16: fields by their original names, none that has
-its default, 64-bit numbers as strings, bytes as base64.
+"""Converts a serialized protobuf response to JSON incrementally, in the format of grpc-gateway 1.16.
 
-Straight from protobuf's wire format (protobuf.dev, "Encoding") and in pieces: an answer may have a million keys, and
-nobody else should wait for them.
+Fields keep their proto names, default values are omitted, 64-bit integers become strings, and bytes become base64.
+
+The conversion reads the wire format directly (protobuf.dev, "Encoding") and yields chunks, because a response may hold
+a million keys and must not delay other clients.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from quorate.net.grpc.chunked_message import ChunkedMessage
 
-PIECE_FIELDS: Final = 1_000
-PIECE_CHARACTERS: Final = 64 << 10
-"""A piece takes about a millisecond."""
+MAX_CHUNK_FIELDS: Final = 1_000
+MAX_CHUNK_CHARS: Final = 64 << 10
+"""With these limits, a chunk takes about a millisecond to encode."""
 
-_LENGTH: Final = 2
-"""Wire type of what has its length before it; all else in etcd's messages is a varint."""
-_FIELD_HEAD_BYTES: Final = 15
-"""The longest tag, and the longest varint after it."""
+_WIRE_TYPE_LEN: Final = 2
+"""The wire type of length-delimited fields. All other fields in etcd's messages are varints."""
+_MAX_FIELD_HEADER_BYTES: Final = 15
+"""Size of the longest tag plus the longest varint that can follow it."""
 
 
 class MessageWindow:
-    """The section of an encoded message that is being converted. Positions count from the start of the message."""
+    """A sliding window over the bytes of a chunked protobuf message. Offsets count from the message's start."""
 
     __slots__ = ("_message", "data", "end", "size_bytes", "start")
 
@@ -40,7 +41,7 @@ class MessageWindow:
         self.start = 0
         self.end = len(self.data)
 
-    def move(self, start: int, end: int) -> None:
+    def advance(self, start: int, end: int) -> None:
         """Discard the bytes before `start`, and load those up to `end`. Raises GrpcError if the message was aborted."""
         chunks = [self.data]
         while self.end < min(end, self.size_bytes):
@@ -52,60 +53,64 @@ class MessageWindow:
 
 
 class _Field(NamedTuple):
-    head: str
-    """Its name, as JSON has it."""
+    """Describes how to write one protobuf field as JSON."""
+
+    json_key: str
+    """The quoted field name, followed by a colon."""
     is_repeated: bool
-    shows_default: bool
-    """It is one of several that there may be: that it is there says something."""
-    shape: Shape | None
-    """Of a message."""
-    text: Callable[[Any], str] | None
-    """Of a value that is none."""
+    emit_default: bool
+    """Whether a zero or empty value is written. True where presence matters: repeated, message and oneof fields."""
+    schema: MessageSchema | None
+    """Set if the field is a nested message."""
+    formatter: Callable[[Any], str] | None
+    """Returns the JSON text of a scalar value. None if the field is a nested message."""
 
 
-class Shape:
-    """How messages of one type are written."""
+class MessageSchema:
+    """Describes how the fields of one protobuf message type are written as JSON."""
 
     def __init__(self, descriptor: Descriptor) -> None:
         self._descriptor = descriptor
 
     @cached_property
     def fields(self) -> Mapping[int, _Field]:
-        """By tag.  Not made before there is one: messages may contain their own like."""
+        """The fields by wire tag. They are computed on first use because message types can be recursive."""
         fields = {}
         for field in self._descriptor.fields:
-            inner = field.message_type
-            has_length = field.type in (
+            nested_type = field.message_type
+            is_length_delimited = field.type in (
                 *(FieldDescriptor.TYPE_MESSAGE, FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING),
             )
             is_repeated = isinstance(field.default_value, list)
-            assert has_length or not is_repeated, "numbers would be packed, and no answer has many of them"
-            fields[field.number << 3 | (_LENGTH if has_length else 0)] = _Field(
+            assert is_length_delimited or not is_repeated, (
+                "packed repeated fields are not supported; no etcd response has one"
+            )
+            fields[field.number << 3 | (_WIRE_TYPE_LEN if is_length_delimited else 0)] = _Field(
                 f'"{field.name}":',
                 is_repeated,
-                is_repeated or inner is not None or field.containing_oneof is not None,
-                None if inner is None else Shape(inner),
-                _text_of(field) if inner is None else None,
+                is_repeated or nested_type is not None or field.containing_oneof is not None,
+                None if nested_type is None else MessageSchema(nested_type),
+                _formatter_for(field) if nested_type is None else None,
             )
         return fields
 
 
-def _text_of(field: FieldDescriptor) -> Callable[[Any], str]:
+def _formatter_for(field: FieldDescriptor) -> Callable[[Any], str]:
     if field.enum_type is not None:
         names = {value.number: f'"{value.name}"' for value in field.enum_type.values}
-        return lambda number: names.get(number, str(_signed(number)))
-    return _TEXTS[field.type]
+        return lambda number: names.get(number, str(_to_signed(number)))
+    return _FORMATTERS[field.type]
 
 
-def _signed(number: int) -> int:
+def _to_signed(number: int) -> int:
     return number - (number >> 63 << 64)
 
 
-_TEXTS: Final[Mapping[int, Callable[[Any], str]]] = MappingProxyType(
+_FORMATTERS: Final[Mapping[int, Callable[[Any], str]]] = MappingProxyType(
     {
-        FieldDescriptor.TYPE_INT64: lambda number: f'"{_signed(number)}"',
+        FieldDescriptor.TYPE_INT64: lambda number: f'"{_to_signed(number)}"',
         FieldDescriptor.TYPE_UINT64: lambda number: f'"{number}"',
-        FieldDescriptor.TYPE_INT32: lambda number: str(_signed(number)),
+        FieldDescriptor.TYPE_INT32: lambda number: str(_to_signed(number)),
         FieldDescriptor.TYPE_UINT32: str,
         FieldDescriptor.TYPE_BOOL: lambda number: "true" if number else "false",
         FieldDescriptor.TYPE_BYTES: lambda data: f'"{b2a_base64(data, newline=False).decode()}"',
@@ -114,70 +119,72 @@ _TEXTS: Final[Mapping[int, Callable[[Any], str]]] = MappingProxyType(
 )
 
 
-def write(shape: Shape, window: MessageWindow, before: str = "", behind: str = "") -> Iterator[bytes]:
-    """In pieces, with this text around it."""
-    gathered = [before]
+def to_json_chunks(schema: MessageSchema, window: MessageWindow, prefix: str = "", suffix: str = "") -> Iterator[bytes]:
+    """Yield the message in `window` as chunks of JSON, enclosed in `prefix` and `suffix`."""
+    fragments = [prefix]
     size = 0
-    for part in _write(shape, window, 0, window.size_bytes):
-        gathered.append(part)
-        size += len(part)
-        if size >= PIECE_CHARACTERS or len(gathered) >= PIECE_FIELDS:
-            yield "".join(gathered).encode()
-            gathered.clear()
+    for fragment in _encode_message(schema, window, 0, window.size_bytes):
+        fragments.append(fragment)
+        size += len(fragment)
+        if size >= MAX_CHUNK_CHARS or len(fragments) >= MAX_CHUNK_FIELDS:
+            yield "".join(fragments).encode()
+            fragments.clear()
             size = 0
-    gathered.append(behind)
-    yield "".join(gathered).encode()
+    fragments.append(suffix)
+    yield "".join(fragments).encode()
 
 
-def _write(shape: Shape, window: MessageWindow, at: int, end: int) -> Iterator[str]:
-    """One field at a time."""
-    fields = shape.fields
-    before, listed = "{", 0
-    while at < end:
-        if at + _FIELD_HEAD_BYTES > window.end < window.size_bytes:
-            window.move(at, at + _FIELD_HEAD_BYTES)
-        data, offset = window.data, at - window.start
+def _encode_message(schema: MessageSchema, window: MessageWindow, position: int, end: int) -> Iterator[str]:
+    """Yield the JSON text of the message between `position` and `end`, one field at a time."""
+    fields = schema.fields
+    separator, open_list_tag = "{", 0
+    while position < end:
+        if position + _MAX_FIELD_HEADER_BYTES > window.end < window.size_bytes:
+            window.advance(position, position + _MAX_FIELD_HEADER_BYTES)
+        data, offset = window.data, position - window.start
         tag, value = data[offset], data[offset + 1]
         if tag < 0x80 and value < 0x80:
-            at += 2  # the most
+            position += 2  # the common case: a one-byte tag and a one-byte value or length
         else:
-            tag, offset = _varint(data, offset)
-            value, offset = _varint(data, offset)
-            at = window.start + offset
-        start = at
-        if tag & 7 == _LENGTH:
-            at += value
+            tag, offset = _read_varint(data, offset)
+            value, offset = _read_varint(data, offset)
+            position = window.start + offset
+        start = position
+        if tag & 7 == _WIRE_TYPE_LEN:
+            position += value
         field = fields.get(tag)
-        if field is None or not (value or field.shows_default):
+        if field is None or not (value or field.emit_default):
             continue
-        if tag == listed:
+        if tag == open_list_tag:
             opening = ","
         else:
-            opening = f"{']' if listed else ''}{before}{field.head}{'[' if field.is_repeated else ''}"
-            before, listed = ",", tag if field.is_repeated else 0
-        if field.shape is not None:
+            opening = f"{']' if open_list_tag else ''}{separator}{field.json_key}{'[' if field.is_repeated else ''}"
+            separator, open_list_tag = ",", tag if field.is_repeated else 0
+        if field.schema is not None:
             yield opening
-            yield from _write(field.shape, window, start, at)
-        elif field.text is not None:
-            if at > window.end:
-                window.move(start, at)
+            yield from _encode_message(field.schema, window, start, position)
+        elif field.formatter is not None:
+            if position > window.end:
+                window.advance(start, position)
             offset = start - window.start
-            yield opening + field.text(window.data[offset : offset + value] if tag & 7 == _LENGTH else value)
-    yield "]}" if listed else "{}" if before == "{" else "}"
+            yield opening + field.formatter(
+                window.data[offset : offset + value] if tag & 7 == _WIRE_TYPE_LEN else value
+            )
+    yield "]}" if open_list_tag else "{}" if separator == "{" else "}"
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number, and where it ends."""
-    number = data[at]
-    at += 1
+def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the varint at `offset` and the offset that follows it."""
+    number = data[offset]
+    offset += 1
     if number < 0x80:
-        return number, at
+        return number, offset
     number &= 0x7F
     shift = 7
     while True:
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return number, at
+            return number, offset
         shift += 7

@@ -1,7 +1,8 @@
-"""The figures that dashboards and alerts for etcd show, under etcd's names.
+"""Prometheus metrics under etcd's names, so that existing etcd dashboards and alerts keep working.
 
-They are those of etcd's own dashboard and rules (etcd-io/etcd, `contrib/mixin`).  Missing are backend commits, because
-there are none here, and traffic between peers.  The node's own metrics (docs/operations.md) tell more.
+The metrics are those used by etcd's own dashboard and alerting rules (etcd-io/etcd, `contrib/mixin`). Backend commits
+are omitted because Quorate has none, and so is peer traffic. The node's native metrics (docs/operations.md) are more
+detailed.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 from quorate.consensus.api.replica import Role
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
-from quorate.services.api import Group, NodeFigures
+from quorate.services.api import Group, NodeMetricsView
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.pipeline.write_queue import Submissions
+from quorate.services.etcd.pipeline.write_queue import WriteQueue
 from quorate.services.etcd.store.store import Store
 
 if TYPE_CHECKING:
@@ -25,31 +26,32 @@ SERVICE: Final = "etcd"
 
 
 class EtcdMetrics:
-    """Of one door."""
+    """Collects and renders the etcd-compatible Prometheus metrics of one node."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
-        submissions: Submissions,
+        write_queue: WriteQueue,
         header: HeaderWriter,
-        figures: NodeFigures | None,
+        node_metrics: NodeMetricsView | None,
         version: str,
         quota_bytes: int,
     ) -> None:
         self._store = store
         self._group = group
-        self._submissions = submissions
+        self._write_queue = write_queue
         self._header = header
-        self._figures = figures
+        self._node_metrics = node_metrics
         self._version = version
         self._quota_bytes = quota_bytes
         self.server: GrpcServer
-        """Set once it is made: it shows this page."""
+        """Assigned after construction, because the server serves these metrics and so is created later."""
         self._registry: CollectorRegistry | None = None
 
     def render(self) -> bytes:
-        # Importing takes long, and most nodes have done so for metrics of their own.
+        """Return the current metrics in the Prometheus text format."""
+        # Imported on first use because the import is slow. Most nodes have already loaded it for their native metrics.
         from prometheus_client import CollectorRegistry, ProcessCollector
         from prometheus_client.exposition import generate_latest
         from prometheus_client.registry import Collector
@@ -57,83 +59,96 @@ class EtcdMetrics:
         if self._registry is None:
             collect = self._collect
 
-            class OfDoor(Collector):
+            class FrontendCollector(Collector):
+                """Adapts `EtcdMetrics` to the collector interface of `prometheus_client`."""
+
                 def collect(self) -> Iterator[Metric]:
                     return collect()
 
             self._registry = CollectorRegistry(auto_describe=False)
-            self._registry.register(OfDoor())
+            self._registry.register(FrontendCollector())
             ProcessCollector(registry=self._registry)
         return generate_latest(self._registry)
 
     def _collect(self) -> Iterator[Metric]:
         from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-        described, leadership, store = self._group.describe(), self._group.leadership, self._store
+        status, leadership, store = self._group.describe(), self._group.leadership, self._store
         gauges = {
             "server_has_leader": ("Whether a leader is known.", leadership.leader is not None),
-            "server_is_leader": ("Whether this member leads.", leadership.role is Role.LEADER),
-            "server_is_learner": ("Whether this member is a learner.", self._group.node_id in described["learners"]),
-            "server_proposals_pending": ("Writes that are not answered yet.", self._submissions.outstanding()),
-            "server_quota_backend_bytes": ("How large the data may become.", self._quota_bytes),
-            "mvcc_db_total_size_in_bytes": ("Size of the data, as the quota counts it.", store.size_bytes),
-            "mvcc_db_total_size_in_use_in_bytes": ("The same: nothing is kept unused.", store.size_bytes),
-            "debugging_mvcc_keys_total": ("Keys.", store.summary()["keys"]),
-            "debugging_mvcc_current_revision": ("The revision of the data.", store.revision),
-            "debugging_mvcc_compact_revision": ("The last one that was compacted.", store.compacted_revision),
+            "server_is_leader": ("Whether this member is the leader.", leadership.role is Role.LEADER),
+            "server_is_learner": ("Whether this member is a learner.", self._group.node_id in status["learners"]),
+            "server_proposals_pending": ("Number of writes waiting for a response.", self._write_queue.pending_count()),
+            "server_quota_backend_bytes": ("Storage quota in bytes.", self._quota_bytes),
+            "mvcc_db_total_size_in_bytes": (
+                "Size of the data in bytes, as counted against the quota.",
+                store.size_bytes,
+            ),
+            "mvcc_db_total_size_in_use_in_bytes": (
+                "Size of the data in use, in bytes. Always equals the total size.",
+                store.size_bytes,
+            ),
+            "debugging_mvcc_keys_total": ("Keys.", store.stats()["keys"]),
+            "debugging_mvcc_current_revision": ("Current revision of the store.", store.revision),
+            "debugging_mvcc_compact_revision": ("Revision of the last compaction.", store.compacted_revision),
         }
-        for name, (text, value) in gauges.items():
-            yield GaugeMetricFamily(f"etcd_{name}", text, float(value))
+        for name, (help_text, value) in gauges.items():
+            yield GaugeMetricFamily(f"etcd_{name}", help_text, float(value))
         counters = self.server.counters
         counts = {
-            "server_proposals_committed_total": ("Committed entries.", described["commit_index"]),
-            "server_proposals_applied_total": ("Applied entries.", described["applied_index"]),
-            "server_proposals_failed_total": ("Writes that were not done, or maybe not.", self._submissions.failed),
-            "network_client_grpc_received_bytes_total": ("Bytes from clients of gRPC.", counters.received_bytes),
-            "network_client_grpc_sent_bytes_total": ("Bytes to clients of gRPC.", counters.sent_bytes),
+            "server_proposals_committed_total": ("Committed entries.", status["commit_index"]),
+            "server_proposals_applied_total": ("Applied entries.", status["applied_index"]),
+            "server_proposals_failed_total": (
+                "Number of writes that failed or whose outcome is unknown.",
+                self._write_queue.failed_count,
+            ),
+            "network_client_grpc_received_bytes_total": ("Bytes received from gRPC clients.", counters.received_bytes),
+            "network_client_grpc_sent_bytes_total": ("Bytes sent to gRPC clients.", counters.sent_bytes),
         }
-        for name, (text, value) in counts.items():
-            yield CounterMetricFamily(f"etcd_{name}", text, float(value))
+        for name, (help_text, value) in counts.items():
+            yield CounterMetricFamily(f"etcd_{name}", help_text, float(value))
         labels = {
             "server_id": f"{self._header.member_id:x}",
             "server_version": self._version,
             "cluster_version": self._version.rpartition(".")[0],
         }
-        for label, known in labels.items():
-            info = GaugeMetricFamily(f"etcd_{label}", "1 for the one that it is.", labels=[label])
-            info.add_metric([known], 1.0)
+        for label, label_value in labels.items():
+            info = GaugeMetricFamily(f"etcd_{label}", "Always 1. The label holds the current value.", labels=[label])
+            info.add_metric([label_value], 1.0)
             yield info
-        if self._figures is not None:
-            changes = float(self._figures.leader_changes[SERVICE])
-            yield CounterMetricFamily("etcd_server_leader_changes_seen_total", "Changes of the leader.", changes)
-            syncs, text = self._figures.log_sync, "How long syncs of the log took."
-            yield HistogramMetricFamily(
-                "etcd_disk_wal_fsync_duration_seconds", text, buckets=syncs.buckets(), sum_value=syncs.sum_s
+        if self._node_metrics is not None:
+            changes = float(self._node_metrics.leader_changes[SERVICE])
+            yield CounterMetricFamily(
+                "etcd_server_leader_changes_seen_total", "Number of leader changes seen.", changes
             )
-        yield from self._calls()
+            fsyncs, help_text = self._node_metrics.wal_fsync, "Duration of WAL fsync calls in seconds."
+            yield HistogramMetricFamily(
+                "etcd_disk_wal_fsync_duration_seconds", help_text, buckets=fsyncs.buckets(), sum_value=fsyncs.sum_s
+            )
+        yield from self._collect_grpc()
 
-    def _calls(self) -> Iterator[Metric]:
+    def _collect_grpc(self) -> Iterator[Metric]:
         from prometheus_client.metrics_core import CounterMetricFamily
 
         counters = self.server.counters
-        kinds = ["grpc_type", "grpc_service"]
-        started = CounterMetricFamily("grpc_server_started_total", "Calls that began.", labels=kinds)
+        label_names = ["grpc_type", "grpc_service"]
+        started = CounterMetricFamily("grpc_server_started_total", "Number of RPCs started.", labels=label_names)
         handled = CounterMetricFamily(
-            "grpc_server_handled_total", "Calls that ended.", labels=[*kinds, "grpc_method", "grpc_code"]
+            "grpc_server_handled_total", "Number of RPCs completed.", labels=[*label_names, "grpc_method", "grpc_code"]
         )
-        unary = counters.calls - sum(counters.streams_opened.values())
-        started.add_metric(["unary", ""], unary)
+        unary_calls = counters.calls - sum(counters.streams_opened.values())
+        started.add_metric(["unary", ""], unary_calls)
         for path, count in counters.streams_opened.items():
             _, service, method = path.split("/")
             started.add_metric(["bidi_stream", service], count)
             handled.add_metric(["bidi_stream", service, method, "OK"], counters.streams_ended.get(path, 0))
-        handled.add_metric(["unary", "", "", "OK"], unary - sum(counters.calls_failed.values()))
+        handled.add_metric(["unary", "", "", "OK"], unary_calls - sum(counters.calls_failed.values()))
         for code, count in counters.calls_failed.items():
-            handled.add_metric(["unary", "", "", _name_of(code)], count)
+            handled.add_metric(["unary", "", "", _go_code_name(code)], count)
         yield started
         yield handled
 
 
-def _name_of(code: Code) -> str:
-    """As Go's library says it."""
+def _go_code_name(code: Code) -> str:
+    """Return the name of a status code as grpc-go spells it."""
     return "Canceled" if code is Code.CANCELLED else "".join(word.capitalize() for word in code.name.split("_"))

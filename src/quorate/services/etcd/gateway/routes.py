@@ -1,6 +1,6 @@
-"""The paths of etcd's JSON gateway.
+"""Maps the URL paths of etcd's JSON gateway to gRPC methods.
 
-Source: the annotations `google.api.http` of etcd 3.5's `rpc.proto`, `v3lock.proto` and `v3election.proto`.
+Source: the `google.api.http` annotations in etcd 3.5's `rpc.proto`, `v3lock.proto` and `v3election.proto`.
 """
 
 from __future__ import annotations
@@ -11,19 +11,21 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from quorate.services.etcd.gateway.json_encode import Shape
+from quorate.services.etcd.gateway.json_encode import MessageSchema
 from quorate.wire.etcd import etcd_pb2
 
 
 class Route(NamedTuple):
+    """The gRPC method behind one gateway URL, with its request and response types."""
+
     method: str
-    """As gRPC calls it."""
-    request: type[Message]
-    answer: Shape
-    takes_many: bool
-    """Any number of requests in one call."""
-    gives_many: bool
-    """Answers, each as the `result` of an object."""
+    """The full gRPC path, such as `/etcdserverpb.KV/Put`."""
+    request_type: type[Message]
+    response_schema: MessageSchema
+    client_streaming: bool
+    """Whether the request body may hold several requests."""
+    server_streaming: bool
+    """Whether the response is a stream, in which each message is wrapped as `{"result": ...}`."""
 
 
 _SERVICES: Final = MappingProxyType(
@@ -97,20 +99,22 @@ _SERVICES: Final = MappingProxyType(
         """,
     }
 )
-"""Path behind /v3/, the method's name, and that of its messages where it is another one."""
-_TAKE_MANY: Final = ("Watch", "LeaseKeepAlive")
-_GIVE_MANY: Final = (*_TAKE_MANY, "Snapshot", "Observe")
+"""The columns are the path after /v3/, the method name, and the prefix of its message names if that differs."""
+_CLIENT_STREAMING: Final = ("Watch", "LeaseKeepAlive")
+_SERVER_STREAMING: Final = (*_CLIENT_STREAMING, "Snapshot", "Observe")
 
 
 def make_routes() -> Mapping[str, Route]:
-    """By path."""
+    """Return all routes, keyed by URL path."""
     routes = {}
-    for service, lines in _SERVICES.items():
-        for line in lines.split("\n"):
-            if words := line.split():
-                path, method, messages = words if len(words) == 3 else (*words, words[1])
-                request, answer = (getattr(etcd_pb2, f"{messages}{kind}") for kind in ("Request", "Response"))
-                shape = Shape(answer.DESCRIPTOR)
-                many = (method in _TAKE_MANY, method in _GIVE_MANY)
-                routes[f"/v3/{path}"] = Route(f"/{service}/{method}", request, shape, *many)
+    for service, table in _SERVICES.items():
+        for line in table.split("\n"):
+            if columns := line.split():
+                path, method, message_prefix = columns if len(columns) == 3 else (*columns, columns[1])
+                request_type, response_type = (
+                    getattr(etcd_pb2, f"{message_prefix}{suffix}") for suffix in ("Request", "Response")
+                )
+                schema = MessageSchema(response_type.DESCRIPTOR)
+                streaming = (method in _CLIENT_STREAMING, method in _SERVER_STREAMING)
+                routes[f"/v3/{path}"] = Route(f"/{service}/{method}", request_type, schema, *streaming)
     return routes

@@ -1,5 +1,10 @@
-"""The door's side of leases: who keeps them alive, and when they end (see `keeper`)."""
+"""The Lease service: granting leases, keeping them alive and expiring them. Start with `lessor`.
 
-from quorate.services.etcd.lease.lessor import LeaseKeeper
+Leases and their keys are replicated state (`quorate.services.etcd.mvcc.lease_table`). Their deadlines are not
+replicated: only the leader tracks them, in this package. `keepalive` and `time_to_live` serve the two RPCs that have to
+consult the leader.
+"""
 
-__all__ = ["LeaseKeeper"]
+from quorate.services.etcd.lease.lessor import Lessor
+
+__all__ = ["Lessor"]

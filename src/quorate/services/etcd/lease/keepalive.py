@@ -1,16 +1,17 @@
-"""Calls of LeaseKeepAlive: each request is answered once the leader has confirmed it, in the order of its stream.
+"""The LeaseKeepAlive RPC, which responds to each request, in order, once the leader has renewed the lease.
 
-A request for a lease that this node knows waits for the leader's word, or for the lease to end through the log, which
-is answered with TTL 0.  One for a lease that it does not know may be for one that was granted a moment ago on another
-node: after a barrier it is known here, or there was none.
+A request for a lease in the local store waits until the leader confirms the renewal, or until the lease is revoked
+through the log, in which case the response has TTL 0. A lease that is not in the local store may just have been granted
+on another node. Such a request waits for a read index, after which the lease is either present or known not to exist.
 
-Requests for one lease that come while the leader is asked about it wait for the next question together: if each began
-a new one, a client that sends without pause would never be answered.
+Each lease has at most one round of renewal in flight, and requests that arrive during a round share the next one. If
+every request restarted the round, a client that sends continuously would never get a response.
 
-A request that is forbidden or cannot be decoded ends the call, after the requests before it are answered, as in etcd.
-One that exceeds a limit, or is found to be forbidden only after the barrier, ends the call at once.
+As in etcd, a request that is denied or cannot be decoded ends the call after the earlier requests have received their
+responses. A request that exceeds a limit, or is denied only after the read index, ends the call immediately.
 
-However many are answered by one word of the leader's, a turn of the loop sends ANSWERS_AT_ONCE of them.
+One confirmation can complete many requests, so at most `RESPONSE_BATCH_SIZE` responses are sent per event loop
+iteration.
 """
 
 from __future__ import annotations
@@ -26,304 +27,318 @@ from google.protobuf.message import DecodeError
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 from quorate.services.api import Group
-from quorate.services.common.keepalive_batches import Touches
-from quorate.services.etcd.auth.authenticator import Callers, StreamCaller
+from quorate.services.common.keepalive_batches import KeepAliveBatcher
+from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.wire.etcd.fast_encode import integer_field
 
-MAX_UNANSWERED: Final = 10_000
+MAX_PENDING_PER_STREAM: Final = 10_000
 """Pending requests of one stream, in addition to one per existing lease: etcd's Go client renews all of its leases
 in a single burst on one stream."""
-MAX_UNANSWERED_OF_ALL: Final = 50_000
-"""The same for all streams of this node."""
-ANSWERS_AT_ONCE: Final = 2_000
+MAX_PENDING_PER_NODE: Final = 50_000
+"""The same limit for all streams of this node together."""
+RESPONSE_BATCH_SIZE: Final = 2_000
 
 
-class Beat:
-    """One request to keep a lease alive."""
+class KeepAliveRequest:
+    """One pending request to renew a lease."""
 
-    __slots__ = ("deadline_ms", "lease", "revision", "stream", "ttl_s")
+    __slots__ = ("deadline_ms", "lease_id", "revision", "stream", "ttl_s")
 
-    def __init__(self, stream: KeepAliveStream, lease: int, revision: int, deadline_ms: int) -> None:
+    def __init__(self, stream: KeepAliveStream, lease_id: int, revision: int, deadline_ms: int) -> None:
         self.stream: Final = stream
-        self.lease: Final = lease
+        self.lease_id: Final = lease_id
         self.revision: Final = revision
-        """Of the store when it came.  The answer's header shows no later one: the lease may have ended meanwhile."""
+        """The store's revision when the request arrived. The response header must not show a later one, at which the
+        lease may already have ended.
+        """
         self.deadline_ms: Final = deadline_ms
         self.ttl_s: int | None = None
-        """The answer, which waits for those before it."""
+        """The TTL to respond with, or None until it is known. The response also waits for earlier requests of the
+        stream.
+        """
 
 
-Beats: TypeAlias = "dict[KeepAliveStream, list[Beat]]"
-"""Those that wait for the same.  By stream, so that one that ends takes its own away without a look at the others."""
+RequestsByStream: TypeAlias = "dict[KeepAliveStream, list[KeepAliveRequest]]"
+"""Requests that wait for the same event. They are grouped by stream so that a closing stream can remove its own
+requests without scanning the others.
+"""
 
 
 class KeepAliveStream:
-    """`quorate.net.grpc.api.StreamHandler`."""
+    """Handles one LeaseKeepAlive stream, and sends its responses in request order.
 
-    __slots__ = ("_beats", "_call", "_caller", "_error", "_half_closed", "_streams")
+    Implements `quorate.net.grpc.api.StreamHandler`.
+    """
 
-    def __init__(self, streams: KeepAliveStreams, call: Call) -> None:
-        self._streams = streams
+    __slots__ = ("_call", "_caller", "_error", "_half_closed", "_manager", "_pending")
+
+    def __init__(self, manager: KeepAliveManager, call: Call) -> None:
+        self._manager = manager
         self._call = call
-        self._caller = StreamCaller(streams.callers, call)
-        self._beats: deque[Beat] = deque()
-        """Not answered yet."""
+        self._caller = StreamAuthenticator(manager.authenticator, call)
+        self._pending: deque[KeepAliveRequest] = deque()
+        """Requests that have not been responded to, oldest first."""
         self._half_closed = False
         self._error: tuple[Code, str] | None = None
-        """Of a refused request.  It ends the call once `_beats` are answered; later requests are ignored."""
+        """The status of a rejected request. It ends the call once `_pending` is empty, and later requests are
+        ignored.
+        """
 
-    def message(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         if self._error is not None:
             return
         try:
-            lease = pb.LeaseKeepAliveRequest.FromString(message).ID
+            lease_id = pb.LeaseKeepAliveRequest.FromString(message).ID
         except DecodeError as error:
-            self._refuse(Code.INTERNAL, f"grpc: failed to unmarshal the received message {error}")
+            self._fail_after_pending(Code.INTERNAL, f"grpc: failed to unmarshal the received message {error}")
             return
-        if self._streams.is_full(len(self._beats)):
+        if self._manager.is_full(len(self._pending)):
             self.fail(EtcdError.TOO_MANY_REQUESTS)
             return
         try:
-            self._streams.check(self._caller, lease)
-        except Refusal as refusal:
-            self._refuse(*refusal.error.value)
+            self._manager.check_permission(self._caller, lease_id)
+        except EtcdRequestError as rejection:
+            self._fail_after_pending(*rejection.error.value)
             return
-        beat = self._streams.beat(self, lease)
-        self._beats.append(beat)
-        self._streams.unanswered += 1
-        self._streams.waiting[self] = None
-        self._streams.look_up(beat)
+        request = self._manager.new_request(self, lease_id)
+        self._pending.append(request)
+        self._manager.pending_count += 1
+        self._manager.pending_streams[self] = None
+        self._manager.submit(request)
 
-    def recheck_permission(self, lease: int) -> bool:
-        """Check a request again once its lease is known.  If it is denied, end the call and return False."""
+    def recheck_permission(self, lease_id: int) -> bool:
+        """Check a request again once its lease is known. If it is denied, end the call and return False."""
         try:
-            self._streams.check(self._caller, lease)
-        except Refusal as refusal:
-            self.fail(refusal.error)
+            self._manager.check_permission(self._caller, lease_id)
+        except EtcdRequestError as rejection:
+            self.fail(rejection.error)
             return False
         return True
 
-    def _refuse(self, code: Code, message: str) -> None:
+    def _fail_after_pending(self, code: Code, message: str) -> None:
         self._error = (code, message)
-        if not self._beats:
+        if not self._pending:
             self._call.fail(code, message)
 
-    def half_closed(self) -> None:
+    def on_half_close(self) -> None:
         self._half_closed = True
-        self.answer()
+        self.send_responses()
 
-    def writable(self) -> None:
-        """Nothing: answers are as many as requests."""
+    def on_writable(self) -> None:
+        """Do nothing. The stream needs no backpressure, because there is only one response per request."""
 
-    def closed(self) -> None:
-        beats, self._beats = self._beats, deque()
-        self._streams.forget(self, beats)
+    def on_close(self) -> None:
+        requests, self._pending = self._pending, deque()
+        self._manager.remove_stream(self, requests)
 
     def fail(self, error: EtcdError) -> None:
         self._call.fail(error.code, error.message)
 
-    def answer(self, at_most: int = ANSWERS_AT_ONCE) -> int:
-        """What can be answered in order; how many were."""
-        beats = self._beats
+    def send_responses(self, limit: int = RESPONSE_BATCH_SIZE) -> int:
+        """Send up to `limit` responses that are ready, in request order, and return how many were sent."""
+        requests = self._pending
         count = 0
-        # A send can close this stream, and `closed` then accounts for the remaining requests.
-        while beats and count < at_most and beats[0].ttl_s is not None and not self._call.is_over:
-            beat = beats.popleft()
-            header = self._streams.header.write(beat.revision)
-            self._call.send(header + integer_field(2, beat.lease) + integer_field(3, beat.ttl_s or 0))
+        # A send can close this stream, and `on_close` then accounts for the remaining requests.
+        while requests and count < limit and requests[0].ttl_s is not None and not self._call.is_done:
+            request = requests.popleft()
+            header = self._manager.header.write(request.revision)
+            self._call.send(header + integer_field(2, request.lease_id) + integer_field(3, request.ttl_s or 0))
             count += 1
-        self._streams.unanswered -= count
-        if not beats:
-            self._streams.waiting.pop(self, None)
+        self._manager.pending_count -= count
+        if not requests:
+            self._manager.pending_streams.pop(self, None)
             if self._error is not None:
                 self._call.fail(*self._error)
             elif self._half_closed:
                 self._call.finish()
         return count
 
-    def is_overdue(self, now_ms: int) -> bool:
-        return bool(self._beats) and self._beats[0].deadline_ms <= now_ms
+    def has_timed_out(self, now_ms: int) -> bool:
+        return bool(self._pending) and self._pending[0].deadline_ms <= now_ms
 
 
-class KeepAliveStreams:
-    """All these calls of one door, and what they wait for."""
+class KeepAliveManager:
+    """Tracks the pending keep-alive requests of all streams on one node until the leader confirms them."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
         header: HeaderWriter,
-        callers: Callers,
+        authenticator: Authenticator,
         timeout_ms: int,
-        report: Callable[[], None],
+        schedule_report: Callable[[], None],
     ) -> None:
         self.header: Final = header
-        self.touches: Final = Touches()
+        self.batcher: Final = KeepAliveBatcher()
         self._store = store
         self._group = group
-        self.callers: Final = callers
+        self.authenticator: Final = authenticator
         self._timeout_ms = timeout_ms
-        self._report = report
-        """Have `touches` reported at the end of the turn."""
-        self.waiting: Final[dict[KeepAliveStream, None]] = {}
-        """Streams with requests that are not answered."""
-        self.unanswered = 0
-        """Requests of all streams."""
-        self._asked: dict[int, Beats] = {}
-        """By lease: those that wait for the leader's next confirmation of it."""
-        self._next: dict[int, Beats] = {}
-        """By lease: those that came while the leader was asked."""
-        self._unknown: Beats = {}
-        """For leases that are not known here: they wait for a barrier."""
-        self._answered: dict[KeepAliveStream, None] = {}
-        """Streams with answers that are yet to be sent."""
-        self._answers_are_due = False
-        self._barrier_is_asked = False
+        self._schedule_report = schedule_report
+        """Schedules sending the contents of `batcher` to the leader at the end of this event loop iteration."""
+        self.pending_streams: Final[dict[KeepAliveStream, None]] = {}
+        """The streams that have pending requests."""
+        self.pending_count = 0
+        """Number of pending requests across all streams."""
+        self._current_round: dict[int, RequestsByStream] = {}
+        """By lease ID, the requests that the leader's next confirmation will complete."""
+        self._next_round: dict[int, RequestsByStream] = {}
+        """By lease ID, the requests that arrived while a round was in flight."""
+        self._awaiting_read_index: RequestsByStream = {}
+        """Requests for leases that are not in the local store."""
+        self._ready_streams: dict[KeepAliveStream, None] = {}
+        """The streams that have responses ready to send."""
+        self._send_scheduled = False
+        self._read_index_in_flight = False
 
     def is_full(self, pending: int) -> bool:
         """Return whether a stream with `pending` unanswered requests has reached its limit, or the node has."""
-        if pending < MAX_UNANSWERED and self.unanswered < MAX_UNANSWERED_OF_ALL:
+        if pending < MAX_PENDING_PER_STREAM and self.pending_count < MAX_PENDING_PER_NODE:
             return False
-        leases = len(self._store.leases)
-        return pending >= MAX_UNANSWERED + leases or self.unanswered >= MAX_UNANSWERED_OF_ALL + leases
+        lease_count = len(self._store.leases)
+        return (
+            pending >= MAX_PENDING_PER_STREAM + lease_count or self.pending_count >= MAX_PENDING_PER_NODE + lease_count
+        )
 
-    def check(self, caller: StreamCaller, lease: int) -> None:
-        """Raises Refusal where the caller may not keep it alive."""
-        limits = caller.limits()
-        if limits is not None:
-            limits.check_name()
-            limits.check_lease(lease, self._store.bars)
+    def check_permission(self, caller: StreamAuthenticator, lease_id: int) -> None:
+        """Check that `caller` may renew the lease. Raises `EtcdRequestError` if not."""
+        permissions = caller.permissions_if_enabled()
+        if permissions is not None:
+            permissions.check_authenticated()
+            permissions.check_lease(lease_id, self._store.has_unwritable_key)
 
-    def beat(self, stream: KeepAliveStream, lease: int) -> Beat:
-        return Beat(stream, lease, self._store.revision, self._group.now_ms() + self._timeout_ms)
+    def new_request(self, stream: KeepAliveStream, lease_id: int) -> KeepAliveRequest:
+        return KeepAliveRequest(stream, lease_id, self._store.revision, self._group.now_ms() + self._timeout_ms)
 
-    def look_up(self, beat: Beat) -> None:
-        if beat.lease in self._store.leases:
-            self._ask(beat)
+    def submit(self, request: KeepAliveRequest) -> None:
+        """Start renewing the lease of `request`, after a read index if the lease is not in the local store."""
+        if request.lease_id in self._store.leases:
+            self._request_renewal(request)
         else:
-            self._unknown.setdefault(beat.stream, []).append(beat)
-            self._ask_for_barrier()
+            self._awaiting_read_index.setdefault(request.stream, []).append(request)
+            self._request_read_index()
 
-    def forget(self, stream: KeepAliveStream, beats: Sequence[Beat]) -> None:
-        """The call is over.  That its leases were heard from stays true."""
-        self.unanswered -= len(beats)
-        self.waiting.pop(stream, None)
-        self._answered.pop(stream, None)
-        self._unknown.pop(stream, None)
-        for lease in {beat.lease: None for beat in beats}:
-            for table in (self._asked, self._next):
-                waiting = table.get(lease, {})
-                if waiting.pop(stream, None) and not waiting:
-                    del table[lease]
-            if lease not in self._asked:
-                self.touches.forget(lease)
-                self._ask_again(lease)
+    def remove_stream(self, stream: KeepAliveStream, requests: Sequence[KeepAliveRequest]) -> None:
+        """Drop the pending requests of a closed stream. They still count as keep-alives for their leases."""
+        self.pending_count -= len(requests)
+        self.pending_streams.pop(stream, None)
+        self._ready_streams.pop(stream, None)
+        self._awaiting_read_index.pop(stream, None)
+        for lease_id in {request.lease_id: None for request in requests}:
+            for table in (self._current_round, self._next_round):
+                by_stream = table.get(lease_id, {})
+                if by_stream.pop(stream, None) and not by_stream:
+                    del table[lease_id]
+            if lease_id not in self._current_round:
+                self.batcher.cancel_ping(lease_id)
+                self._start_next_round(lease_id)
 
-    # --- the leader's word ---
+    # --- renewal by the leader -------------
 
-    def _ask(self, beat: Beat) -> None:
-        lease = beat.lease
-        if lease in self._asked:
-            self._next.setdefault(lease, {}).setdefault(beat.stream, []).append(beat)
+    def _request_renewal(self, request: KeepAliveRequest) -> None:
+        lease_id = request.lease_id
+        if lease_id in self._current_round:
+            self._next_round.setdefault(lease_id, {}).setdefault(request.stream, []).append(request)
         else:
-            self._begin_question(lease, {beat.stream: [beat]})
+            self._start_round(lease_id, {request.stream: [request]})
 
-    def _begin_question(self, lease: int, beats: Beats) -> None:
-        self._asked[lease] = beats
-        self.touches.heard[lease] = None
-        self.touches.ping(lease)
-        self._report()
+    def _start_round(self, lease_id: int, requests: RequestsByStream) -> None:
+        self._current_round[lease_id] = requests
+        self.batcher.active[lease_id] = None
+        self.batcher.record_ping(lease_id)
+        self._schedule_report()
 
-    def _ask_again(self, lease: int) -> None:
-        """The question is over: the next one is for all that came meanwhile."""
-        beats = self._next.pop(lease, None)
-        if beats is not None:
-            self._begin_question(lease, beats)
+    def _start_next_round(self, lease_id: int) -> None:
+        """Start a round for the requests that arrived during the previous one, if there are any."""
+        requests = self._next_round.pop(lease_id, None)
+        if requests is not None:
+            self._start_round(lease_id, requests)
 
-    def confirmed(self, leases: Iterable[int]) -> None:
-        """The leader's clock has begun their time anew."""
-        for lease in leases:
-            known = self._store.leases.get(lease)
-            # One that has ended here meanwhile was answered then.
-            if known is not None:
-                self._answer(self._asked.pop(lease, {}), known.ttl_s)
-                self._ask_again(lease)
-        self._send_answers()
+    def on_renewed(self, lease_ids: Iterable[int]) -> None:
+        """Complete the current round of the leases that the leader has renewed."""
+        for lease_id in lease_ids:
+            lease = self._store.leases.get(lease_id)
+            # If the lease has ended in the meantime, `on_lease_ended` has already completed its requests.
+            if lease is not None:
+                self._resolve(self._current_round.pop(lease_id, {}), lease.ttl_s)
+                self._start_next_round(lease_id)
+        self._send_batch()
 
-    def ended(self, lease: int) -> None:
-        """Through the log: whoever wants to keep it alive is too late."""
-        self.touches.forget(lease)
-        self.touches.heard.pop(lease, None)
-        for table in (self._asked, self._next):
-            self._answer(table.pop(lease, {}), 0)
-        self._send_answers()
+    def on_lease_ended(self, lease_id: int) -> None:
+        """Respond with TTL 0 to all requests for a lease that was revoked or expired through the log."""
+        self.batcher.cancel_ping(lease_id)
+        self.batcher.active.pop(lease_id, None)
+        for table in (self._current_round, self._next_round):
+            self._resolve(table.pop(lease_id, {}), 0)
+        self._send_batch()
 
-    def restored(self) -> None:
-        """What has ended in a snapshot has ended."""
-        for lease in [*self._asked]:
-            if lease not in self._store.leases:
-                self.ended(lease)
+    def on_restored(self) -> None:
+        """Complete the requests for leases that no longer exist after a snapshot was restored."""
+        for lease_id in [*self._current_round]:
+            if lease_id not in self._store.leases:
+                self.on_lease_ended(lease_id)
 
-    def _answer(self, beats: Beats, ttl_s: int) -> None:
-        for stream, waiting in beats.items():
-            self._answered[stream] = None
-            for beat in waiting:
-                beat.ttl_s = ttl_s
+    def _resolve(self, requests: RequestsByStream, ttl_s: int) -> None:
+        for stream, stream_requests in requests.items():
+            self._ready_streams[stream] = None
+            for request in stream_requests:
+                request.ttl_s = ttl_s
 
-    def _send_answers(self) -> None:
-        """As many as one turn may take."""
-        room = 0 if self._answers_are_due else ANSWERS_AT_ONCE
-        for stream in list(islice(self._answered, room)):
-            room -= 1 + stream.answer(room)
-            if room <= 0:
+    def _send_batch(self) -> None:
+        """Send one batch of ready responses, and schedule the rest for the next event loop iteration."""
+        budget = 0 if self._send_scheduled else RESPONSE_BATCH_SIZE
+        for stream in list(islice(self._ready_streams, budget)):
+            budget -= 1 + stream.send_responses(budget)
+            if budget <= 0:
                 break
-            self._answered.pop(stream, None)
-        if self._answered and not self._answers_are_due:
-            self._answers_are_due = True
-            asyncio.get_running_loop().call_soon(self._send_more)
+            self._ready_streams.pop(stream, None)
+        if self._ready_streams and not self._send_scheduled:
+            self._send_scheduled = True
+            asyncio.get_running_loop().call_soon(self._send_next_batch)
 
-    def _send_more(self) -> None:
-        self._answers_are_due = False
-        self._send_answers()
+    def _send_next_batch(self) -> None:
+        self._send_scheduled = False
+        self._send_batch()
 
-    # --- barriers ---
+    # --- leases that are not in the local store -------------
 
-    def _ask_for_barrier(self) -> None:
-        if not self._barrier_is_asked:
-            self._barrier_is_asked = True
-            beats, self._unknown = self._unknown, {}
-            self._group.barrier(lambda passed: self._look_again(beats, passed))
+    def _request_read_index(self) -> None:
+        if not self._read_index_in_flight:
+            self._read_index_in_flight = True
+            requests, self._awaiting_read_index = self._awaiting_read_index, {}
+            self._group.read_index(lambda succeeded: self._on_read_index(requests, succeeded))
 
-    def _look_again(self, beats: Beats, passed: bool) -> None:
-        self._barrier_is_asked = False
-        for stream, waiting in beats.items():
-            if stream not in self.waiting:
-                continue  # Its call has ended meanwhile.
-            if not passed:
-                # The next tick asks again.
-                self._unknown[stream] = waiting + self._unknown.get(stream, [])
+    def _on_read_index(self, requests: RequestsByStream, succeeded: bool) -> None:
+        self._read_index_in_flight = False
+        for stream, stream_requests in requests.items():
+            if stream not in self.pending_streams:
+                continue  # The call has ended in the meantime.
+            if not succeeded:
+                # The next tick retries the read index.
+                self._awaiting_read_index[stream] = stream_requests + self._awaiting_read_index.get(stream, [])
                 continue
-            for beat in waiting:
-                if beat.lease not in self._store.leases:
-                    self._answer({stream: [beat]}, 0)
-                elif stream.recheck_permission(beat.lease):
-                    self._ask(beat)
+            for request in stream_requests:
+                if request.lease_id not in self._store.leases:
+                    self._resolve({stream: [request]}, 0)
+                elif stream.recheck_permission(request.lease_id):
+                    self._request_renewal(request)
                 else:
                     break
-        self._send_answers()
-        if passed and self._unknown:
-            self._ask_for_barrier()
+        self._send_batch()
+        if succeeded and self._awaiting_read_index:
+            self._request_read_index()
 
-    # --- time ---
+    # --- timeouts -------------
 
     def tick(self, now_ms: int) -> None:
-        if self._unknown:
-            self._ask_for_barrier()
-        for stream in list(self.waiting):
-            if stream.is_overdue(now_ms):
-                without = self._group.leadership.leader is None
-                stream.fail(EtcdError.NO_LEADER if without else EtcdError.TIMEOUT)
+        if self._awaiting_read_index:
+            self._request_read_index()
+        for stream in list(self.pending_streams):
+            if stream.has_timed_out(now_ms):
+                no_leader = self._group.leadership.leader is None
+                stream.fail(EtcdError.NO_LEADER if no_leader else EtcdError.TIMEOUT)

@@ -1,16 +1,21 @@
-"""Leases: granted, kept alive, ended.  The promises are those of DESIGN.md section 7, kept as for ZooKeeper's sessions.
+"""Grants, renews and expires leases. Only the leader tracks their deadlines.
 
-A lease ends through the log, when it is revoked or when the leader's door has proposed its expiry.  The leader's door
-keeps the clock (`keepalive.clock`).  Every other door reports which leases it heard from, by notes, and answers a
-client only when the leader's has confirmed that it began their time anew.  It confirms only while a quorum has followed
-it within the margin, and never once it has proposed the expiry.  A new leader's clock starts behind a barrier, when its
-store holds all leases that there are, and gives each its whole TTL and the margin on top, so that no confirmation of
-its predecessor is cut short.  A process that stood still could hear nobody, and its leases get that much longer.
-An expiry names the lease's generation: it cannot end another that was granted under the same id meanwhile.  And it is
-proposed for the leadership alone whose clock found the lease to be over: the next one may have confirmed it since.
+The guarantees are those of docs/internals/design.md section 7, and the mechanism is shared with ZooKeeper sessions.
 
-The shortest TTL is the store's MIN_TTL_S, etcd's, and not the one second that our shorter elections would allow: what
-works here should work there.
+A lease ends only through the log, when a client revokes it or the leader proposes its expiry. The leader keeps the
+deadlines in an `ExpiryQueue`, which this module calls the clock. Followers report the keep-alives that they receive to
+the leader in batches, and respond to a client only after the leader has confirmed the renewal. The leader confirms only
+if a quorum has acknowledged it within the safety margin, and never after it has proposed the lease's expiry.
+
+A new leader starts its clock after a read index, when its store is sure to contain every lease. It gives each lease its
+full TTL plus the margin, so that no renewal confirmed by its predecessor is cut short. If the process stalls, it cannot
+receive keep-alives, so all deadlines are extended by the length of the stall.
+
+An expiry command carries the lease's epoch, so it cannot end a newer lease that reuses the ID. It is also valid only in
+the term whose clock found the lease expired, because a later leader may have renewed the lease.
+
+The store's `MIN_TTL_S` equals etcd's minimum TTL. Quorate's shorter elections would allow one second, but an
+application that works here should also work with etcd.
 """
 
 from __future__ import annotations
@@ -28,21 +33,21 @@ from quorate.net.grpc.api import Call, StreamHandler
 from quorate.runtime.steps import Steps, batches
 from quorate.services.api import Group
 from quorate.services.common import keepalive_batches
-from quorate.services.common.expiry_queue import KeepAliveClock
-from quorate.services.etcd.auth.authenticator import Callers
+from quorate.services.common.expiry_queue import ExpiryQueue
+from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.lease import ttl_messages
-from quorate.services.etcd.lease.keepalive import KeepAliveStream, KeepAliveStreams
-from quorate.services.etcd.lease.time_to_live import RemainingTimes
-from quorate.services.etcd.mvcc.costs import PIECE
+from quorate.services.etcd.lease.keepalive import KeepAliveManager, KeepAliveStream
+from quorate.services.etcd.lease.time_to_live import TimeToLiveHandler
+from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES
-from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.decode import decode
 from quorate.services.etcd.pipeline.proposer import Proposal, Proposer
-from quorate.services.etcd.pipeline.read_queue import Reads
+from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.permissions import Rights
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.permissions import UserPermissions
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -52,90 +57,96 @@ from quorate.wire.etcd.fast_encode import bytes_field, integer_field
 LOG: Final = logging.getLogger("quorate.etcd")
 
 TICK_MS: Final = 50
-"""How far ticks are apart, as `Door.tick` says."""
-PAUSE_MS: Final = 2 * TICK_MS
-"""Ticks further apart than this mean that the process stood still, and clients could not be heard."""
-EXPIRE_AGAIN_MS: Final = 1_000
-EXPIRIES_PER_TICK: Final = 500
-"""Where very many leases end at once, other writes come between."""
-STARTED_AT_ONCE: Final = 2_000
-"""Leases whose time a new leader begins in one turn of the loop."""
+"""The interval at which the node calls `Frontend.tick`."""
+STALL_THRESHOLD_MS: Final = 2 * TICK_MS
+"""A longer gap between ticks means that the process stalled and could not receive keep-alives."""
+EXPIRY_RETRY_MS: Final = 1_000
+MAX_EXPIRIES_PER_TICK: Final = 500
+"""Lets other writes interleave when many leases expire at the same time."""
+CLOCK_INIT_BATCH_SIZE: Final = 2_000
+"""Leases that a new leader adds to its clock per event loop iteration."""
 
 
-class Expiry(Proposal):
-    """The waiter of a lease's expiry."""
+class ExpiryProposal(Proposal):
+    """Waits for the outcome of a proposed lease expiry, and schedules a retry if it fails."""
 
-    __slots__ = ("_keeper", "_lease")
+    __slots__ = ("_lease_id", "_lessor")
 
-    def __init__(self, keeper: LeaseKeeper, lease: int) -> None:
-        self._keeper = keeper
-        self._lease = lease
+    def __init__(self, lessor: Lessor, lease_id: int) -> None:
+        self._lessor = lessor
+        self._lease_id = lease_id
 
-    def applied(self, result: Result) -> None:
-        """What came of it is among the store's `lease_changes`, unless the store is halted."""
+    def on_applied(self, result: Result) -> None:
+        """Retry if the store is halted. A successful expiry is handled through the store's `lease_changes`."""
         if result.error is not None:
-            self._keeper.expire_again(self._lease)
+            self._lessor.retry_expiry(self._lease_id)
 
-    def failed(self, error: EtcdError) -> None:
-        self._keeper.expire_again(self._lease)
+    def on_failed(self, error: EtcdError) -> None:
+        self._lessor.retry_expiry(self._lease_id)
 
 
-class LeaseKeeper:
-    """The Lease service of one door."""
+class Lessor:
+    """Serves etcd's Lease RPCs on one node and, on the leader, expires leases that are not kept alive."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
         proposer: Proposer,
-        reads: Reads,
+        read_queue: ReadQueue,
         header: HeaderWriter,
-        callers: Callers,
+        authenticator: Authenticator,
         margin_ms: int,
         timeout_ms: int,
     ) -> None:
         self._store = store
         self._group = group
         self._proposer = proposer
-        self._reads = reads
-        self._callers = callers
+        self._read_queue = read_queue
+        self._authenticator = authenticator
         self._margin_ms = margin_ms
-        """A leader confirms only if it surely led so short a time ago; every new one grants this much more."""
-        self._streams = KeepAliveStreams(store, group, header, callers, timeout_ms, self._schedule_report)
-        self._touches = self._streams.touches
-        self._remaining = RemainingTimes(store, group, reads, callers, timeout_ms, self._remaining_here)
-        self._clock: KeepAliveClock | None = None
-        """Only while this node is the ready leader, and its store holds all that was committed before."""
-        self._next_clock: KeepAliveClock | None = None
-        """The one that is being made."""
-        self._led_generation: int | None = None
-        """The generation that this node leads and is ready in: the clock's, also while it is not there yet."""
-        self._leases: LeaseList | None = None
-        """While it is that of the present leases, and somebody has asked."""
-        self._due: deque[int] = deque()
-        """Leases that the clock has named, and whose expiry is to be proposed."""
-        self._report_is_due = False
-        self._note_is_under_way = False
-        """Pings that come meanwhile go into the next one: no more than one for each round trip, and each tick."""
+        """The safety margin. A leader confirms renewals only if a quorum acknowledged it this recently, and a new
+        leader extends every lease by this much.
+        """
+        self._keepalives = KeepAliveManager(store, group, header, authenticator, timeout_ms, self._schedule_report)
+        self._batcher = self._keepalives.batcher
+        self._ttl_handler = TimeToLiveHandler(
+            store, group, read_queue, authenticator, timeout_ms, self._local_remaining_ms
+        )
+        self._clock: ExpiryQueue | None = None
+        """The lease deadlines. Set only while this node is the ready leader and has applied all earlier commits."""
+        self._pending_clock: ExpiryQueue | None = None
+        """A clock that is still being filled with the existing leases."""
+        self._leader_term: int | None = None
+        """The term in which this node is the ready leader, or None. It is set before the clock exists."""
+        self._lease_list: LeaseListEncoder | None = None
+        """Cached response to LeaseLeases. It is created on demand, and dropped when the set of leases changes."""
+        self._expired: deque[int] = deque()
+        """IDs of the leases that the clock has reported as expired, but whose expiry has not been proposed yet."""
+        self._report_scheduled = False
+        self._report_in_flight = False
+        """While a report is in flight, new keep-alives wait for the next one. This limits reports to one per round
+        trip, plus one per tick.
+        """
         self._last_tick_ms = group.now_ms()
 
     def count(self) -> int:
-        """Leases that this node's clock watches over: none where it does not lead."""
+        """Return the number of leases whose deadline this node tracks, which is 0 on a follower."""
         return 0 if self._clock is None else len(self._clock)
 
-    # --- calls ---
+    # --- RPC handlers -------------
 
     def grant(self, call: Call, message: bytes) -> None:
         request = decode(pb.LeaseGrantRequest, call, message)
         if request is None:
             return
-        if self._store.lacks_space(LEASE_OVERHEAD_BYTES):
+        if self._store.exceeds_quota(LEASE_OVERHEAD_BYTES):
             call.fail(*EtcdError.NO_SPACE.value)
             return
-        lease = request.ID
-        while lease == 0 or (request.ID == 0 and lease in self._store.leases):
-            lease = self._group.random.randrange(1, 1 << 63)
-        self._proposer.propose(commands.grant(lease, request.TTL), call)
+        lease_id = request.ID
+        while lease_id == 0 or (request.ID == 0 and lease_id in self._store.leases):
+            lease_id = self._group.random.randrange(1, 1 << 63)
+        self._proposer.propose(commands.grant(lease_id, request.TTL), call)
 
     def revoke(self, call: Call, message: bytes) -> None:
         request = decode(pb.LeaseRevokeRequest, call, message)
@@ -145,32 +156,34 @@ class LeaseKeeper:
     def time_to_live(self, call: Call, message: bytes) -> None:
         request = decode(pb.LeaseTimeToLiveRequest, call, message)
         if request is not None:
-            self._remaining.answer(call, request)
+            self._ttl_handler.handle(call, request)
 
-    def leases(self, call: Call, message: bytes) -> None:
+    def list_leases(self, call: Call, message: bytes) -> None:
         if decode(pb.LeaseLeasesRequest, call, message) is not None:
-            self._reads.add(call, call, self.list_leases, len(message))
+            self._read_queue.add_linearizable(call, call, self._read_lease_list, len(message))
 
-    def list_leases(self, call: Call) -> Reading:
-        return Reading(partial(self._write_leases, self._callers.limits(call)), len(self._store.leases))
+    def _read_lease_list(self, call: Call) -> PinnedRead:
+        return PinnedRead(
+            partial(self._encode_lease_list, self._authenticator.permissions_if_enabled(call)), len(self._store.leases)
+        )
 
-    def _write_leases(self, limits: Rights | None, parts: Parts) -> Steps[Result]:
-        # Now, and not when it was asked for: thousands may wait for their turn.
-        if self._leases is None:
-            self._leases = LeaseList(self._store)
-        return (yield from self._leases.write(limits, parts))
+    def _encode_lease_list(self, permissions: UserPermissions | None, parts: ResponseParts) -> Steps[Result]:
+        # The list is created when the read starts, not when the request arrives, because thousands may be queued.
+        if self._lease_list is None:
+            self._lease_list = LeaseListEncoder(self._store)
+        return (yield from self._lease_list.encode(permissions, parts))
 
     def open_keep_alive(self, call: Call) -> StreamHandler:
-        return KeepAliveStream(self._streams, call)
+        return KeepAliveStream(self._keepalives, call)
 
-    # --- what the door says ---
+    # --- events from the frontend -------------
 
-    def applied(self) -> None:
-        """The store has applied a batch."""
+    def on_applied(self) -> None:
+        """Update the clock and the pending keep-alives for the leases that the last batch granted or ended."""
         if self._store.lease_changes:
-            self._leases = None
+            self._lease_list = None
         now_ms = self._group.now_ms()
-        clock = self._next_clock if self._clock is None else self._clock
+        clock = self._pending_clock if self._clock is None else self._clock
         for lease, granted in self._store.lease_changes:
             if granted:
                 if clock is not None:
@@ -178,180 +191,184 @@ class LeaseKeeper:
             else:
                 if clock is not None:
                     clock.remove(lease.lease_id)
-                self._streams.ended(lease.lease_id)
+                self._keepalives.on_lease_ended(lease.lease_id)
 
-    def restored(self) -> None:
-        self._leases = None
-        if self._clock is not None or self._next_clock is not None:
+    def on_restored(self) -> None:
+        self._lease_list = None
+        if self._clock is not None or self._pending_clock is not None:
             self._start_clock()
-        self._streams.restored()
+        self._keepalives.on_restored()
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        leads = leadership.ready and leadership.leader == self._group.node_id
-        generation = leadership.generation if leads else None
-        if generation != self._led_generation:
-            self._led_generation = generation
-            self._clock = self._next_clock = None
-            self._note_is_under_way = False
-            if generation is not None:
-                self._group.barrier(partial(self._start_clock_in, generation))
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        is_leader = leadership.ready and leadership.leader == self._group.node_id
+        term = leadership.term if is_leader else None
+        if term != self._leader_term:
+            self._leader_term = term
+            self._clock = self._pending_clock = None
+            self._report_in_flight = False
+            if term is not None:
+                self._group.read_index(partial(self._on_read_index, term))
 
-    def _start_clock_in(self, generation: int, passed: bool) -> None:
-        # A barrier fails where the leadership is over; the next one asks for another.
-        if passed and generation == self._led_generation:
+    def _on_read_index(self, term: int, succeeded: bool) -> None:
+        # The read index fails if leadership was lost. This node requests a new one when it is next elected.
+        if succeeded and term == self._leader_term:
             self._start_clock()
 
     def _start_clock(self) -> None:
         self._clock = None
-        self._next_clock = clock = KeepAliveClock()
-        self._due.clear()
-        self._start_some(clock, iter([*self._store.leases]))
+        self._pending_clock = clock = ExpiryQueue()
+        self._expired.clear()
+        self._init_clock_batch(clock, iter([*self._store.leases]))
 
-    def _start_some(self, clock: KeepAliveClock, leases: Iterator[int]) -> None:
-        """In portions.  Until all have their time, none is confirmed, and none is over."""
-        if clock is not self._next_clock:
+    def _init_clock_batch(self, clock: ExpiryQueue, lease_ids: Iterator[int]) -> None:
+        """Add the next batch of leases to `clock`. No lease is renewed or expired until all have been added."""
+        if clock is not self._pending_clock:
             return
         now_ms = self._group.now_ms()
-        some = list(islice(leases, STARTED_AT_ONCE))
-        for lease_id in some:
+        batch = list(islice(lease_ids, CLOCK_INIT_BATCH_SIZE))
+        for lease_id in batch:
             lease = self._store.leases.get(lease_id)
             if lease is not None:
                 clock.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)
-        if len(some) == STARTED_AT_ONCE:
-            asyncio.get_running_loop().call_soon(self._start_some, clock, leases)
+        if len(batch) == CLOCK_INIT_BATCH_SIZE:
+            asyncio.get_running_loop().call_soon(self._init_clock_batch, clock, lease_ids)
         else:
-            self._clock, self._next_clock = clock, None
+            self._clock, self._pending_clock = clock, None
 
     def tick(self, now_ms: int) -> None:
-        pause_ms = now_ms - self._last_tick_ms
+        elapsed_ms = now_ms - self._last_tick_ms
         self._last_tick_ms = now_ms
-        self._report(now_ms)
+        self._report_keepalives(now_ms)
         if self._clock is not None:
-            if pause_ms > PAUSE_MS:
-                # Less the usual distance, so that a process that is always late still ends leases.
-                self._clock.excuse(pause_ms - TICK_MS)
+            if elapsed_ms > STALL_THRESHOLD_MS:
+                # Subtract the normal interval, so that leases still expire in a process that is always late.
+                self._clock.extend_all(elapsed_ms - TICK_MS)
             self._propose_expiries(self._clock, now_ms)
-        self._streams.tick(now_ms)
-        self._remaining.tick(now_ms)
+        self._keepalives.tick(now_ms)
+        self._ttl_handler.tick(now_ms)
 
     # --- expiry ---
 
-    def _propose_expiries(self, clock: KeepAliveClock, now_ms: int) -> None:
-        if len(self._due) < EXPIRIES_PER_TICK:
-            self._due += clock.due(now_ms)
+    def _propose_expiries(self, clock: ExpiryQueue, now_ms: int) -> None:
+        if len(self._expired) < MAX_EXPIRIES_PER_TICK:
+            self._expired += clock.pop_expired(now_ms)
         expiries: list[bytes] = []
         waiters: list[Proposal] = []
-        for _ in range(min(len(self._due), EXPIRIES_PER_TICK)):
-            lease = self._due.popleft()
-            known = self._store.leases.get(lease)
-            # It may have been revoked since, and even granted anew.
-            if known is not None and clock.is_ending(lease):
-                expiries.append(commands.expire(lease, known.generation))
-                waiters.append(Expiry(self, lease))
+        for _ in range(min(len(self._expired), MAX_EXPIRIES_PER_TICK)):
+            lease_id = self._expired.popleft()
+            lease = self._store.leases.get(lease_id)
+            # The lease may have been revoked in the meantime, and even granted again.
+            if lease is not None and clock.is_expiring(lease_id):
+                expiries.append(commands.expire(lease_id, lease.epoch))
+                waiters.append(ExpiryProposal(self, lease_id))
         if expiries:
-            assert self._led_generation is not None, "only a leader has a clock"
-            LOG.info("%d leases were not heard from for their time: proposing their expiry", len(expiries))
-            self._proposer.propose_as_leader(expiries, waiters, self._led_generation)
+            assert self._leader_term is not None, "only a leader has a clock"
+            LOG.info("proposing the expiry of %d leases that were not renewed within their TTL", len(expiries))
+            self._proposer.propose_as_leader(expiries, waiters, self._leader_term)
 
-    def expire(self, leases: Iterable[int]) -> None:
-        """As if these had not been heard from for their TTL.  Only where this node keeps their clock."""
+    def expire(self, lease_ids: Iterable[int]) -> None:
+        """Expire the leases as if their TTL had elapsed. Has no effect unless this node has the clock."""
         if self._clock is not None:
-            self._clock.end(leases)
+            self._clock.expire_now(lease_ids)
             self._propose_expiries(self._clock, self._group.now_ms())
 
-    def expire_again(self, lease: int) -> None:
+    def retry_expiry(self, lease_id: int) -> None:
         if self._clock is not None:
-            self._clock.propose_again(lease, self._group.now_ms() + EXPIRE_AGAIN_MS)
+            self._clock.retry_expiry(lease_id, self._group.now_ms() + EXPIRY_RETRY_MS)
 
-    # --- keeping alive ---
+    # --- keep-alives -------------
 
-    def _may_confirm(self, now_ms: int) -> bool:
+    def _can_confirm(self, now_ms: int) -> bool:
+        """Return whether a quorum has acknowledged this leader within the safety margin."""
         contact_ms = self._group.quorum_contact_ms()
         return contact_ms is not None and now_ms - contact_ms <= self._margin_ms
 
     def _schedule_report(self) -> None:
-        if not self._report_is_due:
-            self._report_is_due = True
-            asyncio.get_running_loop().call_soon(self._report_now)
+        if not self._report_scheduled:
+            self._report_scheduled = True
+            asyncio.get_running_loop().call_soon(self._report_if_idle)
 
-    def _report_now(self) -> None:
-        self._report_is_due = False
-        if not self._note_is_under_way:
-            self._report(self._group.now_ms())
+    def _report_if_idle(self) -> None:
+        self._report_scheduled = False
+        if not self._report_in_flight:
+            self._report_keepalives(self._group.now_ms())
 
-    def _report(self, now_ms: int) -> None:
-        """To the clock where it is here, else to the leader's door; without a leader all waits."""
+    def _report_keepalives(self, now_ms: int) -> None:
+        """Apply the batched keep-alives to the local clock, or send them to the leader. With no leader, they wait."""
         leader = self._group.leadership.leader
         if self._clock is not None:
             clock = self._clock
-            taken = [lease for lease in self._touches.take() if clock.touch(lease, now_ms)]
-            if self._may_confirm(now_ms):
-                self._streams.confirmed(self._touches.confirm_here(taken))
+            renewed = [lease_id for lease_id in self._batcher.take_ids() if clock.renew(lease_id, now_ms)]
+            if self._can_confirm(now_ms):
+                self._keepalives.on_renewed(self._batcher.confirm_locally(renewed))
         elif leader is not None and leader != self._group.node_id:
-            note = self._touches.note()
-            if note is not None:
-                self._note_is_under_way = True
-                self._group.tell(leader, note[1])
+            report = self._batcher.build_report()
+            if report is not None:
+                self._report_in_flight = True
+                self._group.send_message(leader, report[1])
 
-    def told(self, sender: NodeId, note: bytes) -> None:
-        """A note from another door.  Raises ValueError where it cannot be decoded."""
-        if ttl_messages.is_about_time(note):
-            self._told_of_time(sender, ttl_messages.decode(note))
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        """Handle a lease message from another node. Raises `ValueError` if it cannot be decoded."""
+        if ttl_messages.is_ttl_message(message):
+            self._on_ttl_message(sender, ttl_messages.decode(message))
             return
-        read = keepalive_batches.decode(note)
-        if isinstance(read, keepalive_batches.Confirmed):
-            self._note_is_under_way = False
-            self._streams.confirmed(self._touches.confirm(read))
-            if self._touches.urgent:
+        decoded = keepalive_batches.decode(message)
+        if isinstance(decoded, keepalive_batches.KeepAliveConfirmation):
+            self._report_in_flight = False
+            self._keepalives.on_renewed(self._batcher.confirm(decoded))
+            if self._batcher.is_urgent:
                 self._schedule_report()
         elif self._clock is not None:
-            number, leases = read
+            sequence, lease_ids = decoded
             now_ms = self._group.now_ms()
             clock = self._clock
-            refused = [lease for lease in leases if not clock.touch(lease, now_ms)]
-            if self._may_confirm(now_ms):
-                self._group.tell(sender, keepalive_batches.encode_confirmed(number, refused))
+            rejected = [lease_id for lease_id in lease_ids if not clock.renew(lease_id, now_ms)]
+            if self._can_confirm(now_ms):
+                self._group.send_message(sender, keepalive_batches.encode_confirmation(sequence, rejected))
 
-    # --- what remains ---
+    # --- remaining TTL -------------
 
-    def _remaining_here(self, lease: int) -> int | None:
-        """None where this node does not keep the clock, or others may by now."""
+    def _local_remaining_ms(self, lease_id: int) -> int | None:
+        """Return the lease's remaining time, or None if this node has no clock or may have been deposed."""
         now_ms = self._group.now_ms()
-        if self._clock is None or not self._may_confirm(now_ms):
+        if self._clock is None or not self._can_confirm(now_ms):
             return None
-        remaining_ms = self._clock.remaining_ms(lease, now_ms)
+        remaining_ms = self._clock.remaining_ms(lease_id, now_ms)
         return ttl_messages.UNKNOWN if remaining_ms is None else remaining_ms
 
-    def _told_of_time(self, sender: NodeId, read: ttl_messages.Asked | ttl_messages.Told) -> None:
-        if isinstance(read, ttl_messages.Told):
-            self._remaining.told(read)
+    def _on_ttl_message(self, sender: NodeId, decoded: ttl_messages.TtlRequest | ttl_messages.TtlResponse) -> None:
+        if isinstance(decoded, ttl_messages.TtlResponse):
+            self._ttl_handler.on_response(decoded)
             return
-        remaining_ms = self._remaining_here(read.lease)
+        remaining_ms = self._local_remaining_ms(decoded.lease_id)
         if remaining_ms is not None:
-            self._group.tell(sender, ttl_messages.encode_told(read.number, remaining_ms))
+            self._group.send_message(sender, ttl_messages.encode_response(decoded.request_id, remaining_ms))
 
 
-class LeaseList:
-    """As it was when it was made.  Whoever reads it writes what is missing, so those who come later have less to do."""
+class LeaseListEncoder:
+    """Encodes the LeaseLeases response for a fixed set of leases, sharing the work between concurrent reads.
 
-    __slots__ = ("_left", "_parts", "_store")
+    Each read encodes the batches that are still missing, so later reads have less to do.
+    """
+
+    __slots__ = ("_parts", "_remaining_batches", "_store")
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._left = batches([*store.leases], PIECE)
+        self._remaining_batches = batches([*store.leases], STEP_COST)
         self._parts: list[bytes] = []
 
-    def write(self, limits: Rights | None, parts: Parts) -> Steps[Result]:
-        """`limits`: of a user, who has to be able to read all keys of all leases, as in etcd."""
-        if limits is not None and limits.root_error is not None:
+    def encode(self, permissions: UserPermissions | None, parts: ResponseParts) -> Steps[Result]:
+        """Append the list to `parts`. As in etcd, a non-root user must be allowed to read every key of every lease."""
+        if permissions is not None and permissions.root_error is not None:
             for lease in [*self._store.leases.values()]:
-                keys = yield from self._store.keys_of(lease)
-                for some in batches(keys, PIECE):
-                    if not all(map(limits.may_read, some)):
-                        return Result(self._store.revision, b"", limits.key_error)
-                    yield len(some)
-        for leases in self._left:
-            self._parts.append(b"".join([bytes_field(2, integer_field(1, lease)) for lease in leases]))
-            yield PIECE
+                keys = yield from self._store.lease_keys(lease)
+                for batch in batches(keys, STEP_COST):
+                    if not all(map(permissions.may_read, batch)):
+                        return Result(self._store.revision, b"", permissions.key_error)
+                    yield len(batch)
+        for lease_ids in self._remaining_batches:
+            self._parts.append(b"".join([bytes_field(2, integer_field(1, lease)) for lease in lease_ids]))
+            yield STEP_COST
         parts += self._parts
         return Result(self._store.revision, b"")

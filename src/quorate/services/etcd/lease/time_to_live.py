@@ -1,8 +1,8 @@
-"""LeaseTimeToLive: how long a lease has still to live is known by the leader's clock alone.
+"""The LeaseTimeToLive RPC, which gets a lease's remaining time from the leader and its keys from the store.
 
-So the leader's door is asked first, by a note that is repeated until there is an answer, then this node's store, behind
-a barrier: whether the lease is there, and its keys.  A lease that the leader did not know and that is there then was
-granted in between, so its time has just begun.
+Only the leader's clock knows the remaining time, so a follower first queries the leader, and retries until it gets a
+response. A linearizable read of the local store then finds out whether the lease exists and which keys it has. If the
+leader did not know the lease but the read finds it, the lease was granted in between and has its full TTL.
 """
 
 from __future__ import annotations
@@ -16,107 +16,115 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
 from quorate.runtime.steps import Steps, batches
 from quorate.services.api import Group
-from quorate.services.etcd.auth.authenticator import Callers
-from quorate.services.etcd.lease.ttl_messages import UNKNOWN, Told, encode_asked
-from quorate.services.etcd.mvcc.costs import PIECE
-from quorate.services.etcd.mvcc.response_parts import Parts
-from quorate.services.etcd.pipeline.read_queue import Reads
-from quorate.services.etcd.store.permissions import Rights
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.auth.authenticator import Authenticator
+from quorate.services.etcd.lease.ttl_messages import UNKNOWN, TtlResponse, encode_request
+from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
+from quorate.services.etcd.pipeline.read_queue import ReadQueue
+from quorate.services.etcd.store.permissions import UserPermissions
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.fast_encode import bytes_field, integer_field, varint_size
 
-ASK_AGAIN_MS: Final = 200
-MAX_QUESTIONS: Final = 10_000
+RETRY_INTERVAL_MS: Final = 200
+MAX_PENDING_QUERIES: Final = 10_000
 
 
-class Question(NamedTuple):
-    """A call that waits for the leader's answer."""
+class TtlQuery(NamedTuple):
+    """A LeaseTimeToLive call that is waiting for the leader's response."""
 
     call: Call
     request: pb.LeaseTimeToLiveRequest
     deadline_ms: int
 
 
-class RemainingTimes:
-    """Answers these calls.  `local` is this node's own clock: what remains of a lease, None where it cannot say."""
+class TimeToLiveHandler:
+    """Serves LeaseTimeToLive calls, querying the leader if this node does not track lease deadlines.
+
+    `local_remaining_ms` returns a lease's remaining time according to this node's clock, or None if the leader has to
+    be queried.
+    """
 
     def __init__(
         self,
         store: Store,
         group: Group,
-        reads: Reads,
-        callers: Callers,
+        read_queue: ReadQueue,
+        authenticator: Authenticator,
         timeout_ms: int,
-        local: Callable[[int], int | None],
+        local_remaining_ms: Callable[[int], int | None],
     ) -> None:
         self._store = store
         self._group = group
-        self._reads = reads
-        self._callers = callers
+        self._read_queue = read_queue
+        self._authenticator = authenticator
         self._timeout_ms = timeout_ms
-        self._local = local
-        self._questions: dict[int, Question] = {}
-        self._last_number = 0
-        self._ask_again_at_ms = 0
+        self._local_remaining_ms = local_remaining_ms
+        self._pending: dict[int, TtlQuery] = {}
+        self._last_request_id = 0
+        self._retry_at_ms = 0
 
-    def answer(self, call: Call, request: pb.LeaseTimeToLiveRequest) -> None:
-        question = Question(call, request, self._group.now_ms() + self._timeout_ms)
-        remaining_ms = self._local(request.ID)
+    def handle(self, call: Call, request: pb.LeaseTimeToLiveRequest) -> None:
+        query = TtlQuery(call, request, self._group.now_ms() + self._timeout_ms)
+        remaining_ms = self._local_remaining_ms(request.ID)
         if remaining_ms is not None:
-            self._read(question, remaining_ms)
+            self._enqueue_read(query, remaining_ms)
             return
-        if len(self._questions) >= MAX_QUESTIONS:
+        if len(self._pending) >= MAX_PENDING_QUERIES:
             call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
             return
-        self._last_number += 1
-        self._questions[self._last_number] = question
-        self._ask(self._last_number, question)
+        self._last_request_id += 1
+        self._pending[self._last_request_id] = query
+        self._send_to_leader(self._last_request_id, query)
 
-    def _ask(self, number: int, question: Question) -> None:
+    def _send_to_leader(self, request_id: int, query: TtlQuery) -> None:
         leader: NodeId | None = self._group.leadership.leader
         if leader is not None and leader != self._group.node_id:
-            self._group.tell(leader, encode_asked(number, question.request.ID))
+            self._group.send_message(leader, encode_request(request_id, query.request.ID))
 
-    def told(self, told: Told) -> None:
-        question = self._questions.pop(told.number, None)
-        if question is not None:
-            self._read(question, told.remaining_ms)
+    def on_response(self, response: TtlResponse) -> None:
+        query = self._pending.pop(response.request_id, None)
+        if query is not None:
+            self._enqueue_read(query, response.remaining_ms)
 
     def tick(self, now_ms: int) -> None:
-        if not self._questions or now_ms < self._ask_again_at_ms:
+        if not self._pending or now_ms < self._retry_at_ms:
             return
-        self._ask_again_at_ms = now_ms + ASK_AGAIN_MS
-        for number, question in list(self._questions.items()):
-            remaining_ms = self._local(question.request.ID)
-            if question.deadline_ms <= now_ms:
-                del self._questions[number]
-                without = self._group.leadership.leader is None
-                question.call.fail(*(EtcdError.NO_LEADER if without else EtcdError.TIMEOUT).value)
-            elif question.call.is_over:
-                del self._questions[number]
+        self._retry_at_ms = now_ms + RETRY_INTERVAL_MS
+        for request_id, query in list(self._pending.items()):
+            remaining_ms = self._local_remaining_ms(query.request.ID)
+            if query.deadline_ms <= now_ms:
+                del self._pending[request_id]
+                no_leader = self._group.leadership.leader is None
+                query.call.fail(*(EtcdError.NO_LEADER if no_leader else EtcdError.TIMEOUT).value)
+            elif query.call.is_done:
+                del self._pending[request_id]
             elif remaining_ms is not None:
-                del self._questions[number]
-                self._read(question, remaining_ms)
+                del self._pending[request_id]
+                self._enqueue_read(query, remaining_ms)
             else:
-                self._ask(number, question)
+                self._send_to_leader(request_id, query)
 
-    def _read(self, question: Question, remaining_ms: int) -> None:
-        self._reads.add(question.call, (question, remaining_ms), self._result, question.request.ByteSize())
+    def _enqueue_read(self, query: TtlQuery, remaining_ms: int) -> None:
+        self._read_queue.add_linearizable(query.call, (query, remaining_ms), self._start_read, query.request.ByteSize())
 
-    def _result(self, asked: tuple[Question, int]) -> Reading:
-        question, remaining_ms = asked
-        limits = self._callers.limits(question.call)
-        lease = self._store.leases.get(question.request.ID) if question.request.keys else None
-        # Its keys are copied at the first step, so no more than a few of such answers may be under way.
+    def _start_read(self, resolved_query: tuple[TtlQuery, int]) -> PinnedRead:
+        query, remaining_ms = resolved_query
+        permissions = self._authenticator.permissions_if_enabled(query.call)
+        lease = self._store.leases.get(query.request.ID) if query.request.keys else None
+        # The first step copies the lease's keys. Declaring that cost limits how many such reads run concurrently.
         expected_cost = 0 if lease is None else len(lease.keys)
-        return Reading(partial(self._write, question.request, remaining_ms, limits), expected_cost)
+        return PinnedRead(partial(self._encode_response, query.request, remaining_ms, permissions), expected_cost)
 
-    def _write(
-        self, request: pb.LeaseTimeToLiveRequest, remaining_ms: int, limits: Rights | None, parts: Parts
+    def _encode_response(
+        self,
+        request: pb.LeaseTimeToLiveRequest,
+        remaining_ms: int,
+        permissions: UserPermissions | None,
+        parts: ResponseParts,
     ) -> Steps[Result]:
         revision = self._store.revision
         lease = self._store.leases.get(request.ID)
@@ -124,20 +132,20 @@ class RemainingTimes:
         if lease is None:
             parts.append(integer_field(3, -1))
             return Result(revision, b"")
-        # More than its TTL remains for what a new leader gives on top.
+        # The remaining time can exceed the TTL, because a new leader adds a safety margin.
         remaining_s = lease.ttl_s if remaining_ms == UNKNOWN else min(remaining_ms // 1_000, lease.ttl_s)
         parts.append(integer_field(3, remaining_s) + integer_field(4, lease.ttl_s))
         if request.keys:
-            keys = yield from self._store.keys_of(lease)
-            for some in batches(keys, PIECE):
-                if limits is not None and not all(map(limits.may_read, some)):
-                    return Result(revision, b"", limits.key_error)
-                _append_keys(some, parts)
-                yield PIECE
+            keys = yield from self._store.lease_keys(lease)
+            for batch in batches(keys, STEP_COST):
+                if permissions is not None and not all(map(permissions.may_read, batch)):
+                    return Result(revision, b"", permissions.key_error)
+                _append_keys(batch, parts)
+                yield STEP_COST
         return Result(revision, b"")
 
 
-def _append_keys(keys: list[bytes], parts: Parts) -> None:
+def _append_keys(keys: list[bytes], parts: ResponseParts) -> None:
     """Append the keys of a lease as parts that are encoded when the client reads them."""
     start = part_bytes = 0
     for end, key in enumerate(keys, 1):

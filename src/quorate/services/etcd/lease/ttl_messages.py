@@ -1,7 +1,10 @@
-"""How a door asks the leader's how long a lease has still to live.  The other notes are `keepalive.touches`.
+"""The messages with which a follower asks the leader for the remaining time of a lease.
 
-Layout of both, big-endian: kind (1 byte), number of the question (8 bytes); then, 8 bytes, the lease's id or what
-remains of it in milliseconds, UNKNOWN where the leader's clock has no such lease.
+Both messages are big-endian and consist of a type (1 byte), a request ID (8 bytes) and a value (8 bytes). In a request,
+the value is the lease ID. In a response, it is the remaining time in milliseconds, or `UNKNOWN` if the leader's clock
+does not have the lease.
+
+The keep-alive messages on the same channel are defined in `quorate.services.common.keepalive_batches`.
 """
 
 from __future__ import annotations
@@ -9,42 +12,48 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
-_NOTE: Final = Struct(">BQq")
-_ASKED: Final = 3
-_TOLD: Final = 4
+_LAYOUT: Final = Struct(">BQq")
+_REQUEST_TYPE: Final = 3
+_RESPONSE_TYPE: Final = 4
 UNKNOWN: Final = -1
 
 
-class Asked(NamedTuple):
-    number: int
-    lease: int
+class TtlRequest(NamedTuple):
+    """A follower's request for the remaining time of a lease."""
+
+    request_id: int
+    lease_id: int
 
 
-class Told(NamedTuple):
-    number: int
+class TtlResponse(NamedTuple):
+    """The leader's response with the remaining time of a lease."""
+
+    request_id: int
     remaining_ms: int
 
 
-def is_about_time(note: bytes) -> bool:
-    """Whether it is a note of this module."""
-    return note[:1] in (bytes((_ASKED,)), bytes((_TOLD,)))
+def is_ttl_message(message: bytes) -> bool:
+    """Return whether `message` is a TTL request or response, as opposed to a keep-alive message."""
+    return message[:1] in (bytes((_REQUEST_TYPE,)), bytes((_RESPONSE_TYPE,)))
 
 
-def encode_asked(number: int, lease: int) -> bytes:
-    return _NOTE.pack(_ASKED, number, lease)
+def encode_request(request_id: int, lease_id: int) -> bytes:
+    return _LAYOUT.pack(_REQUEST_TYPE, request_id, lease_id)
 
 
-def encode_told(number: int, remaining_ms: int) -> bytes:
-    return _NOTE.pack(_TOLD, number, remaining_ms)
+def encode_response(request_id: int, remaining_ms: int) -> bytes:
+    return _LAYOUT.pack(_RESPONSE_TYPE, request_id, remaining_ms)
 
 
-def decode(note: bytes) -> Asked | Told:
-    """Raises ValueError where `note` is neither."""
-    if len(note) != _NOTE.size:
-        raise ValueError(f"note about a lease's time: expected {_NOTE.size} bytes, found {len(note)}")
-    kind, number, value = _NOTE.unpack(note)
-    if kind == _ASKED:
-        return Asked(number, value)
-    if kind == _TOLD:
-        return Told(number, value)
-    raise ValueError(f"note about a lease's time: expected kind {_ASKED} or {_TOLD}, found {kind}")
+def decode(message: bytes) -> TtlRequest | TtlResponse:
+    """Decode a TTL request or response. Raises `ValueError` if `message` is neither."""
+    if len(message) != _LAYOUT.size:
+        raise ValueError(f"invalid lease TTL message: expected {_LAYOUT.size} bytes, found {len(message)}")
+    message_type, request_id, value = _LAYOUT.unpack(message)
+    if message_type == _REQUEST_TYPE:
+        return TtlRequest(request_id, value)
+    if message_type == _RESPONSE_TYPE:
+        return TtlResponse(request_id, value)
+    raise ValueError(
+        f"invalid lease TTL message: expected type {_REQUEST_TYPE} or {_RESPONSE_TYPE}, found {message_type}"
+    )

@@ -1,12 +1,16 @@
-"""Gives back the memory of what compactions forgot, in small steps behind the decision.
+"""Incrementally frees the key versions that a compaction has made obsolete.
 
-The sweep goes once through the history between one compaction and the next, and looks at each change's key: what was
-before the change is forgotten, and so is the change itself where another followed it or where it is a tombstone.  So a
-compaction costs as much as there were changes since the last, however many keys there are.  All that the compacted
-revision itself did is kept, tombstones too, since watches may begin there; the next sweep begins with it once more.
+Applying a compaction command only records the compacted revision. The compactor then makes one pass over the history
+between the previous compacted revision and the new one. For each change, it discards the earlier versions of that key.
+It also discards the change itself if it is a tombstone or was superseded by the compacted revision. The cost is
+therefore proportional to the number of changes since the last compaction, regardless of the number of keys.
 
-What it has passed and left in the history is in the index, but for what the compacted revision did and was gone at its
-end; and the other way about.  Ahead of it the index may have forgotten what the history still holds.
+All changes of the compacted revision itself are kept, including tombstones, because a watch may start there. The next
+pass visits them again.
+
+Invariant: behind the compactor's cursor, the history and the key index hold the same versions. The exception is changes
+of the compacted revision that were no longer live at its end, which remain only in the history. Ahead of the cursor,
+the history may still hold versions that the index has discarded.
 """
 
 from __future__ import annotations
@@ -21,72 +25,76 @@ from quorate.services.etcd.mvcc.keyspace import Keyspace
 _mod_revision: Final = attrgetter("mod_revision")
 
 
-class Sweep:
-    """Where the sweep is: before it are all earlier revisions, and so many versions of `revision` that are kept.
+class Compactor:
+    """Removes compacted versions from the key index and the history, a bounded number at a time.
 
-    A number of versions, not only a revision, because one deletion may be of a million keys.
+    Its cursor is past all revisions before `revision`, and past `kept_count` retained versions of `revision` itself. A
+    revision alone would be too coarse, because one deletion can cover a million keys.
     """
 
-    __slots__ = ("_keyspace", "_last_revision", "kept", "revision")
+    __slots__ = ("_keyspace", "_target_revision", "kept_count", "revision")
 
-    def __init__(self, keyspace: Keyspace, revision: int = 0, kept: int = 0) -> None:
+    def __init__(self, keyspace: Keyspace, revision: int = 0, kept_count: int = 0) -> None:
         self._keyspace = keyspace
         self.revision = revision
-        self.kept = kept
-        self._last_revision = revision
-        """That was given: what it did itself is kept until a later one is given."""
+        self.kept_count = kept_count
+        self._target_revision = revision
+        """The highest revision passed to `step`. Its own changes are kept until a later revision is passed."""
 
     def step(self, max_versions: int, compacted_revision: int) -> bool:
-        """Look at up to so many versions.  True while some are left that are not later than `compacted_revision`.
+        """Visit up to `max_versions` versions. Return False once none are left at or before `compacted_revision`.
 
-        What an earlier revision than the compacted one needs is kept where that earlier one is given.
+        To preserve a pinned revision, the caller passes that revision instead of the store's compacted revision.
         """
-        if compacted_revision > self._last_revision:
-            if self.revision == self._last_revision:
-                self.kept = 0
-            self._last_revision = compacted_revision
+        if compacted_revision > self._target_revision:
+            if self.revision == self._target_revision:
+                self.kept_count = 0
+            self._target_revision = compacted_revision
         while max_versions > 0:
-            looked_at = self._batch(max_versions, compacted_revision)
-            if not looked_at:
+            visited = self._compact_batch(max_versions, compacted_revision)
+            if not visited:
                 return False
-            max_versions -= looked_at
+            max_versions -= visited
         return True
 
-    def _batch(self, max_versions: int, compacted_revision: int) -> int:
-        """Of one chunk of the history; how many versions were looked at."""
+    def _compact_batch(self, max_versions: int, compacted_revision: int) -> int:
+        """Compact versions from a single chunk of the history, and return how many were visited."""
         history = self._keyspace.history
-        place, start = history.place(self.revision)
-        start += self.kept
-        while start >= len(history.chunks[place]):
-            start -= len(history.chunks[place])
-            place += 1
-            if place == len(history.chunks):
+        chunk_index, start = history.locate(self.revision)
+        start += self.kept_count
+        while start >= len(history.chunks[chunk_index]):
+            start -= len(history.chunks[chunk_index])
+            chunk_index += 1
+            if chunk_index == len(history.chunks):
                 return 0
-        chunk = history.chunks[place]
+        chunk = history.chunks[chunk_index]
         stop = min(start + max_versions, len(chunk))
         batch = [version for version in chunk[start:stop] if version.mod_revision <= compacted_revision]
         if not batch:
             return 0
-        kept, behind = self._look_at(batch, compacted_revision)
+        retained, obsolete = self._trim_index(batch, compacted_revision)
         last_revision = batch[-1].mod_revision
         if last_revision != self.revision:
-            self.revision, self.kept = last_revision, 0
-        self.kept += sum(version.mod_revision == last_revision for version in kept)
-        history.replace(place, start, start + len(batch), kept)
-        # Only now, since they may be in the same chunk.
-        for version in behind:
+            self.revision, self.kept_count = last_revision, 0
+        self.kept_count += sum(version.mod_revision == last_revision for version in retained)
+        history.replace(chunk_index, start, start + len(batch), retained)
+        # These must be removed after the replacement above, because they may be in the same chunk.
+        for version in obsolete:
             history.remove(version)
         return len(batch)
 
-    def _look_at(self, batch: list[Version], compacted_revision: int) -> tuple[list[Version], list[Version]]:
-        """(those of the batch that are kept, those behind the sweep that were kept until now and are not any more)"""
-        kept: list[Version] = []
-        behind: list[Version] = []
+    def _trim_index(self, batch: list[Version], compacted_revision: int) -> tuple[list[Version], list[Version]]:
+        """Trim the index entries of the keys in `batch`.
+
+        Return the versions of `batch` to retain, and the previously retained versions that are now obsolete.
+        """
+        retained: list[Version] = []
+        obsolete: list[Version] = []
         for version in batch:
-            first, forgotten = self._keyspace.trim(version.key, compacted_revision)
-            if first is version or version.mod_revision == compacted_revision:
-                kept.append(version)
-            if forgotten:
-                # Versions of the same revision or later ones are looked at in their turn, or were in this one.
-                behind += forgotten[: bisect_left(forgotten, version.mod_revision, key=_mod_revision)]
-        return kept, behind
+            oldest_retained, discarded = self._keyspace.compact_key(version.key, compacted_revision)
+            if oldest_retained is version or version.mod_revision == compacted_revision:
+                retained.append(version)
+            if discarded:
+                # Discarded versions of this or a later revision are removed when the cursor reaches them.
+                obsolete += discarded[: bisect_left(discarded, version.mod_revision, key=_mod_revision)]
+        return retained, obsolete

@@ -1,13 +1,13 @@
-"""Work in pieces (`runtime.steps`): a step counts about so many versions looked at, or KiB copied.
+"""Cost constants that split long MVCC operations into short steps (see `runtime.steps`).
 
-Each takes a microsecond or two.
+One unit of cost is roughly one version visited or one KiB copied, which takes one or two microseconds.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-PIECE: Final = 250
-"""The usual cost between two stops."""
-SORTING_COST: Final = 500
-"""Of `services.steps.SORTED_AT_ONCE` keys."""
+STEP_COST: Final = 250
+"""The typical cost of one step. It also serves as the batch size for key lookups."""
+SORT_CHUNK_COST: Final = 500
+"""The cost of sorting `runtime.steps.SORT_CHUNK_SIZE` keys."""

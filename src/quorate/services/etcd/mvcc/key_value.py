@@ -1,4 +1,4 @@
-"""A version: what a key was from one revision on."""
+"""The immutable record of one version of a key, and its encoding as an etcd `KeyValue` message."""
 
 from __future__ import annotations
 
@@ -9,25 +9,28 @@ import msgspec
 from quorate.wire.etcd.fast_encode import varint, varint_size
 
 VERSION_OVERHEAD_BYTES: Final = 256
-"""What a version is held to cost beside its key and value: etcd's estimate, and about what it takes in memory."""
+"""The bytes charged for a version in addition to its key and value. This is etcd's estimate, and is close to the actual
+memory overhead.
+"""
 
 
 class Version(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A change of one key; never changes itself.  With `version` 0 it is a tombstone: the key was deleted.
+    """The immutable state of a key after one put or deletion. A `version` of 0 marks a tombstone (a deletion).
 
-    Compared and hashed by its contents; no two of one store are alike but for a key that a transaction wrote twice.
+    Versions are compared and hashed by value. Two versions in one store differ unless a transaction wrote the same key
+    twice.
     """
 
     key: bytes
     value: bytes
     create_revision: int
-    """0 of a tombstone."""
+    """The revision that created the key, or 0 for a tombstone."""
     mod_revision: int
-    """The revision of the change."""
+    """The revision of this change."""
     version: int
-    """1 for the put that created the key, one more for each after it; 0 of a tombstone."""
+    """The number of puts since the key was created, starting at 1, or 0 for a tombstone."""
     lease: int
-    """Id, or 0 for none."""
+    """The ID of the attached lease, or 0 if there is none."""
 
 
 def tombstone(key: bytes, revision: int) -> Version:
@@ -35,33 +38,33 @@ def tombstone(key: bytes, revision: int) -> Version:
 
 
 def size_bytes(version: Version) -> int:
-    """What it counts for in the quota."""
+    """Return the number of bytes that `version` counts against the storage quota."""
     return VERSION_OVERHEAD_BYTES + len(version.key) + len(version.value)
 
 
 def encode_key_value(version: Version) -> bytes:
-    """The `KeyValue` message; of a tombstone key and mod_revision, as in the events of a watch."""
+    """Encode a `KeyValue` message. As in watch events, a tombstone has only `key` and `mod_revision`."""
     value = version.value
     if not value:
         return encode_without_value(version)
     if version.lease:
         return b"%b\x2a%b%b" % (encode_without_value(version), varint(len(value)), value)
-    # At once what is done above in two steps: most of what is read comes this way.
+    # Most reads take this path, so it inlines `encode_without_value` and formats the message in one operation.
     key, create_revision, mod_revision = version.key, version.create_revision, version.mod_revision
-    modified = varint(mod_revision)
-    created = modified if create_revision == mod_revision else varint(create_revision)
-    parts = (varint(len(key)), key, created, modified, varint(version.version), varint(len(value)), value)
+    mod_varint = varint(mod_revision)
+    create_varint = mod_varint if create_revision == mod_revision else varint(create_revision)
+    parts = (varint(len(key)), key, create_varint, mod_varint, varint(version.version), varint(len(value)), value)
     return b"\x0a%b%b\x10%b\x18%b\x20%b\x2a%b%b" % parts
 
 
 def encode_without_value(version: Version) -> bytes:
-    """As `encode_key_value`, for a client that wants keys only."""
+    """Encode a `KeyValue` message without its value, as for a `keys_only` request."""
     key, create_revision, mod_revision = version.key, version.create_revision, version.mod_revision
-    modified = varint(mod_revision)
+    mod_varint = varint(mod_revision)
     if not create_revision:
-        return b"\x0a%b%b\x18%b" % (varint(len(key)), key, modified)
-    created = modified if create_revision == mod_revision else varint(create_revision)
-    parts = (varint(len(key)), key, created, modified, varint(version.version))
+        return b"\x0a%b%b\x18%b" % (varint(len(key)), key, mod_varint)
+    create_varint = mod_varint if create_revision == mod_revision else varint(create_revision)
+    parts = (varint(len(key)), key, create_varint, mod_varint, varint(version.version))
     encoded = b"\x0a%b%b\x10%b\x18%b\x20%b" % parts
     return encoded + b"\x30" + varint(version.lease) if version.lease else encoded
 

@@ -1,13 +1,15 @@
-"""Keys and their versions: the index by key and the history, changed together.
+"""The in-memory MVCC data: an index of versions by key, the history in revision order, and the leases.
 
-The index is 256 dicts, not one: the longest stop that one of them makes when it grows is short at a million keys too.
-They hold the latest version of each key; only keys that have several have a list of the older ones, in dicts of their
-own.  So the garbage collector does not track the first kind, which holds nothing that it tracks, however large it is.
+The index is sharded over 256 dicts, which keeps the pause for resizing one of them short even with a million keys.
+These dicts hold only the latest version of each key. Older versions are kept in lists in a second set of dicts, and
+only for keys that have any. Versions are not tracked by the garbage collector, so it does not track the first set of
+dicts either, however large they grow.
 
-Keys that are there and keys that are gone, of which only history is left, stand in two sorted sets; so ranges of the
-present need not look at what is gone.
+Two sorted sets order the keys: one for live keys, and one for deleted keys that still have history. A range read at the
+current revision therefore never visits deleted keys.
 
-A deletion of very many keys changes the index behind all else (`fading`).
+A very large deletion updates the history and the sorted sets immediately, but updates the index later (see
+`lazy_delete`).
 """
 
 from __future__ import annotations
@@ -20,397 +22,430 @@ from zlib import crc32
 
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, Version, tombstone
-from quorate.services.etcd.mvcc.lazy_delete import Fading
-from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES, Lease, Writer
-from quorate.services.etcd.mvcc.revision_log import History
-from quorate.services.etcd.mvcc.size_accounting import Sizes
+from quorate.services.etcd.mvcc.lazy_delete import LazyDelete
+from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES, Lease, WritePermission
+from quorate.services.etcd.mvcc.revision_log import RevisionLog
+from quorate.services.etcd.mvcc.size_accounting import SizeTracker
 
-SHARDS: Final = 256
-_MASK: Final = SHARDS - 1
-LAST_REVISION: Final = (1 << 63) - 1
-MAX_FADING: Final = 16
-"""Large deletions under way: every look-up asks each."""
-_WRITERS_REMEMBERED: Final = 16
-"""Of a lease."""
+SHARD_COUNT: Final = 256
+_SHARD_MASK: Final = SHARD_COUNT - 1
+MAX_REVISION: Final = (1 << 63) - 1
+MAX_LAZY_DELETES: Final = 16
+"""Limits the pending lazy deletions, because every lookup checks each of them."""
+_MAX_CACHED_WRITERS: Final = 16
+"""Limits the size of each lease's cache of permission checks."""
 _V = TypeVar("_V")
 _mod_revision: Final = attrgetter("mod_revision")
 
 
 class Keyspace:
-    """Changes take the revision that they belong to; what is forbidden was found before."""
+    """Holds all versions of all keys, and keeps the key index, history, leases and size accounting consistent.
+
+    The caller passes the revision to each method that writes, and must have validated the write.
+    """
 
     __slots__ = (
-        "_fading",
-        "_older",
-        "_older_removals",
-        "_removals",
+        "_lazy_deletes",
+        "_older_removal_counts",
+        "_older_shards",
+        "_removal_counts",
+        "deleted_keys",
         "history",
         "leases",
-        "live",
+        "live_keys",
         "shards",
         "sizes",
-        "tombs",
     )
 
     def __init__(self, revision: int = 1) -> None:
-        self.shards: Final[list[dict[bytes, Version]]] = [{} for _ in range(SHARDS)]
-        """By `crc32(key)`: the latest version of each key, also a tombstone."""
-        self._older: Final[list[dict[bytes, list[Version]]]] = [{} for _ in range(SHARDS)]
-        """Those before the latest, where there are any."""
-        self._removals = [0] * SHARDS
-        """Keys that were taken out of each of `shards` since it was made."""
-        self._older_removals = [0] * SHARDS
-        self._fading: Final[list[Fading]] = []
-        """Deletions that `shards` and `_older` do not know of in whole, in their order."""
-        self.live: Final = SortedKeys()
-        self.tombs: Final = SortedKeys()
+        self.shards: Final[list[dict[bytes, Version]]] = [{} for _ in range(SHARD_COUNT)]
+        """The latest version of each key, which may be a tombstone. Keys are sharded by `crc32(key)`."""
+        self._older_shards: Final[list[dict[bytes, list[Version]]]] = [{} for _ in range(SHARD_COUNT)]
+        """The earlier versions of each key that has any, oldest first."""
+        self._removal_counts = [0] * SHARD_COUNT
+        """For each of `shards`, the number of keys removed since the dict was created."""
+        self._older_removal_counts = [0] * SHARD_COUNT
+        self._lazy_deletes: Final[list[LazyDelete]] = []
+        """Deletions that are not yet fully reflected in `shards` and `_older_shards`, oldest first."""
+        self.live_keys: Final = SortedKeys()
+        self.deleted_keys: Final = SortedKeys()
         """Keys whose latest version is a tombstone."""
-        self.history: Final = History()
+        self.history: Final = RevisionLog()
         self.leases: Final[dict[int, Lease]] = {}
-        self.sizes: Final = Sizes(revision)
+        self.sizes: Final = SizeTracker(revision)
 
     # --- reads ---
 
     def latest(self, key: bytes) -> Version | None:
-        """What the key is now; None where it is not there."""
-        version = self.shards[crc32(key) & _MASK].get(key)
-        if version is None or not version.version or (self._fading and self._is_fading(key, LAST_REVISION)):
+        """Return the current version of `key`, or None if the key does not exist."""
+        version = self.shards[crc32(key) & _SHARD_MASK].get(key)
+        if (
+            version is None
+            or not version.version
+            or (self._lazy_deletes and self._is_lazily_deleted(key, MAX_REVISION))
+        ):
             return None
         return version
 
-    def _is_fading(self, key: bytes, revision: int) -> bool:
-        """It was deleted up to this revision, and the index does not know."""
-        return any(fading.revision <= revision and fading.holds(key) for fading in self._fading)
+    def _is_lazily_deleted(self, key: bytes, revision: int) -> bool:
+        """Return whether `key` was deleted at or before `revision` by a deletion that is not yet in the index."""
+        return any(
+            lazy_delete.revision <= revision and lazy_delete.is_pending(key) for lazy_delete in self._lazy_deletes
+        )
 
-    def at(self, key: bytes, revision: int) -> Version | None:
-        """What the key was at a revision that is not compacted; None where it was not there."""
-        number = crc32(key) & _MASK
-        version = self.shards[number].get(key)
+    def get_at(self, key: bytes, revision: int) -> Version | None:
+        """Return the version of `key` at `revision`, or None if it did not exist. `revision` must not be compacted."""
+        shard_index = crc32(key) & _SHARD_MASK
+        version = self.shards[shard_index].get(key)
         if version is None:
             return None
         if version.mod_revision > revision:
-            older = self._older[number].get(key, ())
-            place = bisect_right(older, revision, key=_mod_revision)
-            if place == 0:
+            older = self._older_shards[shard_index].get(key, ())
+            index = bisect_right(older, revision, key=_mod_revision)
+            if index == 0:
                 return None
-            version = older[place - 1]
-        elif self._fading and self._is_fading(key, revision):
+            version = older[index - 1]
+        elif self._lazy_deletes and self._is_lazily_deleted(key, revision):
             return None
         return version if version.version else None
 
-    def find(self, keys: list[bytes], revision: int) -> list[Version]:
-        """What those of the keys were that were there at a revision that is not compacted."""
-        if self._fading and self._fading[0].revision <= revision:
-            return [version for key in keys if (version := self.at(key, revision)) is not None]
+    def get_many(self, keys: list[bytes], revision: int) -> list[Version]:
+        """Return the versions of `keys` at `revision`, skipping absent keys. `revision` must not be compacted."""
+        if self._lazy_deletes and self._lazy_deletes[0].revision <= revision:
+            return [version for key in keys if (version := self.get_at(key, revision)) is not None]
         shards = self.shards
-        found: list[Version] = []
+        versions: list[Version] = []
         for key in keys:
-            version = shards[crc32(key) & _MASK].get(key)
+            version = shards[crc32(key) & _SHARD_MASK].get(key)
             if version is not None and version.mod_revision > revision:
-                version = self.at(key, revision)
+                version = self.get_at(key, revision)
             if version is not None and version.version:
-                found.append(version)
-        return found
+                versions.append(version)
+        return versions
 
-    def remembered(self, from_revision: int, compacted_revision: int) -> Iterator[Version]:
-        """The history from a revision on without what was compacted, whether it is swept or not."""
+    def retained_versions(self, from_revision: int, compacted_revision: int) -> Iterator[Version]:
+        """Iterate over the history from `from_revision`, skipping compacted versions even if they are not yet freed."""
         versions = self.history.since(from_revision)
         if from_revision >= compacted_revision:
             return versions
         return (
             version
             for version in versions
-            if version.mod_revision >= compacted_revision or self.at(version.key, compacted_revision) is version
+            if version.mod_revision >= compacted_revision or self.get_at(version.key, compacted_revision) is version
         )
 
-    # --- changes ---
+    # --- writes -------------
 
     def put(self, key: bytes, value: bytes, lease: int, revision: int) -> None:
-        born: list[bytes] = []
-        reborn: list[bytes] = []
-        self.history.append(self._change(key, value, lease, revision, born, reborn))
-        self._bear(born, reborn)
+        new_keys: list[bytes] = []
+        recreated_keys: list[bytes] = []
+        self.history.append(self._index_put(key, value, lease, revision, new_keys, recreated_keys))
+        self._mark_live(new_keys, recreated_keys)
 
-    def put_all(self, puts: Sequence[tuple[bytes, bytes]], revision: int) -> None:
-        """(key, value) each, without leases.  The first takes `revision`, and every other one the next after it."""
-        shards, older_shards = self.shards, self._older
+    def put_batch(self, puts: Sequence[tuple[bytes, bytes]], revision: int) -> None:
+        """Put (key, value) pairs without leases, each in its own revision, starting at `revision`."""
+        shards, older_shards = self.shards, self._older_shards
         sizes = self.sizes
-        is_fading = bool(self._fading)
+        has_lazy_deletes = bool(self._lazy_deletes)
         versions: list[Version] = []
-        ends: list[int] = []
-        born: list[bytes] = []
-        reborn: list[bytes] = []
-        size = forgettable = 0
-        before = sizes.forgettable
+        reclaimable_totals: list[int] = []
+        new_keys: list[bytes] = []
+        recreated_keys: list[bytes] = []
+        added_bytes = reclaimable_bytes = 0
+        reclaimable_base = sizes.reclaimable_bytes
         for key, value in puts:
-            number = crc32(key) & _MASK
-            shard = shards[number]
+            shard_index = crc32(key) & _SHARD_MASK
+            shard = shards[shard_index]
             latest = shard.get(key)
-            if latest is None or not latest.version or latest.lease or is_fading:
-                version = self._change(key, value, 0, revision, born, reborn)
-                before = sizes.forgettable
+            if latest is None or not latest.version or latest.lease or has_lazy_deletes:
+                version = self._index_put(key, value, 0, revision, new_keys, recreated_keys)
+                reclaimable_base = sizes.reclaimable_bytes
             else:
-                # What `_change` does with a key that is there: most puts are such.
+                # Most puts overwrite an existing key, so this case of `_index_put` is inlined.
                 key = latest.key
                 shard[key] = version = Version(key, value, latest.create_revision, revision, latest.version + 1, 0)
-                older = older_shards[number].get(key)
+                older = older_shards[shard_index].get(key)
                 if older is None:
-                    older_shards[number][key] = [latest]
+                    older_shards[shard_index][key] = [latest]
                 else:
                     older.append(latest)
                 overhead = VERSION_OVERHEAD_BYTES + len(key)
-                size += overhead + len(value)
-                forgettable += overhead + len(latest.value)
+                added_bytes += overhead + len(value)
+                reclaimable_bytes += overhead + len(latest.value)
             versions.append(version)
-            ends.append(before + forgettable)
+            reclaimable_totals.append(reclaimable_base + reclaimable_bytes)
             revision += 1
-        sizes.add(size, forgettable)
-        sizes.end_revisions(ends)
+        sizes.add(added_bytes, reclaimable_bytes)
+        sizes.end_revisions(reclaimable_totals)
         self.history.extend(versions)
-        self._bear(born, reborn)
+        self._mark_live(new_keys, recreated_keys)
 
-    def put_together(self, puts: Sequence[tuple[bytes, bytes]], revision: int) -> None:
-        """As `put_all`, but all of one revision, which goes on."""
-        born: list[bytes] = []
-        reborn: list[bytes] = []
-        self.history.extend([self._change(key, value, 0, revision, born, reborn) for key, value in puts])
-        self._bear(born, reborn)
+    def put_in_revision(self, puts: Sequence[tuple[bytes, bytes]], revision: int) -> None:
+        """Put (key, value) pairs without leases, all in `revision`. The caller ends the revision."""
+        new_keys: list[bytes] = []
+        recreated_keys: list[bytes] = []
+        self.history.extend([self._index_put(key, value, 0, revision, new_keys, recreated_keys) for key, value in puts])
+        self._mark_live(new_keys, recreated_keys)
 
-    def _bear(self, born: list[bytes], reborn: list[bytes]) -> None:
-        """Keys that were never there, and keys that were gone, are there from now on."""
-        if reborn:
-            reborn.sort()
-            self.tombs.remove_all(reborn)
-            born += reborn
-        if born:
-            born.sort()
-            self.live.add_all(born)
+    def _mark_live(self, new_keys: list[bytes], recreated_keys: list[bytes]) -> None:
+        """Add newly created keys and recreated keys to the sorted set of live keys."""
+        if recreated_keys:
+            recreated_keys.sort()
+            self.deleted_keys.remove_all(recreated_keys)
+            new_keys += recreated_keys
+        if new_keys:
+            new_keys.sort()
+            self.live_keys.add_all(new_keys)
 
-    def _change(
-        self, key: bytes, value: bytes, lease: int, revision: int, born: list[bytes], reborn: list[bytes]
+    def _index_put(
+        self, key: bytes, value: bytes, lease: int, revision: int, new_keys: list[bytes], recreated_keys: list[bytes]
     ) -> Version:
-        """All of a put but for the history, and for what `_bear` does."""
-        number = crc32(key) & _MASK
-        shard = self.shards[number]
+        """Apply a put to the index, the leases and the size accounting, and return the new version.
+
+        The caller must append the version to the history, and pass `new_keys` and `recreated_keys` to `_mark_live`.
+        """
+        shard_index = crc32(key) & _SHARD_MASK
+        shard = self.shards[shard_index]
         latest = shard.get(key)
-        if self._fading and latest is not None and latest.version:
-            latest = self._settle_early(latest)
+        if self._lazy_deletes and latest is not None and latest.version:
+            latest = self._flush_key(latest)
         if latest is None:
             version = Version(key, value, revision, revision, 1, lease)
-            born.append(key)
-            forgettable = 0
+            new_keys.append(key)
+            reclaimable_bytes = 0
         else:
-            # One object for the key, in all its versions.
+            # Share one key object among all versions of the key to save memory.
             key = latest.key
-            count = latest.version
-            if count:
-                version = Version(key, value, latest.create_revision, revision, count + 1, lease)
-                forgettable = VERSION_OVERHEAD_BYTES + len(key) + len(latest.value)
+            version_number = latest.version
+            if version_number:
+                version = Version(key, value, latest.create_revision, revision, version_number + 1, lease)
+                reclaimable_bytes = VERSION_OVERHEAD_BYTES + len(key) + len(latest.value)
                 if latest.lease:
                     self.leases[latest.lease].keys.discard(key)
             else:
                 version = Version(key, value, revision, revision, 1, lease)
-                forgettable = 0
-                reborn.append(key)
-            self._retire(number, latest)
+                reclaimable_bytes = 0
+                recreated_keys.append(key)
+            self._push_older(shard_index, latest)
         shard[key] = version
-        self.sizes.add(VERSION_OVERHEAD_BYTES + len(key) + len(value), forgettable)
+        self.sizes.add(VERSION_OVERHEAD_BYTES + len(key) + len(value), reclaimable_bytes)
         if lease:
             self.leases[lease].attach(key)
         return version
 
-    def _retire(self, number: int, latest: Version) -> None:
-        """Another version is going to be the latest."""
-        older = self._older[number].get(latest.key)
+    def _push_older(self, shard_index: int, latest: Version) -> None:
+        """Append `latest` to the older versions of its key, before a new version replaces it."""
+        older = self._older_shards[shard_index].get(latest.key)
         if older is None:
-            self._older[number][latest.key] = [latest]
+            self._older_shards[shard_index][latest.key] = [latest]
         else:
             older.append(latest)
 
     def delete(self, keys: list[bytes], revision: int) -> list[Version]:
-        """Of keys that are there, in their order; what they were.  Many cost less than one by one."""
-        self.live.remove_all(keys)
-        shards, older_shards = self.shards, self._older
+        """Delete `keys`, which must be sorted and exist, and return their previous versions.
+
+        One call for many keys is cheaper than one call per key.
+        """
+        self.live_keys.remove_all(keys)
+        shards, older_shards = self.shards, self._older_shards
         deleted: list[Version] = []
         tombstones: list[Version] = []
-        size = forgettable = 0
+        added_bytes = reclaimable_bytes = 0
         for key in keys:
-            number = crc32(key) & _MASK
-            shard = shards[number]
+            shard_index = crc32(key) & _SHARD_MASK
+            shard = shards[shard_index]
             latest = shard[key]
-            key = latest.key  # one object, in all its versions
-            shard[key] = gone = tombstone(key, revision)
-            older = older_shards[number].get(key)
+            key = latest.key  # share one key object among all versions
+            shard[key] = marker = tombstone(key, revision)
+            older = older_shards[shard_index].get(key)
             if older is None:
-                older_shards[number][key] = [latest]
+                older_shards[shard_index][key] = [latest]
             else:
                 older.append(latest)
             if latest.lease:
                 self.leases[latest.lease].keys.discard(key)
-            size += len(key)
-            forgettable += len(latest.value)
+            added_bytes += len(key)
+            reclaimable_bytes += len(latest.value)
             deleted.append(latest)
-            tombstones.append(gone)
-        size += VERSION_OVERHEAD_BYTES * len(keys)
-        self.tombs.add_all([gone.key for gone in tombstones])
-        # The predecessors, and the tombstones themselves.
-        self.sizes.add(size, forgettable + 2 * size)
+            tombstones.append(marker)
+        added_bytes += VERSION_OVERHEAD_BYTES * len(keys)
+        self.deleted_keys.add_all([marker.key for marker in tombstones])
+        # Both the previous versions and the tombstones themselves become reclaimable.
+        self.sizes.add(added_bytes, reclaimable_bytes + 2 * added_bytes)
         self.history.extend(tombstones)
         return deleted
 
-    def begin_fading(self, revision: int) -> Fading | None:
-        """A deletion of very many keys.  None where there are too many of its kind: these keys are to be `delete`d."""
-        if len(self._fading) >= MAX_FADING:
+    def begin_lazy_delete(self, revision: int) -> LazyDelete | None:
+        """Start a lazy deletion. Return None if too many are pending, in which case the caller must use `delete`."""
+        if len(self._lazy_deletes) >= MAX_LAZY_DELETES:
             return None
-        fading = Fading(revision)
-        self._fading.append(fading)
-        return fading
+        lazy_delete = LazyDelete(revision)
+        self._lazy_deletes.append(lazy_delete)
+        return lazy_delete
 
-    def fade(self, fading: Fading, keys: list[bytes]) -> None:
-        """As `delete`, of the next keys of such a deletion, but for what `settle` does: an eighth of the time."""
-        self.live.remove_all(keys)
-        revision = fading.revision
-        # As `versions.tombstone`, whose call would take as long again.
+    def delete_lazily(self, lazy_delete: LazyDelete, keys: list[bytes]) -> None:
+        """Delete the next batch of keys of `lazy_delete`, and leave the index update to `flush_lazy_deletes`.
+
+        This takes about an eighth of the time of `delete`.
+        """
+        self.live_keys.remove_all(keys)
+        revision = lazy_delete.revision
+        # `tombstone` is inlined because the call would double the time.
         tombstones = [Version(key, b"", 0, revision, 0, 0) for key in keys]
-        self.tombs.add_all(keys)
-        size = VERSION_OVERHEAD_BYTES * len(keys) + sum([len(key) for key in keys])
-        self.sizes.add(size, 2 * size)
+        self.deleted_keys.add_all(keys)
+        added_bytes = VERSION_OVERHEAD_BYTES * len(keys) + sum([len(key) for key in keys])
+        self.sizes.add(added_bytes, 2 * added_bytes)
         self.history.extend(tombstones)
-        fading.add(keys, tombstones)
+        lazy_delete.add(keys, tombstones)
 
-    def is_fading(self) -> bool:
-        return bool(self._fading)
+    def has_lazy_deletes(self) -> bool:
+        return bool(self._lazy_deletes)
 
-    def settle(self, max_keys: int) -> bool:
-        """Have the index follow, by so many keys, deletions that are whole.  False where there are none."""
-        if not self._fading:
+    def flush_lazy_deletes(self, max_keys: int) -> bool:
+        """Apply up to `max_keys` keys of the oldest lazy deletion to the index. Return False if none is pending.
+
+        Do not call this while a deletion is still adding keys.
+        """
+        if not self._lazy_deletes:
             return False
-        fading = self._fading[0]
-        for gone in fading.take_some(max_keys):
-            self._settle(fading, gone)
-        if fading.is_over():
-            self.sizes.add_late(fading.revision, fading.former_bytes)
-            del self._fading[0]
+        lazy_delete = self._lazy_deletes[0]
+        for marker in lazy_delete.take_batch(max_keys):
+            self._index_tombstone(lazy_delete, marker)
+        if lazy_delete.is_done():
+            self.sizes.add_reclaimable_at(lazy_delete.revision, lazy_delete.deleted_value_bytes)
+            del self._lazy_deletes[0]
         return True
 
-    def _settle_early(self, latest: Version) -> Version:
-        """The key is about to be put: what is its latest version indeed."""
-        for fading in self._fading:
-            if fading.holds(latest.key):
-                gone = fading.take(latest.key)
-                self._settle(fading, gone)
-                return gone
+    def _flush_key(self, latest: Version) -> Version:
+        """Apply any pending deletion of a key that is about to be put, and return its actual latest version."""
+        for lazy_delete in self._lazy_deletes:
+            if lazy_delete.is_pending(latest.key):
+                marker = lazy_delete.take(latest.key)
+                self._index_tombstone(lazy_delete, marker)
+                return marker
         return latest
 
-    def _settle(self, fading: Fading, gone: Version) -> None:
-        key = gone.key
-        number = crc32(key) & _MASK
-        latest = self.shards[number][key]
-        self._retire(number, latest)
-        self.shards[number][key] = gone
-        fading.former_bytes += len(latest.value)
-        # The lease may have ended with the key, or since.
+    def _index_tombstone(self, lazy_delete: LazyDelete, marker: Version) -> None:
+        key = marker.key
+        shard_index = crc32(key) & _SHARD_MASK
+        latest = self.shards[shard_index][key]
+        self._push_older(shard_index, latest)
+        self.shards[shard_index][key] = marker
+        lazy_delete.deleted_value_bytes += len(latest.value)
+        # The lease may have ended with this deletion or after it.
         lease = self.leases.get(latest.lease)
         if lease is not None:
             lease.keys.discard(key)
 
-    def keys_of(self, lease: Lease, revision: int) -> Iterable[bytes]:
-        """In any order; of the present `revision`, whatever is changed before somebody looks."""
-        keys = [*lease.keys]
-        return self._still_there(keys, revision) if self._fading else keys
+    def lease_keys(self, lease: Lease, revision: int) -> Iterable[bytes]:
+        """Return the keys attached to `lease`, in no particular order. `revision` must be the current revision.
 
-    def _still_there(self, keys: list[bytes], revision: int) -> Iterator[bytes]:
-        """No generator expression: machine code would look at all of them at once."""
+        Later writes do not affect the result, even if the caller iterates over it after them.
+        """
+        keys = [*lease.keys]
+        return self._filter_live(keys, revision) if self._lazy_deletes else keys
+
+    def _filter_live(self, keys: list[bytes], revision: int) -> Iterator[bytes]:
+        """Yield the keys that exist at `revision`.
+
+        This is not a generator expression, because the compiled build would evaluate one eagerly.
+        """
         for key in keys:
-            if self.at(key, revision) is not None:
+            if self.get_at(key, revision) is not None:
                 yield key
 
-    def bars(self, lease: Lease, writer: Writer, revision: int) -> bool:
-        """Whether it has a key, at present, that the writer may not write.
+    def has_unwritable_key(self, lease: Lease, writer: WritePermission, revision: int) -> bool:
+        """Return whether `lease` has a key that `writer` may not write. `revision` must be the current revision.
 
-        All keys are looked at once, however many puts with the lease the writer makes.
+        The result is cached, so repeated puts with the same lease do not scan its keys again.
         """
-        barred = lease.barred.get(writer, b"")
-        if barred is not None and (barred not in lease.keys or self.at(barred, revision) is None):
-            barred = next((key for key in self.keys_of(lease, revision) if not writer.may_write(key)), None)
-            if len(lease.barred) >= _WRITERS_REMEMBERED:
-                lease.barred.clear()
-            lease.barred[writer] = barred
-        return barred is not None
+        unwritable_key = lease.unwritable_keys.get(writer, b"")
+        if unwritable_key is not None and (
+            unwritable_key not in lease.keys or self.get_at(unwritable_key, revision) is None
+        ):
+            unwritable_key = next((key for key in self.lease_keys(lease, revision) if not writer.may_write(key)), None)
+            if len(lease.unwritable_keys) >= _MAX_CACHED_WRITERS:
+                lease.unwritable_keys.clear()
+            lease.unwritable_keys[writer] = unwritable_key
+        return unwritable_key is not None
 
     def load(self, version: Version) -> None:
-        """The next change of a history that is built anew; sizes and leases are the caller's."""
+        """Append the next version while restoring a keyspace. The caller updates the sizes and leases."""
         key, create_revision, mod_revision = version.key, version.create_revision, version.mod_revision
-        number = crc32(key) & _MASK
-        latest = self.shards[number].get(key)
+        shard_index = crc32(key) & _SHARD_MASK
+        latest = self.shards[shard_index].get(key)
         if latest is not None:
             key = latest.key
-            self._retire(number, latest)
+            self._push_older(shard_index, latest)
         if create_revision == mod_revision:
-            create_revision = mod_revision  # one object for both
+            create_revision = mod_revision  # share one int object to save memory
         version = Version(key, version.value, create_revision, mod_revision, version.version, version.lease)
-        self.shards[number][key] = version
-        before = None if latest is None else self._set_of(latest)
-        now = self._set_of(version)
-        if before is not now:
-            if before is not None:
-                before.remove(key)
-            now.add(key)
+        self.shards[shard_index][key] = version
+        old_set = None if latest is None else self._key_set_for(latest)
+        new_set = self._key_set_for(version)
+        if old_set is not new_set:
+            if old_set is not None:
+                old_set.remove(key)
+            new_set.add(key)
         self.history.append(version)
 
-    def _set_of(self, latest: Version) -> SortedKeys:
-        return self.live if latest.version else self.tombs
+    def _key_set_for(self, latest: Version) -> SortedKeys:
+        return self.live_keys if latest.version else self.deleted_keys
 
     def add_lease(self, lease: Lease) -> None:
         self.leases[lease.lease_id] = lease
         self.sizes.add(LEASE_OVERHEAD_BYTES, 0)
 
     def remove_lease(self, lease: Lease) -> None:
-        """Of one whose keys were deleted."""
+        """Remove a lease whose keys have already been deleted."""
         del self.leases[lease.lease_id]
         self.sizes.add(-LEASE_OVERHEAD_BYTES, 0)
 
-    # --- forgetting ---
+    # --- compaction -------------
 
-    def trim(self, key: bytes, compacted_revision: int) -> tuple[Version | None, list[Version]]:
-        """Forget what a compaction lets go of one key, in the index; the history is the caller's.
+    def compact_key(self, key: bytes, compacted_revision: int) -> tuple[Version | None, list[Version]]:
+        """Remove the compacted versions of `key` from the index. The caller removes them from the history.
 
-        (the earliest version that is kept, those that were forgotten in their order, which may be millions)
+        Returns:
+            The oldest retained version (None if there is none), and the discarded versions, oldest first. There may be
+            millions of discarded versions.
         """
-        number = crc32(key) & _MASK
-        latest = self.shards[number].get(key)
+        shard_index = crc32(key) & _SHARD_MASK
+        latest = self.shards[shard_index].get(key)
         if latest is None:
             return None, []
-        older = self._older[number].get(key)
+        older = self._older_shards[shard_index].get(key)
         if latest.mod_revision <= compacted_revision:
-            forgotten = older or []
+            discarded = older or []
             if older is not None:
-                self._remove(self._older, self._older_removals, number, key)
+                self._remove_from_shard(self._older_shards, self._older_removal_counts, shard_index, key)
             if latest.version:
-                return latest, forgotten
-            self.tombs.remove(key)
-            self._remove(self.shards, self._removals, number, key)
-            forgotten.append(latest)
-            return None, forgotten
+                return latest, discarded
+            self.deleted_keys.remove(key)
+            self._remove_from_shard(self.shards, self._removal_counts, shard_index, key)
+            discarded.append(latest)
+            return None, discarded
         if older is None:
             return latest, []
-        count = bisect_right(older, compacted_revision, key=_mod_revision)
-        if count and older[count - 1].version:
-            count -= 1
-        if not count:
+        discard_count = bisect_right(older, compacted_revision, key=_mod_revision)
+        if discard_count and older[discard_count - 1].version:
+            discard_count -= 1
+        if not discard_count:
             return older[0], []
-        forgotten = older[:count]
-        if count == len(older):
-            self._remove(self._older, self._older_removals, number, key)
-            return latest, forgotten
-        del older[:count]
-        return older[0], forgotten
+        discarded = older[:discard_count]
+        if discard_count == len(older):
+            self._remove_from_shard(self._older_shards, self._older_removal_counts, shard_index, key)
+            return latest, discarded
+        del older[:discard_count]
+        return older[0], discarded
 
-    def _remove(self, dicts: list[dict[bytes, _V]], removals: list[int], number: int, key: bytes) -> None:
-        shard = dicts[number]
+    def _remove_from_shard(
+        self, shards: list[dict[bytes, _V]], removal_counts: list[int], shard_index: int, key: bytes
+    ) -> None:
+        shard = shards[shard_index]
         del shard[key]
-        removals[number] += 1
-        if removals[number] > len(shard) + 64:
-            # A dict keeps the room of what was in it; this one has its own size.
-            dicts[number] = dict(shard)
-            removals[number] = 0
+        removal_counts[shard_index] += 1
+        if removal_counts[shard_index] > len(shard) + 64:
+            # A dict does not shrink when keys are removed, so replace it with a compact copy.
+            shards[shard_index] = dict(shard)
+            removal_counts[shard_index] = 0

@@ -1,6 +1,6 @@
-"""The leases of a store: what was granted, and which keys hang on it.
+"""The replicated state of etcd leases: their TTLs and the keys attached to them.
 
-No clock is here.  When a lease ends is decided by the leader's door, and comes as a command.
+This module reads no clock. The leader's frontend decides when a lease expires, and proposes a command to remove it.
 """
 
 from __future__ import annotations
@@ -8,41 +8,45 @@ from __future__ import annotations
 from typing import Final, NamedTuple, Protocol
 
 MIN_TTL_S: Final = 2
-"""etcd with its usual timing of elections grants no less: it raises what is asked for."""
+"""A shorter TTL is rounded up to this, as etcd does with its default election timeout."""
 MAX_TTL_S: Final = 9_000_000_000
 LEASE_OVERHEAD_BYTES: Final = 512
-"""What a lease counts for in the quota: about 400 bytes in the store, and what the door holds beside it."""
+"""The bytes that a lease counts against the quota: about 400 in the store, plus the frontend's state for it."""
 
 
-class Writer(Protocol):
+class WritePermission(Protocol):
+    """Decides which keys a user may write."""
+
     def may_write(self, key: bytes) -> bool: ...
 
 
 class Lease:
-    """A lease that was granted and has not ended."""
+    """An active lease and the keys attached to it."""
 
-    __slots__ = ("barred", "generation", "keys", "lease_id", "ttl_s")
+    __slots__ = ("epoch", "keys", "lease_id", "ttl_s", "unwritable_keys")
 
-    def __init__(self, lease_id: int, ttl_s: int, generation: int) -> None:
+    def __init__(self, lease_id: int, ttl_s: int, epoch: int) -> None:
         self.lease_id: Final = lease_id
         self.ttl_s: Final = ttl_s
-        self.generation: Final = generation
-        """Counts the grants of the store: tells it from an earlier one with the same id."""
+        self.epoch: Final = epoch
+        """The sequence number of the grant. It distinguishes this lease from an earlier one with the same ID."""
         self.keys: set[bytes] = set()
-        """Keys whose present version names this lease, and some that are gone (`Keyspace.keys_of`)."""
-        self.barred: dict[Writer, bytes | None] = {}
-        """One key that this writer may not write; None where there is none (`Keyspace.bars`)."""
+        """The attached keys. This may include lazily deleted keys, which `Keyspace.lease_keys` filters out."""
+        self.unwritable_keys: dict[WritePermission, bytes | None] = {}
+        """Cache for `Keyspace.has_unwritable_key`. It maps a writer to one key that it may not write, or to None if it
+        may write them all.
+        """
 
     def attach(self, key: bytes) -> None:
         self.keys.add(key)
-        for writer, barred in self.barred.items():
-            if barred is None and not writer.may_write(key):
-                self.barred[writer] = key
+        for writer, unwritable_key in self.unwritable_keys.items():
+            if unwritable_key is None and not writer.may_write(key):
+                self.unwritable_keys[writer] = key
 
 
 class LeaseChange(NamedTuple):
-    """A lease came or went."""
+    """Records that a lease was granted or has ended."""
 
     lease: Lease
     granted: bool
-    """False: revoked or expired."""
+    """False if the lease was revoked or has expired."""

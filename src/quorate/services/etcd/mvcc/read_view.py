@@ -1,10 +1,13 @@
-"""The keys as they were at one moment, read while others change them.
+"""A consistent read-only view of the keyspace at one revision, which stays valid while writes continue.
 
-Versions never change, so what a key was at a revision is looked up whenever it is wanted, as long as the revision is
-pinned against the sweep (`Store`).  Which keys there were is found from those of the present and the changes since
-then, where these are few; else every key is looked at that is there or ever was.
+Versions are immutable, so a key can be looked up at the view's revision at any time. The caller must pin that revision
+so that the compactor does not free its versions (see `Store`).
 
-A moment may be amid a revision: a transaction's reads see the changes before them and none behind.
+To list the keys of a range, the view starts from the current keys and undoes the changes made since its revision. If
+there are too many changes, it checks every live and deleted key in the range instead.
+
+A view can also be partway through a revision, because a read in a transaction sees the transaction's earlier writes but
+not its later ones.
 """
 
 from __future__ import annotations
@@ -13,76 +16,89 @@ from collections.abc import Iterable
 from heapq import merge
 
 from quorate.runtime.steps import Steps, batches, sort_keys
-from quorate.services.etcd.mvcc.costs import PIECE, SORTING_COST
+from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
 from quorate.services.etcd.mvcc.key_value import Version
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 
 
-class View:
-    """Of the end of `revision`, and of the first changes of the next one, as many as were `advance`d over."""
+class ReadView:
+    """Reads keys as of `revision`, plus any changes of the next revision that `advance` has made visible."""
 
     def __init__(self, keyspace: Keyspace, revision: int) -> None:
         self._keyspace = keyspace
         self._revision = revision
-        self._changes = 0
-        """Of the next revision that are seen."""
-        self._changed: dict[bytes, Version] = {}
-        """By them; the last one of each key."""
+        self._visible_changes = 0
+        """The number of changes of the next revision that this view sees."""
+        self._overlay: dict[bytes, Version] = {}
+        """The latest of those changes for each key."""
 
-    def advance(self, changes: int) -> Steps[None]:
-        """See so many changes of the next revision, no fewer than before."""
-        seen, self._changes = self._changes, changes
-        for batch in batches(self._keyspace.history.part(self._revision + 1, seen, changes), PIECE):
-            self._changed.update((version.key, version) for version in batch)
+    def advance(self, change_count: int) -> Steps[None]:
+        """Make the first `change_count` changes of the next revision visible. The count must not decrease."""
+        previous_count, self._visible_changes = self._visible_changes, change_count
+        for batch in batches(
+            self._keyspace.history.read_slice(self._revision + 1, previous_count, change_count), STEP_COST
+        ):
+            self._overlay.update((version.key, version) for version in batch)
             yield len(batch) // 4
 
-    def at(self, key: bytes) -> Version | None:
-        """None where it was not there."""
-        version = self._changed.get(key)
+    def get(self, key: bytes) -> Version | None:
+        """Return the version of `key` in this view, or None if the key does not exist."""
+        version = self._overlay.get(key)
         if version is None:
-            return self._keyspace.at(key, self._revision)
+            return self._keyspace.get_at(key, self._revision)
         return version if version.version else None
 
-    def find(self, keys: list[bytes]) -> list[Version]:
-        """Those of the keys that were there."""
-        if not self._changed:
-            return self._keyspace.find(keys, self._revision)
-        return [version for version in map(self.at, keys) if version is not None]
+    def get_many(self, keys: list[bytes]) -> list[Version]:
+        """Return the versions of `keys` in this view, skipping keys that do not exist."""
+        if not self._overlay:
+            return self._keyspace.get_many(keys, self._revision)
+        return [version for version in map(self.get, keys) if version is not None]
 
-    def keys(
+    def range_keys(
         self, start: bytes, end: bytes | None, limit: int | None, is_descending: bool
     ) -> Steps[tuple[Iterable[bytes], int | None]]:
-        """(keys of a range in their order or the reverse, how many were there)
+        """Return candidate keys for a range in the requested order, and the number of keys that it has in this view.
 
-        All that were there are among these keys, or with a limit the first so many; there may be others.  The number is
-        None where only a look at each of them can tell.
+        The candidates include every key that exists in this view, or the first `limit` of them, and may include keys
+        that do not. The count is None if it can only be determined by looking up each candidate.
         """
-        live, tombs, history = self._keyspace.live, self._keyspace.tombs, self._keyspace.history
-        count = live.count(start, end)
-        changes = history.count_since(self._revision + 1) - self._changes
-        if not changes:
-            return live.hold(start, end, count if limit is None else limit, is_descending), count
-        known = count + tombs.count(start, end)
-        if changes >= known:
-            present = live.hold(start, end, count, is_descending)
-            return merge(present, tombs.hold(start, end, known - count, is_descending), reverse=is_descending), None
-        # All is noted before the first stop.  However many of the keys are new: as many others are among them as asked.
-        present = live.hold(start, end, count if limit is None else min(count, limit + changes), is_descending)
-        since = history.part(self._revision + 1, self._changes, self._changes + changes)
-        was_there: dict[bytes, bool] = {}
-        is_there: dict[bytes, bool] = {}
-        for batch in batches(since, PIECE):
+        live_keys, deleted_keys, history = self._keyspace.live_keys, self._keyspace.deleted_keys, self._keyspace.history
+        count = live_keys.count(start, end)
+        later_count = history.count_since(self._revision + 1) - self._visible_changes
+        if not later_count:
+            return live_keys.snapshot_range(start, end, count if limit is None else limit, is_descending), count
+        indexed_count = count + deleted_keys.count(start, end)
+        if later_count >= indexed_count:
+            current_keys = live_keys.snapshot_range(start, end, count, is_descending)
+            return merge(
+                current_keys,
+                deleted_keys.snapshot_range(start, end, indexed_count - count, is_descending),
+                reverse=is_descending,
+            ), None
+        # Capture the keys and the changes before the first yield, after which writes may run. At most `later_count`
+        # keys are new, so taking that many more than `limit` leaves enough keys that existed in this view.
+        current_keys = live_keys.snapshot_range(
+            start, end, count if limit is None else min(count, limit + later_count), is_descending
+        )
+        later_changes = history.read_slice(
+            self._revision + 1, self._visible_changes, self._visible_changes + later_count
+        )
+        existed_then: dict[bytes, bool] = {}
+        exists_now: dict[bytes, bool] = {}
+        for batch in batches(later_changes, STEP_COST):
             for change in batch:
                 key = change.key
                 if key >= start and (end is None or key < end):
-                    # The put of a first version is of a key that was not there.
-                    was_there.setdefault(key, change.version != 1)
-                    is_there[key] = change.version != 0
-            if len(batch) == PIECE:
-                yield PIECE // 2
-        new = sum(is_there[key] and not was for key, was in was_there.items())
-        gone = yield from sort_keys((key for key, was in was_there.items() if was and not is_there[key]), SORTING_COST)
+                    # A put with version 1 created the key, so the key did not exist before it.
+                    existed_then.setdefault(key, change.version != 1)
+                    exists_now[key] = change.version != 0
+            if len(batch) == STEP_COST:
+                yield STEP_COST // 2
+        created_count = sum(exists_now[key] and not existed for key, existed in existed_then.items())
+        deleted_since = yield from sort_keys(
+            (key for key, existed in existed_then.items() if existed and not exists_now[key]), SORT_CHUNK_COST
+        )
         if is_descending:
-            gone.reverse()
-        keys = merge(present, gone, reverse=is_descending) if gone else present
-        return keys, count + len(gone) - new
+            deleted_since.reverse()
+        candidates = merge(current_keys, deleted_since, reverse=is_descending) if deleted_since else current_keys
+        return candidates, count + len(deleted_since) - created_count

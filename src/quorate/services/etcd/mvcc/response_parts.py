@@ -1,4 +1,4 @@
-"""The parts of a response that is being built."""
+"""The list of encoded and deferred parts that make up a response while it is being built."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from typing import Final
 
 from quorate.net.grpc.chunked_message import Part
 
-ENCODED_BYTES: Final = 1 << 20
+MAX_EAGER_BYTES: Final = 1 << 20
 """The first keys and values of a response, up to this size, are encoded immediately. The rest is only measured, and is
 encoded when the client reads it. That takes a second pass, but only 8 bytes of memory per key."""
 
 
-class Parts(list[Part]):
-    """The fields of a response, in order."""
+class ResponseParts(list[Part]):
+    """The fields of a response in order, each either already encoded or deferred until it is sent."""
 
-    __slots__ = ("room_bytes",)
+    __slots__ = ("eager_budget_bytes",)
 
     def __init__(self) -> None:
         super().__init__()
-        self.room_bytes = ENCODED_BYTES
+        self.eager_budget_bytes = MAX_EAGER_BYTES
         """How many more bytes of keys and values may be encoded immediately."""

@@ -1,4 +1,4 @@
-"""All versions in the order in which they came: by revision, and by their order within it."""
+"""The history of the MVCC store: all key versions, ordered by revision and then by order of writing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 from quorate.services.etcd.mvcc.key_value import Version
 
-_MAX_CHUNK: Final = 1024
+_MAX_CHUNK_SIZE: Final = 1024
 _mod_revision: Final = attrgetter("mod_revision")
 
 
@@ -18,92 +18,97 @@ def _last_revision(chunk: list[Version]) -> int:
     return chunk[-1].mod_revision
 
 
-class History:
-    """Versions in chunks.  Where nothing is removed, only the last chunk ever changes, and only at its end."""
+class RevisionLog:
+    """A list of key versions in revision order, stored in chunks so that compaction can remove versions cheaply.
 
-    __slots__ = ("_last", "chunks", "count")
+    Apart from removals, the only change is appending to the last chunk.
+    """
+
+    __slots__ = ("_last_chunk", "chunks", "count")
 
     def __init__(self) -> None:
-        self._last: list[Version] = []
-        self.chunks = [self._last]
-        """None is empty, but for the last."""
+        self._last_chunk: list[Version] = []
+        self.chunks = [self._last_chunk]
+        """Only the last chunk may be empty."""
         self.count = 0
 
     def append(self, version: Version) -> None:
-        last = self._last
-        if len(last) >= _MAX_CHUNK:
-            last = self._last = []
-            self.chunks.append(last)
-        last.append(version)
+        last_chunk = self._last_chunk
+        if len(last_chunk) >= _MAX_CHUNK_SIZE:
+            last_chunk = self._last_chunk = []
+            self.chunks.append(last_chunk)
+        last_chunk.append(version)
         self.count += 1
 
     def extend(self, versions: list[Version]) -> None:
         start = 0
         while start < len(versions):
-            room = _MAX_CHUNK - len(self._last)
-            if room <= 0:
-                self._last = []
-                self.chunks.append(self._last)
+            capacity = _MAX_CHUNK_SIZE - len(self._last_chunk)
+            if capacity <= 0:
+                self._last_chunk = []
+                self.chunks.append(self._last_chunk)
                 continue
-            self._last += versions[start : start + room]
-            start += room
+            self._last_chunk += versions[start : start + capacity]
+            start += capacity
         self.count += len(versions)
 
-    def place(self, revision: int) -> tuple[int, int]:
-        """(chunk, index in it) of the first version of this revision or a later one."""
+    def locate(self, revision: int) -> tuple[int, int]:
+        """Return the chunk index and offset of the first version at or after `revision`."""
         chunks = self.chunks
-        place = bisect_left(chunks, revision, 0, len(chunks) - 1, key=_last_revision)
-        return place, bisect_left(chunks[place], revision, key=_mod_revision)
+        chunk_index = bisect_left(chunks, revision, 0, len(chunks) - 1, key=_last_revision)
+        return chunk_index, bisect_left(chunks[chunk_index], revision, key=_mod_revision)
 
     def count_since(self, revision: int) -> int:
-        """Versions of this revision and later ones."""
-        if self._last and self._last[-1].mod_revision < revision:
+        """Return the number of versions at or after `revision`."""
+        if self._last_chunk and self._last_chunk[-1].mod_revision < revision:
             return 0
-        place, offset = self.place(revision)
-        return sum(map(len, islice(self.chunks, place, None))) - offset
+        chunk_index, offset = self.locate(revision)
+        return sum(map(len, islice(self.chunks, chunk_index, None))) - offset
 
     def since(self, revision: int) -> Iterator[Version]:
-        """From the first version of this revision on.  The history is not changed meanwhile."""
-        place, offset = self.place(revision)
-        yield from islice(self.chunks[place], offset, None)
-        for chunk in islice(self.chunks, place + 1, None):
+        """Iterate over the versions at or after `revision`. The caller must not remove versions while iterating."""
+        chunk_index, offset = self.locate(revision)
+        yield from islice(self.chunks[chunk_index], offset, None)
+        for chunk in islice(self.chunks, chunk_index + 1, None):
             yield from chunk
 
-    def part(self, revision: int, start: int, stop: int) -> list[Version]:
-        """Of the versions of this revision and later ones: from one number to another."""
-        place, offset = self.place(revision)
+    def read_slice(self, revision: int, start: int, stop: int) -> list[Version]:
+        """Return the slice `[start:stop]` of the versions at or after `revision`."""
+        chunk_index, offset = self.locate(revision)
         offset += start
-        left = stop - start
-        found: list[Version] = []
-        while left > 0 and place < len(self.chunks):
-            chunk = self.chunks[place]
+        remaining = stop - start
+        versions: list[Version] = []
+        while remaining > 0 and chunk_index < len(self.chunks):
+            chunk = self.chunks[chunk_index]
             if offset < len(chunk):
-                taken = chunk[offset : offset + left]
-                found += taken
-                left -= len(taken)
+                batch = chunk[offset : offset + remaining]
+                versions += batch
+                remaining -= len(batch)
             offset = max(offset - len(chunk), 0)
-            place += 1
-        return found
+            chunk_index += 1
+        return versions
 
     def remove(self, version: Version) -> None:
-        """Forget one that is there."""
-        place, offset = self.place(version.mod_revision)
+        """Remove `version`, which must be in the log."""
+        chunk_index, offset = self.locate(version.mod_revision)
         while True:
-            chunk = self.chunks[place]
+            chunk = self.chunks[chunk_index]
             for index in range(offset, len(chunk)):
                 if chunk[index] is version:
-                    self.replace(place, index, index + 1, [])
+                    self.replace(chunk_index, index, index + 1, [])
                     return
-            place, offset = place + 1, 0
+            chunk_index, offset = chunk_index + 1, 0
 
-    def replace(self, place: int, start: int, stop: int, kept: list[Version]) -> None:
-        """Put what is kept of a part of a chunk in its place."""
-        chunk = self.chunks[place]
-        self.count -= stop - start - len(kept)
-        chunk[start:stop] = kept
-        if chunk is self._last:
+    def replace(self, chunk_index: int, start: int, stop: int, retained: list[Version]) -> None:
+        """Replace `[start:stop]` of a chunk with `retained`, and merge the chunk into the previous one if both are
+        small.
+        """
+        chunk = self.chunks[chunk_index]
+        self.count -= stop - start - len(retained)
+        chunk[start:stop] = retained
+        if chunk is self._last_chunk:
             return
-        before = self.chunks[place - 1] if place > 0 else []
-        if not chunk or (before and len(before) + len(chunk) <= _MAX_CHUNK // 2):
-            before += chunk
-            del self.chunks[place]
+        previous_chunk = self.chunks[chunk_index - 1] if chunk_index > 0 else []
+        if not chunk or (previous_chunk and len(previous_chunk) + len(chunk) <= _MAX_CHUNK_SIZE // 2):
+            previous_chunk += chunk
+            del self.chunks[chunk_index]

@@ -1,10 +1,11 @@
-"""What a store holds, in bytes, as its quota counts it: known at once when a compaction is decided, before any sweep.
+"""Tracks the store's size for the quota, so that a compaction's effect is known before memory is freed.
 
-Which change makes which version forgettable is known when it comes: a put or a deletion its predecessor, a deletion
-also itself.  So a running sum for each revision says what a compaction at it takes away.
+Each change determines which bytes a compaction can later reclaim. A put or deletion makes the key's previous version
+reclaimable, and a deletion also makes its own tombstone reclaimable. A running total per revision therefore gives the
+bytes that a compaction at that revision reclaims.
 
-What the compacted revision itself deleted is remembered until the next compaction, and counts no more: who has deleted
-all there was, and compacted that, must find room for the next put.
+Tombstones of the compacted revision itself stay in memory until the next compaction, but no longer count. This ensures
+that a client that deletes every key and then compacts has space for its next put.
 """
 
 from __future__ import annotations
@@ -12,51 +13,54 @@ from __future__ import annotations
 from array import array
 
 
-class Sizes:
-    __slots__ = ("_base", "_forgotten", "_sums", "forgettable", "total")
+class SizeTracker:
+    """Tracks the bytes that count against the quota, and how many a compaction at each revision would reclaim."""
+
+    __slots__ = ("_base_revision", "_reclaimable_by_revision", "_reclaimed_bytes", "reclaimable_bytes", "total_bytes")
 
     def __init__(self, revision: int) -> None:
-        self.total = 0
-        """Bytes of all that is not forgotten."""
-        self.forgettable = 0
-        """Bytes that were ever replaced or deleted."""
-        self._forgotten = 0
-        """Those that a compaction has taken off."""
-        self._base = revision + 1
-        """The revision of the first sum."""
-        self._sums = array("q")
-        """Of each revision since the last compaction: `forgettable` at its end."""
+        self.total_bytes = 0
+        """The size of all leases and all versions that have not been compacted."""
+        self.reclaimable_bytes = 0
+        """The cumulative size of all versions that were ever superseded or deleted."""
+        self._reclaimed_bytes = 0
+        """The part of `reclaimable_bytes` that compactions have already subtracted from the total."""
+        self._base_revision = revision + 1
+        """The revision of the first entry in `_reclaimable_by_revision`."""
+        self._reclaimable_by_revision = array("q")
+        """The value of `reclaimable_bytes` at the end of each revision since the last compaction."""
 
-    def add(self, size: int, forgettable: int) -> None:
-        """A change came: what it takes, and what compactions at its revision and later ones may forget for it."""
-        self.total += size
-        self.forgettable += forgettable
+    def add(self, added_bytes: int, reclaimable_bytes: int) -> None:
+        """Record a change that adds `added_bytes` and lets a compaction at its revision reclaim `reclaimable_bytes`."""
+        self.total_bytes += added_bytes
+        self.reclaimable_bytes += reclaimable_bytes
 
-    def add_late(self, revision: int, forgettable: int) -> None:
-        """What compactions at an earlier revision, which none has come to, and at later ones may forget, too."""
-        self.forgettable += forgettable
-        for place in range(revision - self._base, len(self._sums)):
-            self._sums[place] += forgettable
+    def add_reclaimable_at(self, revision: int, reclaimable_bytes: int) -> None:
+        """Add bytes that became reclaimable at an earlier `revision`, which must not be compacted yet."""
+        self.reclaimable_bytes += reclaimable_bytes
+        for index in range(revision - self._base_revision, len(self._reclaimable_by_revision)):
+            self._reclaimable_by_revision[index] += reclaimable_bytes
 
     def end_revision(self) -> None:
-        """No more changes belong to this revision."""
-        self._sums.append(self.forgettable)
+        """Record that the current revision has no more changes."""
+        self._reclaimable_by_revision.append(self.reclaimable_bytes)
 
-    def end_revisions(self, forgettable: list[int]) -> None:
-        """As many at once, with what `forgettable` was at the end of each."""
-        self._sums.extend(forgettable)
+    def end_revisions(self, reclaimable_totals: list[int]) -> None:
+        """End several revisions, given the value of `reclaimable_bytes` at the end of each."""
+        self._reclaimable_by_revision.extend(reclaimable_totals)
 
     def skip_to(self, revision: int) -> None:
         """Continue at a later revision. Every revision so far must be compacted."""
-        assert not self._sums
-        self._base = revision + 1
+        assert not self._reclaimable_by_revision
+        self._base_revision = revision + 1
 
     def compact(self, revision: int) -> None:
-        passed = revision - self._base + 1
-        if passed <= 0:
+        """Subtract the bytes that a compaction at `revision` reclaims from the total."""
+        revision_count = revision - self._base_revision + 1
+        if revision_count <= 0:
             return
-        forgotten = self._sums[passed - 1]
-        self.total -= forgotten - self._forgotten
-        self._forgotten = forgotten
-        self._base += passed
-        del self._sums[:passed]
+        reclaimed_bytes = self._reclaimable_by_revision[revision_count - 1]
+        self.total_bytes -= reclaimed_bytes - self._reclaimed_bytes
+        self._reclaimed_bytes = reclaimed_bytes
+        self._base_revision += revision_count
+        del self._reclaimable_by_revision[:revision_count]

@@ -1,7 +1,8 @@
-"""Calls that a coroutine answers.
+"""Lets a gRPC method be implemented as a coroutine.
 
-Most calls cost no task (`net.grpc.api`).  Those here are rare and wait for several things one after the other, which
-reads best as a coroutine.  It is cancelled when its call is over.
+Most handlers are plain callbacks, which avoids the cost of a task (see `quorate.net.grpc.api`). A few infrequent
+methods wait for several events in sequence, and are easier to read as coroutines. The coroutine is cancelled when its
+call ends.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from quorate.net.server.errors import ContainedError
 from quorate.wire.etcd.errors import EtcdError
 
 LOW_WATER_BYTES = 64 << 10
-"""With more than this unsent, a streamed answer waits for its client."""
+"""A streaming response pauses while more than this many bytes are unsent."""
 
 M = TypeVar("M", bound=Message)
 
 
-class Failed(Exception):
-    """The call ends with this status."""
+class RpcError(Exception):
+    """Raised by a coroutine handler to end its call with a gRPC status code and message."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -32,68 +33,70 @@ class Failed(Exception):
         self.message = message
 
     @classmethod
-    def of(cls, error: EtcdError) -> Failed:
+    def from_etcd_error(cls, error: EtcdError) -> RpcError:
         return cls(*error.value)
 
 
-class Client:
-    """The client of a call that is being answered."""
+class AsyncCall:
+    """Wraps a gRPC call so that a coroutine can stream responses with backpressure."""
 
     def __init__(self, call: Call) -> None:
         self.call = call
         self._writable: asyncio.Future[None] | None = None
 
     async def send(self, message: Message | bytes) -> None:
-        """One message of a streamed answer; returns when the client may be sent more."""
+        """Send one message of a streaming response, and wait until the client is ready for more."""
         self.call.send(message if isinstance(message, bytes) else message.SerializeToString())
-        # Asking for it is what the call answers with `writable`.
+        # Calling `unsent_bytes` also asks the call to notify its handler when the buffer has drained.
         while self.call.unsent_bytes() > LOW_WATER_BYTES:
             self._writable = asyncio.get_running_loop().create_future()
             await self._writable
 
-    def writable(self) -> None:
+    def on_writable(self) -> None:
         if self._writable is not None and not self._writable.done():
             self._writable.set_result(None)
 
 
-Answering: TypeAlias = Callable[[Client, M], Coroutine[Any, Any, Message | None]]
-"""Answers a request; None where all was sent.  Raises Failed."""
+AsyncHandler: TypeAlias = Callable[[AsyncCall, M], Coroutine[Any, Any, Message | None]]
+"""Handles a request and returns the response, or None if it has streamed its responses. Raises `RpcError` to fail the
+call.
+"""
 
 
-def answered_by(kind: type[M], answer: Answering[M]) -> Callable[[Call], StreamHandler]:
-    """`quorate.net.grpc.api.Streaming.open` for a method with one request, whether its answer is streamed or not."""
-    return lambda call: _Handler(call, kind, answer)
+def async_handler(request_type: type[M], handler: AsyncHandler[M]) -> Callable[[Call], StreamHandler]:
+    """Adapt `handler` to `quorate.net.grpc.api.Streaming.open`, for a method that takes a single request."""
+    return lambda call: _TaskStreamHandler(call, request_type, handler)
 
 
-class _Handler:
-    """`quorate.net.grpc.api.StreamHandler`."""
+class _TaskStreamHandler:
+    """A `StreamHandler` that decodes a single request and runs a coroutine handler for it in a task."""
 
-    def __init__(self, call: Call, kind: type[M], answer: Answering[M]) -> None:
+    def __init__(self, call: Call, request_type: type[M], handler: AsyncHandler[M]) -> None:
         self._call = call
-        self._kind = kind
-        self._answer: Answering[Any] = answer
-        self._client = Client(call)
+        self._request_type = request_type
+        self._handler: AsyncHandler[Any] = handler
+        self._async_call = AsyncCall(call)
         self._task: asyncio.Task[None] | None = None
 
-    def message(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         if self._task is not None:
             self._call.fail(Code.INTERNAL, "cardinality violation: this method has one request")
             return
         try:
-            request = self._kind.FromString(message)
+            request = self._request_type.FromString(message)
         except DecodeError as error:
             self._call.fail(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
         self._task = asyncio.get_running_loop().create_task(self._run(request))
-        self._task.add_done_callback(_raise_what_it_raised)
+        self._task.add_done_callback(_reraise_task_error)
 
     async def _run(self, request: Message) -> None:
         try:
-            response = await self._answer(self._client, request)
-        except Failed as failed:
-            self._call.fail(failed.code, failed.message)
+            response = await self._handler(self._async_call, request)
+        except RpcError as rpc_error:
+            self._call.fail(rpc_error.code, rpc_error.message)
         except Exception as error:
-            self._call.fail(Code.INTERNAL, f"this is a bug of the server's: {error!r}")
+            self._call.fail(Code.INTERNAL, f"internal server error: {error!r}")
             raise ContainedError(f"a call failed with an internal error: {error!r}") from error
         else:
             if response is None:
@@ -101,21 +104,22 @@ class _Handler:
             else:
                 self._call.reply(response.SerializeToString())
 
-    def half_closed(self) -> None:
+    def on_half_close(self) -> None:
         if self._task is None:
             self._call.fail(Code.UNKNOWN, "EOF")
 
-    def writable(self) -> None:
-        self._client.writable()
+    def on_writable(self) -> None:
+        self._async_call.on_writable()
 
-    def closed(self) -> None:
-        # The task keeps its CancelledError, whose traceback refers to this handler: that would be a cycle.
+    def on_close(self) -> None:
+        # Drop the task to avoid a reference cycle: it keeps its `CancelledError`, whose traceback refers to this
+        # handler.
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
 
 
-def _raise_what_it_raised(task: asyncio.Task[None]) -> None:
-    """To the loop, which tells whoever looks after it."""
+def _reraise_task_error(task: asyncio.Task[None]) -> None:
+    """Re-raise the task's exception, so that it reaches the event loop's exception handler."""
     if not task.cancelled():
         task.result()

@@ -1,4 +1,4 @@
-"""A request's bytes become its message, or the client hears that they cannot."""
+"""Decodes a protobuf request, and fails the call if it is malformed."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 
 UnaryHandler: TypeAlias = Callable[[Call, bytes], None]
-"""`quorate.net.grpc.api.Unary.handle`."""
+"""The signature of `quorate.net.grpc.api.Unary.handle`."""
 
 M = TypeVar("M", bound=Message)
 
 
-def decode(kind: type[M], call: Call, message: bytes) -> M | None:
-    """None where the bytes are not such a message: then the call has failed, with the status that grpc-go gives."""
+def decode(request_type: type[M], call: Call, message: bytes) -> M | None:
+    """Return the decoded request. If it is malformed, fail `call` with the same status as grpc-go and return None."""
     try:
-        return kind.FromString(message)
+        return request_type.FromString(message)
     except DecodeError as error:
         call.fail(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
         return None

@@ -1,11 +1,13 @@
-"""How the parts of the door (keys, watches, leases) have commands replicated.
+"""The interface through which RPC handlers propose commands and receive their outcomes.
 
-    proposer.propose(commands.grant(lease, ttl_s), call)     # the call is answered with the command's result
-    proposer.propose_as_leader([commands.expire(lease, generation)], [Expiry(...)], leadership.generation)
+```python
+proposer.propose(commands.grant(lease_id, ttl_s), call)  # the result becomes the call's response
+proposer.propose_as_leader([commands.expire(lease_id, epoch)], [ExpiryProposal(...)], leadership.term)
+```
 
-Commands of one turn of the loop reach the group together.  Outcomes come from the loop's thread and exactly once, from
-inside of `propose` only where the command is not taken at all.  A call that has timed out is answered then, and what
-comes later is dropped; a `Proposal` waits.
+Commands proposed in the same event loop iteration are submitted to the group together. Each outcome is delivered
+exactly once, on the event loop's thread. It is delivered from inside `propose` only if the command is rejected
+immediately. A call fails when it times out and its late outcome is dropped, whereas a `Proposal` keeps waiting.
 """
 
 from __future__ import annotations
@@ -15,47 +17,56 @@ from typing import Protocol, TypeAlias
 
 from quorate.net.grpc.api import Call
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.txn import Cost
+from quorate.services.etcd.store.txn import TxnCost
 from quorate.wire.etcd.errors import EtcdError
 
 
 class Proposal:
-    """A waiter that is no client's call, or that does more with the result than answering the call.
+    """Base class for callbacks that receive the outcome of a proposed command.
 
-    No abstract class in Python's sense: asking whether a waiter is one of those costs as much as a small reply.
+    Use it for commands that have no client, or that need more than a plain response. It is not an `abc.ABC`, because an
+    `isinstance` check against an ABC costs as much as sending a small response.
     """
 
     __slots__ = ()
     caller: Call | None = None
-    """Whose command it is, where it is a client's; None: it is the cluster's own."""
+    """The call whose credentials the command runs with, or None for an internal command."""
 
-    def applied(self, result: Result) -> None:
-        """The store applied the command, maybe with an error as its result.
+    def on_applied(self, result: Result) -> None:
+        """Handle the result of the applied command, which may be an error.
 
-        Called in the very call in which the store applied the batch, as `Door.applied` is.
+        Like `Frontend.on_applied`, this is called synchronously after the store has applied the batch.
         """
         raise NotImplementedError
 
-    def failed(self, error: EtcdError) -> None:
-        """No result will come.
+    def on_failed(self, error: EtcdError) -> None:
+        """Handle a failure after which no result will arrive.
 
-        Surely not applied where the error is one of `submissions.REFUSED`; else it may have been, or may yet be.
+        If `error` is one of `write_queue.REJECTION_ERRORS`, the command was definitely not applied. Otherwise it may
+        have been applied, or may still be.
         """
         raise NotImplementedError
 
 
 Waiter: TypeAlias = Call | Proposal
-"""A bare call is the cheapest waiter: it is answered with header and body of the result, or with its error."""
+"""A plain `Call` is the cheapest waiter. It receives the result's header and body, or its error, as the response."""
 
 
 class Proposer(Protocol):
-    def propose(self, command: bytes, waiter: Waiter, cost: Cost | None = None) -> None:
-        """Replicate a command (`commands`) that was checked.  `cost`: of a transaction.
+    """Replicates commands through the consensus group and reports each outcome to a waiter."""
 
-        A call may be failed from inside, where too much waits already or the command is too large.
+    def propose(self, command: bytes, waiter: Waiter, cost: TxnCost | None = None) -> None:
+        """Propose a validated command.
+
+        The waiter may fail before this method returns, if the queue is full or the command is too large.
+
+        Args:
+            command: The command, encoded as defined in `quorate.services.etcd.store.commands`.
+            waiter: Receives the outcome.
+            cost: The estimated cost of applying the command, if it is a transaction.
         """
         ...
 
-    def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], generation: int) -> None:
-        """Small commands that hold only while this node leads in that generation (`Group.submit`)."""
+    def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], term: int) -> None:
+        """Propose small commands that are valid only while this node is the leader in `term` (see `Group.submit`)."""
         ...

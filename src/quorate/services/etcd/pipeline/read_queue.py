@@ -1,12 +1,18 @@
-"""Reads: linearizable ones behind one barrier for all that came in a turn of the loop, then from this node's store.
+"""Serves reads from the local store, with one read index for all linearizable reads of a loop iteration.
 
-A barrier that fails says nothing about the cluster but that its leader changed or cannot be reached just now, and a
-read can be repeated without harm.  So the reads behind it wait for the next leader, as long as a request may take.
+A failed read index only means that the leader has changed or is unreachable at the moment. Reads are safe to retry, so
+they wait for the next leader until the request timeout.
 
-The way of a read: `_new` until the end of its turn; `_asked` (or `_failed`) until a barrier has passed; `_ready` where
-a turn has answered enough, and connections take turns; `_unread` while its client should first read what it was
-answered; `_long` where it takes longer than a moment.  Answers to writes that are yet to be read (`Store.complete`)
-join them behind the barrier.
+A read passes through these stages of `ReadQueue`:
+
+1. `_incoming`, until the end of the event loop iteration in which it arrived.
+2. `_awaiting_index` or `_awaiting_retry`, until a read index succeeds.
+3. `_ready`, if the iteration's budget is used up. Connections are then served round-robin.
+4. `_blocked`, if its client first has to receive earlier responses.
+5. `_scheduler`, if it is too large to finish in one step.
+
+Serializable reads skip the first two stages. So do writes whose response still has to be read from the store
+(`Store.build_response`).
 """
 
 from __future__ import annotations
@@ -20,328 +26,354 @@ from typing import Any, Final, TypeAlias
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.services.api import Group
-from quorate.services.etcd.auth.authenticator import Callers
+from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.mvcc.costs import PIECE
-from quorate.services.etcd.mvcc.response_parts import ENCODED_BYTES
-from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES, LongRead, LongReads
+from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.services.etcd.mvcc.response_parts import MAX_EAGER_BYTES
+from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES, ReadScheduler, ScheduledRead
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-ANSWERS_COST: Final = 2_000
-"""Of answers of one turn of the loop (`pieces`), about.  The rest is read in later turns: heartbeats and writes come
-between."""
-QUEUED_COST: Final = 10
-"""Of an answer that is to be made later."""
-MAX_WAITING_BYTES: Final = 16 << 20
-"""Requests that wait for a barrier or for their client, before more are refused."""
-MAX_PATIENT_BYTES: Final = MAX_WAITING_BYTES // 2
-"""Beyond it, no read waits for its own client or connection: the rest is for those of others."""
+ITERATION_BUDGET: Final = 2_000
+"""Approximate work spent on responses per event loop iteration, in the units of `quorate.services.etcd.mvcc.costs`. The
+remaining reads wait for later iterations, so that heartbeats and writes can run in between.
+"""
+ENQUEUE_COST: Final = 10
+"""The cost of passing a read to the scheduler."""
+MAX_PENDING_BYTES: Final = 16 << 20
+"""New reads are rejected once the pending ones take up this many bytes."""
+MAX_BLOCKED_BYTES: Final = MAX_PENDING_BYTES // 2
+"""Above this many pending bytes, a read that would wait for its own client or connection is rejected. This reserves the
+remaining capacity for other clients.
+"""
 READ_OVERHEAD_BYTES: Final = 1 << 10
-"""Charged for each read beside its request: its call and its stream."""
+"""Charged for each read in addition to its request size, to cover its call and stream objects."""
 VERSIONS_PER_MS: Final = 10
 """A long read gets an extra millisecond for this many stored versions, so that the request timeout does not limit the
 size of a range. Reading is about 30 times faster than this."""
 CLIENT_TIMEOUT_MS: Final = 300_000
 """How long a read waits for its client to receive the earlier responses of the connection."""
 
-Reader: TypeAlias = Callable[[Any], "Result | Reading | None"]
-"""None: the call is answered elsewhere.  Raises Refusal."""
-Read: TypeAlias = tuple[Call, Any, Reader, int]
-"""Whom to answer, the request, what reads it from the store, and what it is charged."""
+ReadFunction: TypeAlias = Callable[[Any], "Result | PinnedRead | None"]
+"""Executes a request against the store. Returns None if the call gets its response elsewhere, and may raise
+`EtcdRequestError`.
+"""
+QueuedRead: TypeAlias = tuple[Call, Any, ReadFunction, int]
+"""The call, its request, the function that executes it, and the bytes charged for it."""
 
 
-class _Round:
-    """Reads behind one barrier."""
+class _ReadBatch:
+    """The reads that share one read index."""
 
     __slots__ = ("deadline_ms", "reads")
 
-    def __init__(self, reads: Sequence[Read], deadline_ms: int) -> None:
+    def __init__(self, reads: Sequence[QueuedRead], deadline_ms: int) -> None:
         self.reads = reads
-        """None are left where it has timed out."""
+        """Empty once the batch has timed out."""
         self.deadline_ms = deadline_ms
 
 
-class Reads:
-    """Answers reads, at once or behind a barrier."""
+class ReadQueue:
+    """Queues linearizable and serializable reads, and serves them within a budget per event loop iteration."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
         header: HeaderWriter,
-        callers: Callers,
+        authenticator: Authenticator,
         timeout_ms: int,
-        schedule: Callable[[], None],
+        schedule_flush: Callable[[], None],
     ) -> None:
         self._store = store
         self._group = group
         self._header = header
-        self._callers = callers
-        self._accounts = callers.accounts
+        self._authenticator = authenticator
+        self._auth_store = authenticator.auth_store
         self._timeout_ms = timeout_ms
-        self._schedule = schedule
-        """Have `submit` called at the end of the turn."""
-        self._new: list[Read] = []
-        self._asked: dict[_Round, None] = {}
-        self._failed: list[_Round] = []
-        """Their barrier failed; another one follows."""
-        self._ready: OrderedDict[str, deque[tuple[Read, int]]] = OrderedDict()
-        """(read, deadline in ms) by connection, the next one first: their barrier has passed, in turns that answered
-        enough."""
-        self._unread: dict[Call, tuple[Read, int]] = {}
-        """(read, deadline in ms) whose clients have much to read yet."""
-        self._long = LongReads(self._end_long, self._puts_off)
-        self._begun: dict[LongRead, tuple[Read, int | None]] = {}
-        """Those in `_long`, as they came; and `Accounts.changes` when a user's right was looked at."""
+        self._schedule_flush = schedule_flush
+        """Schedules a call of `flush` at the end of this event loop iteration."""
+        self._incoming: list[QueuedRead] = []
+        self._awaiting_index: dict[_ReadBatch, None] = {}
+        self._awaiting_retry: list[_ReadBatch] = []
+        """Batches whose read index failed and will be requested again."""
+        self._ready: OrderedDict[str, deque[tuple[QueuedRead, int]]] = OrderedDict()
+        """Reads that only wait for budget, as (read, deadline in ms) by connection. The first connection is served
+        next.
+        """
+        self._blocked: dict[Call, tuple[QueuedRead, int]] = {}
+        """Reads whose client has yet to receive earlier responses, as (read, deadline in ms)."""
+        self._scheduler = ReadScheduler(self._on_long_read_done, self._block_if_client_is_slow)
+        self._scheduled: dict[ScheduledRead, tuple[QueuedRead, int | None]] = {}
+        """For each read in `_scheduler`, the original entry and the auth store's change count at its permission
+        check.
+        """
         self._unsent = UnsentResponses(store)
-        self._room = ANSWERS_COST
-        """Left of this turn."""
-        self._waiting_bytes = 0
-        self.count = 0
-        """Reads answered or refused so far."""
+        self._budget = ITERATION_BUDGET
+        """Budget left in the current iteration."""
+        self._pending_bytes = 0
+        self.completed_count = 0
+        """Number of reads that have received a result or an error from the store."""
 
-    def add(self, call: Call, request: Any, read: Reader, size_bytes: int) -> None:
-        """Read linearizably.  `size_bytes` is the request's."""
-        if self._is_full(call):
+    def add_linearizable(self, call: Call, request: Any, read_fn: ReadFunction, size_bytes: int) -> None:
+        """Queue a read to run after the next read index. `size_bytes` is the size of the request."""
+        if self._reject_if_full(call):
             return
-        if not self._new:
-            self._schedule()
-        charged = size_bytes + READ_OVERHEAD_BYTES
-        self._waiting_bytes += charged
-        self._new.append((call, request, read, charged))
+        if not self._incoming:
+            self._schedule_flush()
+        charged_bytes = size_bytes + READ_OVERHEAD_BYTES
+        self._pending_bytes += charged_bytes
+        self._incoming.append((call, request, read_fn, charged_bytes))
 
-    def add_serializable(self, call: Call, request: Any, read: Reader, size_bytes: int) -> None:
-        """Read what this node has: at once, unless that takes long."""
-        if self._accounts.enabled and self._callers.is_ahead(call):
-            self.add(call, request, read, size_bytes)
-        elif not self._is_full(call):
-            charged = size_bytes + READ_OVERHEAD_BYTES
-            self._waiting_bytes += charged
-            self._answer_all(((call, request, read, charged),), self._deadline_ms())
+    def add_serializable(self, call: Call, request: Any, read_fn: ReadFunction, size_bytes: int) -> None:
+        """Serve a read from the local state, without a read index unless the caller's token is newer than that
+        state.
+        """
+        if self._auth_store.enabled and self._authenticator.is_token_ahead(call):
+            self.add_linearizable(call, request, read_fn, size_bytes)
+        elif not self._reject_if_full(call):
+            charged_bytes = size_bytes + READ_OVERHEAD_BYTES
+            self._pending_bytes += charged_bytes
+            self._serve_batch(((call, request, read_fn, charged_bytes),), self._deadline_ms())
 
-    def complete(self, call: Call, reading: Reading) -> None:
-        """Answer a write.  It was done, so nothing is refused: there are no more of them than writes under way."""
-        self._waiting_bytes += READ_OVERHEAD_BYTES
-        self._answer_all(((call, reading, _itself, READ_OVERHEAD_BYTES),), self._deadline_ms())
+    def complete_write(self, call: Call, pinned_read: PinnedRead) -> None:
+        """Build and send the response to an applied write.
+
+        The write has taken effect, so the queue's size limit is not checked. The number of writes in flight bounds
+        these entries.
+        """
+        self._pending_bytes += READ_OVERHEAD_BYTES
+        self._serve_batch(((call, pinned_read, _identity, READ_OVERHEAD_BYTES),), self._deadline_ms())
 
     def _deadline_ms(self) -> int:
         return self._group.now_ms() + self._timeout_ms
 
-    def _is_full(self, call: Call) -> bool:
-        """If so the call has failed."""
-        if self._waiting_bytes > MAX_WAITING_BYTES:
+    def _reject_if_full(self, call: Call) -> bool:
+        """Fail `call` and return True if the queue is full."""
+        if self._pending_bytes > MAX_PENDING_BYTES:
             call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
             return True
         return False
 
-    def _answer(self, call: Call, result: Result) -> None:
-        self.count += 1
+    def _respond(self, call: Call, result: Result) -> None:
+        self.completed_count += 1
         if result.error is None:
             call.reply(self._header.write(result.revision) + result.body)
         else:
             call.fail(*result.error.value)
 
-    def submit(self) -> None:
-        """At the end of a turn: a barrier for all that came in it, and more of what may be answered."""
-        self._room = ANSWERS_COST
+    def flush(self) -> None:
+        """Refill the budget, continue the deferred reads, and request one read index for the new reads."""
+        self._budget = ITERATION_BUDGET
         if self._ready:
-            self._answer_more()
-        if self._long:
-            self._long.work()
-            if self._long:
-                self._schedule()
-        if self._new:
-            reads, self._new = self._new, []
-            self._ask(_Round(reads, self._deadline_ms()))
+            self._serve_ready()
+        if self._scheduler:
+            self._scheduler.run()
+            if self._scheduler:
+                self._schedule_flush()
+        if self._incoming:
+            reads, self._incoming = self._incoming, []
+            self._request_read_index(_ReadBatch(reads, self._deadline_ms()))
 
-    def _ask(self, round_: _Round) -> None:
-        self._asked[round_] = None
-        self._group.barrier(partial(self._came, round_))
+    def _request_read_index(self, batch: _ReadBatch) -> None:
+        self._awaiting_index[batch] = None
+        self._group.read_index(partial(self._on_read_index, batch))
 
-    def _came(self, round_: _Round, passed: bool) -> None:
-        del self._asked[round_]
-        if passed:
-            self._answer_all(round_.reads, round_.deadline_ms)
-        elif round_.reads:
-            self._failed.append(round_)
+    def _on_read_index(self, batch: _ReadBatch, succeeded: bool) -> None:
+        del self._awaiting_index[batch]
+        if succeeded:
+            self._serve_batch(batch.reads, batch.deadline_ms)
+        elif batch.reads:
+            self._awaiting_retry.append(batch)
 
-    def _answer_all(self, reads: Sequence[Read], deadline_ms: int) -> None:
-        """Now, as far as this turn goes."""
-        for at, read in enumerate(reads):
-            if self._room <= 0:
-                self._later(reads[at:], deadline_ms)
+    def _serve_batch(self, reads: Sequence[QueuedRead], deadline_ms: int) -> None:
+        """Serve `reads` while this iteration's budget lasts, and defer the rest."""
+        for index, read in enumerate(reads):
+            if self._budget <= 0:
+                self._defer(reads[index:], deadline_ms)
                 return
-            self._answer_one(read, deadline_ms)
+            self._serve(read, deadline_ms)
 
-    def _answer_one(self, each: Read, deadline_ms: int) -> None:
-        call, request, read, charged = each
-        if call.is_over:
-            self._waiting_bytes -= charged
+    def _serve(self, queued: QueuedRead, deadline_ms: int) -> None:
+        """Run one read and respond, unless it has to wait for its client or continue in the scheduler."""
+        call, request, read_fn, charged_bytes = queued
+        if call.is_done:
+            self._pending_bytes -= charged_bytes
             return
-        if call.must_wait(self._resume):
-            if self._waiting_bytes > MAX_PATIENT_BYTES:
-                self._refuse(call, charged)
+        if call.defer_if_backlogged(self._unblock):
+            if self._pending_bytes > MAX_BLOCKED_BYTES:
+                self._reject(call, charged_bytes)
             else:
-                self._wait_for_client(each, deadline_ms)
+                self._block(queued, deadline_ms)
             return
         try:
-            if self._accounts.enabled:
-                self._callers.check_read(call, request)
-            result = read(request)
-        except Refusal as refusal:
-            result = Result(0, b"", refusal.error)
+            if self._auth_store.enabled:
+                self._authenticator.check_read(call, request)
+            result = read_fn(request)
+        except EtcdRequestError as rejection:
+            result = Result(0, b"", rejection.error)
         if result is None:
-            self._waiting_bytes -= charged
+            self._pending_bytes -= charged_bytes
             return
-        if isinstance(result, Reading):
-            if self._long or self._ready or result.expected_cost > 2 * PIECE:
-                # What is answered at once waits behind this one, and not for its first piece.
-                self._room -= QUEUED_COST
+        if isinstance(result, PinnedRead):
+            if self._scheduler or self._ready or result.expected_cost > 2 * STEP_COST:
+                # Queue the read without starting it, so that small reads wait only for the enqueueing and not for its
+                # first step.
+                self._budget -= ENQUEUE_COST
             else:
-                self._room -= result.step(PIECE + 2 * result.expected_cost)
+                self._budget -= result.step(STEP_COST + 2 * result.expected_cost)
             if result.result is None:
                 extra_ms = self._store.version_count // VERSIONS_PER_MS
-                long = LongRead(call, result, charged, deadline_ms + extra_ms)
-                if self._waiting_bytes > MAX_PATIENT_BYTES and not self._long.has_room(long):
-                    self._refuse(call, charged)
+                long_read = ScheduledRead(call, result, charged_bytes, deadline_ms + extra_ms)
+                if self._pending_bytes > MAX_BLOCKED_BYTES and not self._scheduler.can_start(long_read):
+                    self._reject(call, charged_bytes)
                     return
-                # Also while authentication is off: it may be enabled before this read starts.
-                is_judged = result is not request
-                self._begun[long] = each, self._accounts.changes if is_judged else None
-                self._long.add(long)
-                self._schedule()
+                # Recorded even while authentication is off, because it may be enabled before this read starts.
+                needs_auth_recheck = result is not request
+                self._scheduled[long_read] = queued, self._auth_store.change_count if needs_auth_recheck else None
+                self._scheduler.add(long_read)
+                self._schedule_flush()
                 return
-            if result.size_bytes > ENCODED_BYTES and result.result.error is None:
-                self._waiting_bytes -= charged
-                self._reply_in_parts(call, result.result.revision, result)
+            if result.size_bytes > MAX_EAGER_BYTES and result.result.error is None:
+                self._pending_bytes -= charged_bytes
+                self._respond_chunked(call, result.result.revision, result)
                 return
             result = result.finish()
-        self._waiting_bytes -= charged
-        self._room -= 1 + (len(result.body) >> 10)
-        self._answer(call, result)
+        self._pending_bytes -= charged_bytes
+        self._budget -= 1 + (len(result.body) >> 10)
+        self._respond(call, result)
 
-    def _refuse(self, call: Call, charged: int) -> None:
-        self._waiting_bytes -= charged
+    def _reject(self, call: Call, charged_bytes: int) -> None:
+        self._pending_bytes -= charged_bytes
         call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
 
-    def _later(self, reads: Sequence[Read], deadline_ms: int) -> None:
+    def _defer(self, reads: Sequence[QueuedRead], deadline_ms: int) -> None:
         ready = self._ready
         for read in reads:
             peer = read[0].peer
             if peer not in ready:
                 ready[peer] = deque()
             ready[peer].append((read, deadline_ms))
-        self._schedule()
+        self._schedule_flush()
 
-    def _answer_more(self) -> None:
-        """One of each connection in turn."""
-        while self._ready and self._room > 0:
-            peer, waiting = self._ready.popitem(last=False)
-            read, deadline_ms = waiting.popleft()
-            if waiting:
-                self._ready[peer] = waiting
-            self._answer_one(read, deadline_ms)
+    def _serve_ready(self) -> None:
+        """Serve the deferred reads round-robin by connection, while the budget lasts."""
+        while self._ready and self._budget > 0:
+            peer, queue = self._ready.popitem(last=False)
+            read, deadline_ms = queue.popleft()
+            if queue:
+                self._ready[peer] = queue
+            self._serve(read, deadline_ms)
         if self._ready:
-            self._schedule()
+            self._schedule_flush()
 
-    def _resume(self, call: Call) -> None:
-        """Its client has read."""
-        unread = self._unread.pop(call, None)
-        if unread is not None:
-            self._later((unread[0],), self._deadline_ms())
+    def _unblock(self, call: Call) -> None:
+        """Requeue the blocked read of `call`, now that its client has caught up."""
+        blocked = self._blocked.pop(call, None)
+        if blocked is not None:
+            self._defer((blocked[0],), self._deadline_ms())
 
-    def _wait_for_client(self, read: Read, deadline_ms: int) -> None:
+    def _block(self, read: QueuedRead, deadline_ms: int) -> None:
         # The response to a write keeps its short deadline, because it pins a revision while it waits.
-        if not isinstance(read[1], Reading):
+        if not isinstance(read[1], PinnedRead):
             deadline_ms = self._group.now_ms() + CLIENT_TIMEOUT_MS
-        self._unread[read[0]] = (read, deadline_ms)
+        self._blocked[read[0]] = (read, deadline_ms)
 
-    def _puts_off(self, read: LongRead) -> bool:
-        """As in `_answer_one`: its client has been answered others meanwhile.
+    def _block_if_client_is_slow(self, read: ScheduledRead) -> bool:
+        """Block a scheduled read and return True if its client has fallen behind on other responses in the meantime.
 
-        It begins anew then, for its user may have other rights.
+        The read later restarts from `_serve`, because the user's permissions may have changed by then.
         """
-        if not read.call.must_wait(self._resume):
+        if not read.call.defer_if_backlogged(self._unblock):
             return False
-        self._wait_for_client(self._begun.pop(read)[0], read.deadline_ms)
+        self._block(self._scheduled.pop(read)[0], read.deadline_ms)
         return True
 
-    def _end_long(self, read: LongRead) -> None:
-        self._waiting_bytes -= read.charged_bytes
-        result = read.reading.result
-        _, changes = self._begun.pop(read)
-        if result is None or read.call.is_over:
+    def _on_long_read_done(self, read: ScheduledRead) -> None:
+        self._pending_bytes -= read.charged_bytes
+        result = read.pinned_read.result
+        _, auth_changes = self._scheduled.pop(read)
+        if result is None or read.call.is_done:
             return
-        if changes is not None and changes != self._accounts.changes and self._accounts.enabled:
-            # Maybe the caller should not see this any more.
+        if auth_changes is not None and auth_changes != self._auth_store.change_count and self._auth_store.enabled:
+            # Users or roles changed during the read, so the caller may no longer be allowed to see the result.
             result = Result(0, b"", EtcdError.AUTH_REVISION_OLD)
         if result.error is not None:
-            self._answer(read.call, result)
+            self._respond(read.call, result)
             return
-        self._reply_in_parts(read.call, result.revision, read.reading)
+        self._respond_chunked(read.call, result.revision, read.pinned_read)
 
-    def _reply_in_parts(self, call: Call, revision: int, reading: Reading) -> None:
-        self.count += 1
-        if reading.size_bytes > MAX_BODY_BYTES:
+    def _respond_chunked(self, call: Call, revision: int, pinned_read: PinnedRead) -> None:
+        self.completed_count += 1
+        if pinned_read.size_bytes > MAX_BODY_BYTES:
             call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
             return
-        message = ChunkedMessage([self._header.write(revision), *reading.parts])
+        message = ChunkedMessage([self._header.write(revision), *pinned_read.parts])
         self._unsent.add(message)
-        call.reply_in_parts(message)
+        call.reply_chunked(message)
 
-    # --- time, and ends ------------------------------------------------------------------------
+    # --- retries, timeouts and shutdown --------------------------------------------------------
 
     def retry(self) -> None:
-        """There may be a leader again."""
+        """Request a read index again for the failed batches, if a leader is known."""
         if self._group.leadership.leader is not None:
-            failed, self._failed = self._failed, []
-            for round_ in failed:
-                self._ask(round_)
+            failed, self._awaiting_retry = self._awaiting_retry, []
+            for batch in failed:
+                self._request_read_index(batch)
 
     def tick(self, now_ms: int) -> None:
-        for round_ in [*self._asked, *self._failed]:
-            if round_.deadline_ms <= now_ms:
-                self._end(round_, EtcdError.TIMEOUT)
-        for waiting in self._ready.values():
-            while waiting and waiting[0][1] <= now_ms:
-                self._end(_Round((waiting.popleft()[0],), 0), EtcdError.TIMEOUT)
-        self._ready = OrderedDict((peer, waiting) for peer, waiting in self._ready.items() if waiting)
-        self._failed = [round_ for round_ in self._failed if round_.reads]
-        self._long.tick(now_ms)
+        for batch in [*self._awaiting_index, *self._awaiting_retry]:
+            if batch.deadline_ms <= now_ms:
+                self._fail_batch(batch, EtcdError.TIMEOUT)
+        for queue in self._ready.values():
+            while queue and queue[0][1] <= now_ms:
+                self._fail_batch(_ReadBatch((queue.popleft()[0],), 0), EtcdError.TIMEOUT)
+        self._ready = OrderedDict((peer, queue) for peer, queue in self._ready.items() if queue)
+        self._awaiting_retry = [batch for batch in self._awaiting_retry if batch.reads]
+        self._scheduler.tick(now_ms)
         self._unsent.abort_outdated()
-        for call, (read, deadline_ms) in list(self._unread.items()):
-            if call.is_over or deadline_ms <= now_ms:
-                del self._unread[call]
-                self._end(_Round((read,), deadline_ms), EtcdError.TIMEOUT)
+        for call, (read, deadline_ms) in list(self._blocked.items()):
+            if call.is_done or deadline_ms <= now_ms:
+                del self._blocked[call]
+                self._fail_batch(_ReadBatch((read,), deadline_ms), EtcdError.TIMEOUT)
         self.retry()
 
     def stop(self) -> None:
-        """The node stops: nothing more is answered."""
-        waiting = chain(self._unread.values(), *self._ready.values())
-        rounds = [*self._asked, *self._failed, _Round([*self._new, *(read for read, _ in waiting)], 0)]
-        self._new, self._failed = [], []
-        self._unread.clear()
+        """Fail all pending reads because the node is shutting down."""
+        queue = chain(self._blocked.values(), *self._ready.values())
+        batches = [
+            *self._awaiting_index,
+            *self._awaiting_retry,
+            _ReadBatch([*self._incoming, *(read for read, _ in queue)], 0),
+        ]
+        self._incoming, self._awaiting_retry = [], []
+        self._blocked.clear()
         self._ready.clear()
-        self._long.stop()
-        self._begun.clear()
-        for round_ in rounds:
-            self._end(round_, EtcdError.STOPPED)
+        self._scheduler.stop()
+        self._scheduled.clear()
+        for batch in batches:
+            self._fail_batch(batch, EtcdError.STOPPED)
 
-    def _end(self, round_: _Round, error: EtcdError) -> None:
-        reads, round_.reads = round_.reads, ()
-        for call, _, _, charged in reads:
-            self._waiting_bytes -= charged
+    def _fail_batch(self, batch: _ReadBatch, error: EtcdError) -> None:
+        reads, batch.reads = batch.reads, ()
+        for call, _, _, charged_bytes in reads:
+            self._pending_bytes -= charged_bytes
             call.fail(*error.value)
 
-    def outstanding(self) -> int:
-        rounds = [*self._asked, *self._failed]
+    def pending_count(self) -> int:
+        batches = [*self._awaiting_index, *self._awaiting_retry]
         ready = sum(map(len, self._ready.values()))
-        return len(self._new) + ready + len(self._unread) + len(self._long) + sum(len(each.reads) for each in rounds)
+        return (
+            len(self._incoming)
+            + ready
+            + len(self._blocked)
+            + len(self._scheduler)
+            + sum(len(batch.reads) for batch in batches)
+        )
 
 
-def _itself(reading: Reading) -> Reading:
-    return reading
+def _identity(pinned_read: PinnedRead) -> PinnedRead:
+    return pinned_read

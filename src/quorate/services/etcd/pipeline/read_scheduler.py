@@ -1,14 +1,17 @@
-"""Answers that take more than a moment to make: which of them goes on next.
+"""Schedules the reads that are too large for one step, so that they share the event loop fairly.
 
-The one that has cost least comes first, for as long as most take.  What takes longer, or is known to, joins a queue, in
-which the first few take turns: so nobody waits for one that is much longer than his own, and those at the front end
-within their time however many there are behind.  Of one connection a few are under way, of the longer ones a single
-one, and the others wait for those.  Whose call is over, reset or past its deadline is read no more.
+There are two queues. A read starts in the short queue, where the read that has cost the least so far runs first. Most
+reads finish there. A read that exceeds `MAX_SHORT_READ_COST`, or is expected to, moves to the long queue, where only
+the first few run, round-robin. A read therefore never waits for a much longer one, and the reads at the front meet
+their deadlines however many are queued behind them.
 
-The parts of a response are held until it is complete, because gRPC sends the length first.  Most parts of a large
-response are only references (`parts`).  Where much is held already, only the first one of the queue goes
-on; whatever is new either ends in a step or gives back what it holds, and joins the queue.  Nothing is begun for a
-client that should first read what it was answered.
+Each connection may have a few reads active, but only one that is expected to be long. Its other reads wait for those. A
+read is abandoned when its call ends, is reset or times out.
+
+The parts of a response are buffered until it is complete, because gRPC sends the length first. Most parts of a large
+response are only references (see `quorate.services.etcd.mvcc.response_parts`). Above `MAX_BUFFERED_BYTES`, only the
+first read of the long queue continues. A short read then either finishes in one step, or frees its buffers and joins
+the long queue. No read is started for a client that has yet to receive its earlier responses.
 """
 
 from __future__ import annotations
@@ -21,202 +24,208 @@ from typing import Final
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.framing import MAX_MESSAGE_BYTES
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.wire.etcd.errors import EtcdError
 
-TURN_COST: Final = 1_000
-"""Of all of them in one turn of the loop (`pieces`): about two milliseconds."""
-NEW_COST: Final = 10_000
-"""As long as one is new."""
-TAKE_TURNS: Final = 4
-OF_A_CONNECTION: Final = 4
-"""Are begun at a time."""
-GIVEN_UP_COST: Final = 250
-"""Of a read whose call is over: to give back what it holds, which may be lists of a million keys."""
-HELD_BYTES: Final = 64 << 20
-"""By answers that are half made, before no new one is begun."""
-MAX_HELD_BY_ONE_BYTES: Final = 128 << 20
+SCHEDULER_BUDGET: Final = 1_000
+"""Work for all scheduled reads per event loop iteration, in the units of `quorate.services.etcd.mvcc.costs`. It takes
+about two milliseconds.
+"""
+MAX_SHORT_READ_COST: Final = 10_000
+"""A read that costs more than this moves to the long queue."""
+ROUND_ROBIN_WIDTH: Final = 4
+MAX_ACTIVE_PER_CONNECTION: Final = 4
+"""Reads of one connection that may be active at the same time, in addition to one long read."""
+CLEANUP_COST: Final = 250
+"""The cost of abandoning a started read, which may have to free lists of a million keys."""
+MAX_BUFFERED_BYTES: Final = 64 << 20
+"""Memory for incomplete responses. Above it, only one long read makes progress."""
+MAX_BUFFERED_PER_READ_BYTES: Final = 128 << 20
 """The memory limit for one response: references to about 14 million keys. The default quota holds 8 million, so only
 a transaction that reads the same keys repeatedly can reach it."""
 MAX_BODY_BYTES: Final = MAX_MESSAGE_BYTES - (1 << 20)
 """A gRPC message cannot be larger. The margin is for the header and the lengths of nested responses."""
 
 
-class LongRead:
-    __slots__ = ("call", "charged_bytes", "cost", "deadline_ms", "has_ended", "is_long", "peer", "reading")
+class ScheduledRead:
+    """A multi-step read in the `ReadScheduler`, with its call, deadline and accumulated cost."""
 
-    def __init__(self, call: Call, reading: Reading, charged_bytes: int, deadline_ms: int) -> None:
+    __slots__ = ("call", "charged_bytes", "cost", "deadline_ms", "is_done", "is_long", "peer", "pinned_read")
+
+    def __init__(self, call: Call, pinned_read: PinnedRead, charged_bytes: int, deadline_ms: int) -> None:
         self.call = call
         self.peer = call.peer
-        self.reading = reading
+        self.pinned_read = pinned_read
         self.charged_bytes = charged_bytes
-        """For its request."""
+        """Bytes charged to the read queue for the request."""
         self.deadline_ms = deadline_ms
         self.cost = 0
-        """So far."""
-        self.is_long = reading.expected_cost > NEW_COST
-        """As is known from the start."""
-        self.has_ended = False
-        """It is not among the others any more."""
+        """The work done so far."""
+        self.is_long = pinned_read.expected_cost > MAX_SHORT_READ_COST
+        """Whether the read was expected to be long before it started."""
+        self.is_done = False
+        """True once the read has left the scheduler."""
 
 
-class _Gate:
-    """Lets so many reads of a connection begin."""
+class _ConnectionLimiter:
+    """Limits the number of active reads per connection, and queues the others."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._begun: Counter[str] = Counter()
-        self._behind: dict[str, deque[LongRead]] = {}
-        """Those of a connection that wait for its others, and hold nothing."""
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._active: Counter[str] = Counter()
+        self._waiting: dict[str, deque[ScheduledRead]] = {}
+        """By connection, the reads that wait for a slot. They hold no buffers."""
 
-    def is_open(self, peer: str) -> bool:
-        return self._begun.get(peer, 0) < self._most
+    def has_capacity(self, peer: str) -> bool:
+        return self._active.get(peer, 0) < self._limit
 
-    def lets_in(self, read: LongRead) -> bool:
-        """If not, it waits until `next` returns it."""
-        if self.is_open(read.peer):
-            self._begun[read.peer] += 1
+    def acquire(self, read: ScheduledRead) -> bool:
+        """Take a slot for `read` and return True, or else queue it until `release` returns it."""
+        if self.has_capacity(read.peer):
+            self._active[read.peer] += 1
             return True
-        read.reading.start_over()
-        self._behind.setdefault(read.peer, deque()).append(read)
+        read.pinned_read.reset()
+        self._waiting.setdefault(read.peer, deque()).append(read)
         return False
 
-    def next(self, peer: str) -> LongRead | None:
-        """One of the connection's has ended, and this one may begin."""
-        behind = self._behind.get(peer)
-        if behind is None:
-            self._begun[peer] -= 1
-            if not self._begun[peer]:
-                del self._begun[peer]
+    def release(self, peer: str) -> ScheduledRead | None:
+        """Release a slot of `peer`. If a read is waiting, pass the slot to it and return it."""
+        queue = self._waiting.get(peer)
+        if queue is None:
+            self._active[peer] -= 1
+            if not self._active[peer]:
+                del self._active[peer]
             return None
-        read = behind.popleft()
-        if not behind:
-            del self._behind[peer]
+        read = queue.popleft()
+        if not queue:
+            del self._waiting[peer]
         return read
 
-    def behind(self) -> list[LongRead]:
-        return list(chain.from_iterable(self._behind.values()))
+    def waiting_reads(self) -> list[ScheduledRead]:
+        return list(chain.from_iterable(self._waiting.values()))
 
     def clear(self) -> None:
-        self._behind.clear()
+        self._waiting.clear()
 
 
-class LongReads:
-    def __init__(self, end: Callable[[LongRead], None], puts_off: Callable[[LongRead], bool]) -> None:
-        self._end = end
-        """Called with each once: its reading has a result, or its call is over."""
-        self._puts_off = puts_off
-        """Asked before one begins.  True: somebody else has it now."""
-        self._new: list[tuple[int, int, LongRead]] = []
-        """A heap: (cost so far, a number of its own, read)."""
-        self._last_number = 0
-        self._old: deque[LongRead] = deque()
-        self._next = 0
-        """Whose turn it is of the first of `_old`."""
-        self._held_bytes = 0
-        self._gate, self._gate_of_long = _Gate(OF_A_CONNECTION), _Gate(1)
+class ReadScheduler:
+    """Runs large reads incrementally, favoring short ones and limiting the memory of incomplete responses."""
+
+    def __init__(self, on_done: Callable[[ScheduledRead], None], try_defer: Callable[[ScheduledRead], bool]) -> None:
+        self._on_done = on_done
+        """Called once for each read, when it has a result or its call has ended."""
+        self._try_defer = try_defer
+        """Called before a read starts. If it returns True, the owner has taken the read back."""
+        self._short_reads: list[tuple[int, int, ScheduledRead]] = []
+        """A heap of (cost so far, sequence number, read)."""
+        self._last_sequence = 0
+        self._long_reads: deque[ScheduledRead] = deque()
+        self._cursor = 0
+        """Round-robin position among the first entries of `_long_reads`."""
+        self._buffered_bytes = 0
+        self._short_limiter, self._long_limiter = _ConnectionLimiter(MAX_ACTIVE_PER_CONNECTION), _ConnectionLimiter(1)
 
     def __bool__(self) -> bool:
-        return bool(self._new or self._old)
+        return bool(self._short_reads or self._long_reads)
 
     def __len__(self) -> int:
-        return len(self._all())
+        return len(self._all_reads())
 
-    def has_room(self, read: LongRead) -> bool:
-        """Else it is to wait for others of its connection."""
-        return self._gate_of(read).is_open(read.peer)
+    def can_start(self, read: ScheduledRead) -> bool:
+        """Return whether `read` could start without waiting for other reads of its connection."""
+        return self._limiter_for(read).has_capacity(read.peer)
 
-    def add(self, read: LongRead) -> None:
-        """One that may have been begun."""
-        if self._gate_of(read).lets_in(read):
-            self._begin(read)
+    def add(self, read: ScheduledRead) -> None:
+        """Schedule `read`, which may already have run its first step."""
+        if self._limiter_for(read).acquire(read):
+            self._activate(read)
 
-    def _gate_of(self, read: LongRead) -> _Gate:
-        return self._gate_of_long if read.is_long else self._gate
+    def _limiter_for(self, read: ScheduledRead) -> _ConnectionLimiter:
+        return self._long_limiter if read.is_long else self._short_limiter
 
-    def _begin(self, read: LongRead) -> None:
-        self._held_bytes += read.reading.held_bytes
+    def _activate(self, read: ScheduledRead) -> None:
+        self._buffered_bytes += read.pinned_read.held_bytes
         if read.is_long:
-            self._old.append(read)
+            self._long_reads.append(read)
         else:
-            self._put_new(read)
+            self._push_short(read)
 
-    def _leave(self, read: LongRead) -> None:
-        """It is not under way any more: the next one of its connection may begin."""
-        read.has_ended = True
-        gate = self._gate_of(read)
-        while (following := gate.next(read.peer)) is not None:
-            if not following.call.is_over:
-                self._begin(following)
+    def _release(self, read: ScheduledRead) -> None:
+        """Mark `read` as done, and activate the next waiting read of its connection."""
+        read.is_done = True
+        limiter = self._limiter_for(read)
+        while (next_read := limiter.release(read.peer)) is not None:
+            if not next_read.call.is_done:
+                self._activate(next_read)
                 return
-            self._end(following)
+            self._on_done(next_read)
 
-    def _put_new(self, read: LongRead) -> None:
-        self._last_number += 1
-        heappush(self._new, (read.cost, self._last_number, read))
+    def _push_short(self, read: ScheduledRead) -> None:
+        self._last_sequence += 1
+        heappush(self._short_reads, (read.cost, self._last_sequence, read))
 
-    def work(self) -> None:
-        """What one turn may take: half of it for new ones, where there are others."""
-        room = TURN_COST
-        while self._new and room > (TURN_COST // 2 if self._old else 0):
-            read = heappop(self._new)[-1]
-            room -= self._step(read, min(room, TURN_COST // 4))
-            if read.has_ended:
+    def run(self) -> None:
+        """Spend one iteration's budget. Short reads get half of it if long reads are also waiting."""
+        budget = SCHEDULER_BUDGET
+        while self._short_reads and budget > (SCHEDULER_BUDGET // 2 if self._long_reads else 0):
+            read = heappop(self._short_reads)[-1]
+            budget -= self._step(read, min(budget, SCHEDULER_BUDGET // 4))
+            if read.is_done:
                 continue
-            if self._held_bytes > HELD_BYTES:
-                self._held_bytes -= read.reading.held_bytes
-                read.reading.start_over()
-                self._old.append(read)
-            elif read.cost > NEW_COST:
-                self._old.append(read)
+            if self._buffered_bytes > MAX_BUFFERED_BYTES:
+                self._buffered_bytes -= read.pinned_read.held_bytes
+                read.pinned_read.reset()
+                self._long_reads.append(read)
+            elif read.cost > MAX_SHORT_READ_COST:
+                self._long_reads.append(read)
             else:
-                self._put_new(read)
-        while self._old and room > 0:
-            taking_turns = 1 if self._held_bytes > HELD_BYTES else min(TAKE_TURNS, len(self._old))
-            self._next = (self._next + 1) % taking_turns
-            read = self._old[self._next]
-            room -= self._step(read, room)
-            if read.has_ended:
-                del self._old[self._next]
-                self._next -= 1
+                self._push_short(read)
+        while self._long_reads and budget > 0:
+            width = 1 if self._buffered_bytes > MAX_BUFFERED_BYTES else min(ROUND_ROBIN_WIDTH, len(self._long_reads))
+            self._cursor = (self._cursor + 1) % width
+            read = self._long_reads[self._cursor]
+            budget -= self._step(read, budget)
+            if read.is_done:
+                del self._long_reads[self._cursor]
+                self._cursor -= 1
 
-    def _step(self, read: LongRead, max_cost: int) -> int:
-        """Go on with one, and end it if that was all; what it cost."""
-        reading, before_bytes = read.reading, read.reading.held_bytes
-        if read.call.is_over:
-            cost = GIVEN_UP_COST if reading.has_begun else 1
-        elif not reading.has_begun and self._puts_off(read):
-            self._leave(read)
+    def _step(self, read: ScheduledRead, max_cost: int) -> int:
+        """Advance `read` by about `max_cost`, finish it if it is complete, and return the actual cost."""
+        pinned_read, buffered_before_bytes = read.pinned_read, read.pinned_read.held_bytes
+        if read.call.is_done:
+            cost = CLEANUP_COST if pinned_read.has_started else 1
+        elif not pinned_read.has_started and self._try_defer(read):
+            self._release(read)
             return 1
         else:
-            cost = reading.step(max_cost)
+            cost = pinned_read.step(max_cost)
         read.cost += cost
-        if reading.held_bytes > MAX_HELD_BY_ONE_BYTES or reading.size_bytes > MAX_BODY_BYTES:
+        if pinned_read.held_bytes > MAX_BUFFERED_PER_READ_BYTES or pinned_read.size_bytes > MAX_BODY_BYTES:
             read.call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
-        if reading.result is not None or read.call.is_over:
-            self._held_bytes -= before_bytes
-            self._end(read)
-            self._leave(read)
+        if pinned_read.result is not None or read.call.is_done:
+            self._buffered_bytes -= buffered_before_bytes
+            self._on_done(read)
+            self._release(read)
         else:
-            self._held_bytes += reading.held_bytes - before_bytes
+            self._buffered_bytes += pinned_read.held_bytes - buffered_before_bytes
         return cost
 
     def tick(self, now_ms: int) -> None:
-        """End the calls that are past their time.  Those that are over come first now: a few in each turn."""
-        for read in self._all():
+        """Fail the reads that have timed out, and move ended calls to the front so that `run` frees them in batches."""
+        for read in self._all_reads():
             if read.deadline_ms <= now_ms:
                 read.call.fail(*EtcdError.TIMEOUT.value)
-        self._old = deque(sorted(self._old, key=lambda read: not read.call.is_over))
+        self._long_reads = deque(sorted(self._long_reads, key=lambda read: not read.call.is_done))
 
     def stop(self) -> None:
-        """The node stops."""
-        for read in self._all():
+        """Fail all reads because the node is shutting down."""
+        for read in self._all_reads():
             read.call.fail(*EtcdError.STOPPED.value)
-        self._new.clear()
-        self._old.clear()
-        self._gate.clear()
-        self._gate_of_long.clear()
+        self._short_reads.clear()
+        self._long_reads.clear()
+        self._short_limiter.clear()
+        self._long_limiter.clear()
 
-    def _all(self) -> list[LongRead]:
-        waiting = *self._gate.behind(), *self._gate_of_long.behind()
-        return [*(new[-1] for new in self._new), *self._old, *waiting]
+    def _all_reads(self) -> list[ScheduledRead]:
+        waiting = *self._short_limiter.waiting_reads(), *self._long_limiter.waiting_reads()
+        return [*(entry[-1] for entry in self._short_reads), *self._long_reads, *waiting]

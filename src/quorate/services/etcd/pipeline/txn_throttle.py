@@ -1,8 +1,9 @@
-"""Transactions that have few bytes, and cost every replica much work: they wait here, and connections take turns.
+"""Throttles transactions that are small on the wire but expensive for every replica to apply.
 
-A transaction of 50 bytes may compare 10,000 versions, and one of 2 KB may put 128 keys.  With hundreds of them in the
-log, the next write of anybody else would wait for seconds.  So a door keeps few of their operations under way.  Those
-that compare or delete much also have a rate (a token bucket).
+A transaction of 50 bytes may compare 10,000 versions, and one of 2 KB may put 128 keys. With hundreds of them in the
+log, other clients' writes would wait for seconds. Each node therefore limits how many of their operations are in
+flight, and serves connections round-robin. Transactions that compare or delete many versions are also rate-limited by a
+token bucket.
 """
 
 from __future__ import annotations
@@ -11,75 +12,82 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from quorate.services.etcd.store.txn import MAX_COMPARED, MAX_COMPARED_IN_STEPS, Cost
+from quorate.services.etcd.store.txn import MAX_COMPARE_COST, MAX_STEPPED_COMPARE_COST, TxnCost
 
 T = TypeVar("T")
 
 VERSIONS_PER_MS: Final = 100
-"""At this rate, a slow processor spends about a fifth of its time on the costly commands of one door."""
-MAX_UNDER_WAY: Final = 1_000
-"""Operations: about five milliseconds.  The command that passes this is the last one that goes."""
-MIN_RATED_SHARE: Final = MAX_UNDER_WAY // 4
-"""A command that has a rate counts as so many operations at least.  Its estimate may be far too low: earlier commands
-can fill a range before the compare is applied."""
-MAX_WAITING: Final = 10_000
-MAX_WAITING_OF_ONE: Final = 1_000
-"""A connection may have so many commands waiting."""
+"""The refill rate of the token bucket. At this rate, a slow CPU spends about a fifth of its time on the expensive
+commands of one node.
+"""
+MAX_IN_FLIGHT_OPS: Final = 1_000
+"""This many operations take about five milliseconds to apply. The last command admitted may exceed the limit."""
+MIN_RATE_LIMITED_OPS: Final = MAX_IN_FLIGHT_OPS // 4
+"""A rate-limited command counts as at least this many operations. Its estimate may be far too low, because earlier
+commands can fill a range before the compare is applied.
+"""
+MAX_QUEUED: Final = 10_000
+MAX_QUEUED_PER_CONNECTION: Final = 1_000
+"""Limit on the queued commands of one connection."""
 
 
-class Costly(Generic[T]):
-    """One queue of costly commands."""
+class TxnThrottle(Generic[T]):
+    """A queue of expensive transactions, released round-robin by connection within a rate and an in-flight limit."""
 
-    def __init__(self, now_ms: Callable[[], int], is_wanted: Callable[[T], bool]) -> None:
-        """`is_wanted` tells whether a client still waits for a command.  Other commands use none of the rate."""
-        self.count = 0
-        self._waiting: OrderedDict[str, deque[tuple[T, Cost]]] = OrderedDict()
-        """Connection -> its commands.  The first connection is next."""
-        self._shares: dict[T, int] = {}
-        """Commands that are under way -> their operations."""
-        self._under_way = 0
+    def __init__(self, now_ms: Callable[[], int], has_waiter: Callable[[T], bool]) -> None:
+        """Create a throttle. A command for which `has_waiter` returns False has been abandoned, and consumes no
+        tokens.
+        """
+        self.queued_count = 0
+        self._queues: OrderedDict[str, deque[tuple[T, TxnCost]]] = OrderedDict()
+        """The queued commands by connection. The first connection is served next."""
+        self._ops_by_command: dict[T, int] = {}
+        """The number of operations charged for each command in flight."""
+        self._in_flight_ops = 0
         self._now_ms = now_ms
-        self._is_wanted = is_wanted
-        self._credit = MAX_COMPARED
-        self._credited_ms = now_ms()
+        self._has_waiter = has_waiter
+        self._tokens = MAX_COMPARE_COST
+        self._refilled_ms = now_ms()
 
-    def add(self, peer: str, command: T, cost: Cost) -> bool:
-        """Have a command wait until `take` returns it.  False if too many wait already."""
-        if self.count >= MAX_WAITING or len(self._waiting.get(peer, ())) >= MAX_WAITING_OF_ONE:
+    def add(self, peer: str, command: T, cost: TxnCost) -> bool:
+        """Queue `command` until `pop_ready` returns it. Return False if the queue is full."""
+        if self.queued_count >= MAX_QUEUED or len(self._queues.get(peer, ())) >= MAX_QUEUED_PER_CONNECTION:
             return False
-        self._waiting.setdefault(peer, deque()).append((command, cost))
-        self.count += 1
+        self._queues.setdefault(peer, deque()).append((command, cost))
+        self.queued_count += 1
         return True
 
-    def take(self) -> T | None:
-        """The next command, or None if it has to wait longer.  The command is under way until `release`."""
+    def pop_ready(self) -> T | None:
+        """Return the next command, or None if none may be submitted yet. It counts as in flight until `release`."""
         now_ms = self._now_ms()
-        self._credit = min(self._credit + (now_ms - self._credited_ms) * VERSIONS_PER_MS, MAX_COMPARED)
-        self._credited_ms = now_ms
-        if not self._waiting or self._credit <= 0 or self._under_way >= MAX_UNDER_WAY:
+        self._tokens = min(self._tokens + (now_ms - self._refilled_ms) * VERSIONS_PER_MS, MAX_COMPARE_COST)
+        self._refilled_ms = now_ms
+        if not self._queues or self._tokens <= 0 or self._in_flight_ops >= MAX_IN_FLIGHT_OPS:
             return None
-        peer, queue = self._waiting.popitem(last=False)
+        peer, queue = self._queues.popitem(last=False)
         command, cost = queue.popleft()
         if queue:
-            self._waiting[peer] = queue
-        self.count -= 1
-        share = cost.operations
-        if cost.is_rated and self._is_wanted(command):
-            self._credit -= min(cost.versions, MAX_COMPARED_IN_STEPS)
-            share = max(share, MIN_RATED_SHARE)
-        self._shares[command] = share
-        self._under_way += share
+            self._queues[peer] = queue
+        self.queued_count -= 1
+        ops = cost.operations
+        if cost.is_rate_limited and self._has_waiter(command):
+            self._tokens -= min(cost.versions, MAX_STEPPED_COMPARE_COST)
+            ops = max(ops, MIN_RATE_LIMITED_OPS)
+        self._ops_by_command[command] = ops
+        self._in_flight_ops += ops
         return command
 
     def release(self, command: T) -> int:
-        """Stop counting a command.  Returns the operations that it counted for: 0 if it did not come from `take`."""
-        share = self._shares.pop(command, 0)
-        self._under_way -= share
-        return share
+        """Stop counting `command` as in flight. Return the operations charged for it, or 0 if it was not counted
+        here.
+        """
+        ops = self._ops_by_command.pop(command, 0)
+        self._in_flight_ops -= ops
+        return ops
 
-    def waiting(self) -> list[T]:
-        return [command for queue in self._waiting.values() for command, _ in queue]
+    def queued_commands(self) -> list[T]:
+        return [command for queue in self._queues.values() for command, _ in queue]
 
     def clear(self) -> None:
-        self._waiting.clear()
-        self.count = 0
+        self._queues.clear()
+        self.queued_count = 0

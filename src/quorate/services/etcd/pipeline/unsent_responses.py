@@ -15,7 +15,7 @@ class UnsentResponses:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._messages: WeakKeyDictionary[ChunkedMessage, int] = WeakKeyDictionary()
-        """Response -> `Store.released_bytes` when it was built, oldest first."""
+        """Maps each response to the value of `Store.released_bytes` when it was built, oldest first."""
 
     def add(self, message: ChunkedMessage) -> None:
         if message.size_bytes > message.held_bytes:
@@ -23,9 +23,9 @@ class UnsentResponses:
 
     def abort_outdated(self) -> None:
         """Abort each response that has been waiting while more than the quota was compacted."""
-        oldest = self._store.released_bytes - self._store.quota_bytes
+        min_released_bytes = self._store.released_bytes - self._store.quota_bytes
         for message, released_bytes in list(self._messages.items()):
-            if released_bytes >= oldest:
+            if released_bytes >= min_released_bytes:
                 return
             message.abort(*EtcdError.TIMEOUT.value)
             del self._messages[message]

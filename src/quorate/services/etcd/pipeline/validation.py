@@ -1,6 +1,7 @@
-"""What etcd refuses before consensus, in its order of checks.
+"""Validates KV requests before they reach consensus, with the same checks in the same order as etcd.
 
-Source: etcd 3.4's `etcdserver/api/v3rpc/key.go`; INVALID_SORT_OPTION is of 3.5, where 3.4 crashes.
+Source: `etcdserver/api/v3rpc/key.go` in etcd 3.4. INVALID_SORT_OPTION comes from 3.5, because 3.4 crashes on such a
+request.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 TOTAL_OPS_FACTOR: Final = 16
-"""A transaction with all that is nested in it may have so many times the operations that one branch may have.
+"""A transaction, including its nested transactions, may have this many times the operations allowed in one branch.
 
-etcd bounds the longest way down only, which allows 1.5 MiB of operations; checking those would stop the loop.
+etcd limits only the longest path through the nesting, which allows 1.5 MiB of operations. Validating that many would
+stall the event loop.
 """
 _LAST_SORT_ORDER: Final = max(RangeRequest.SortOrder.values())
 _LAST_SORT_TARGET: Final = max(RangeRequest.SortTarget.values())
@@ -44,44 +46,44 @@ def check_delete_range(request: DeleteRangeRequest) -> EtcdError | None:
 
 
 def check_txn(request: TxnRequest, max_ops: int) -> EtcdError | None:
-    """Each request in it, how many there are, and that no key is changed twice."""
-    operations = _Operations(max_ops * TOTAL_OPS_FACTOR)
-    error = operations.check(request, max_ops)
-    if error is not None or not operations.may_collide():
+    """Return an error if `request` has an invalid operation, has too many operations, or writes a key twice."""
+    validator = _TxnValidator(max_ops * TOTAL_OPS_FACTOR)
+    error = validator.check(request, max_ops)
+    if error is not None or not validator.may_have_duplicates():
         return error
     for branch in (request.success, request.failure):
         try:
-            _changes(branch)
-        except _DuplicateKey:
+            _collect_writes(branch)
+        except _DuplicateKeyError:
             return EtcdError.DUPLICATE_KEY
     return None
 
 
 def is_serializable(request: TxnRequest) -> bool:
-    """All its reads ask for no more than this node's own state; it only reads (`transactions.is_read_only`)."""
+    """Return whether a read-only transaction consists entirely of serializable ranges, and so needs no read index."""
     operations = [op for branch in (request.success, request.failure) for op in branch]
     return bool(operations) and all(op.request_range.serializable for op in operations)
 
 
-class _Operations:
-    """Counts the operations of a transaction while it checks them one by one."""
+class _TxnValidator:
+    """Validates each operation of a transaction, and enforces the limits on their number."""
 
-    def __init__(self, left: int) -> None:
-        self._left = left
-        self._puts = 0
+    def __init__(self, max_total_ops: int) -> None:
+        self._remaining_ops = max_total_ops
+        self._put_count = 0
         self._put_keys: set[bytes] = set()
-        self._deletes = False
+        self._has_deletes = False
 
-    def may_collide(self) -> bool:
-        """False if surely no key is changed twice, whichever branches are taken."""
-        return self._puts > 0 and (self._deletes or self._puts > len(self._put_keys))
+    def may_have_duplicates(self) -> bool:
+        """Return False if no key can be written twice, whichever branches are taken."""
+        return self._put_count > 0 and (self._has_deletes or self._put_count > len(self._put_keys))
 
     def check(self, txn: TxnRequest, max_ops: int) -> EtcdError | None:
-        # Slices, because iterating over a field of protobuf ends with a costly IndexError.
+        # Slicing is faster than iterating over a repeated protobuf field, which ends with an expensive `IndexError`.
         compares, success, failure = txn.compare[:], txn.success[:], txn.failure[:]
         longest = max(len(compares), len(success), len(failure))
-        self._left -= len(compares) + len(success) + len(failure)
-        if longest > max_ops or self._left < 0:
+        self._remaining_ops -= len(compares) + len(success) + len(failure)
+        if longest > max_ops or self._remaining_ops < 0:
             return EtcdError.TOO_MANY_OPS
         if compares and not all(compare.key for compare in compares):
             return EtcdError.EMPTY_KEY
@@ -92,72 +94,75 @@ class _Operations:
         return None
 
     def _check_op(self, op: RequestOp, max_ops: int) -> EtcdError | None:
-        kind = op.WhichOneof("request")
-        if kind == "request_put":
+        op_type = op.WhichOneof("request")
+        if op_type == "request_put":
             put = op.request_put
-            self._puts += 1
+            self._put_count += 1
             self._put_keys.add(put.key)
             return check_put(put)
-        if kind == "request_range":
+        if op_type == "request_range":
             return check_range(op.request_range)
-        if kind == "request_delete_range":
-            self._deletes = True
+        if op_type == "request_delete_range":
+            self._has_deletes = True
             return check_delete_range(op.request_delete_range)
-        if kind == "request_txn":
+        if op_type == "request_txn":
             return self.check(op.request_txn, max_ops)
         return EtcdError.KEY_NOT_FOUND
 
 
-class _DuplicateKey(Exception):
-    """A key is put twice, or put and deleted."""
+class _DuplicateKeyError(Exception):
+    """A transaction puts a key twice, or both puts and deletes it."""
 
 
-def _changes(branch: Iterable[RequestOp]) -> tuple[set[bytes], _Intervals]:
-    """The keys that the operations put, and the ranges that they delete.  Raises _DuplicateKey.
+def _collect_writes(branch: Iterable[RequestOp]) -> tuple[set[bytes], _IntervalSet]:
+    """Return the keys that `branch` puts and the ranges that it deletes. Raises `_DuplicateKeyError` on a conflict.
 
-    A nested transaction does either of its branches, so both may put one key.  As in etcd a put is compared with
-    deletions of nested transactions before its own, not of those behind it.
+    A nested transaction runs only one of its branches, so both may put the same key. As in etcd, a nested put is
+    checked against the deletions of earlier nested transactions, but not of later ones.
     """
     operations = [(op.WhichOneof("request"), op) for op in branch]
-    deleted = _Intervals()
-    for kind, op in operations:
-        if kind == "request_delete_range":
+    deleted = _IntervalSet()
+    for op_type, op in operations:
+        if op_type == "request_delete_range":
             deleted.add(op.request_delete_range.key, op.request_delete_range.range_end)
-    put: set[bytes] = set()
-    for kind, op in operations:
-        if kind == "request_txn":
+    put_keys: set[bytes] = set()
+    for op_type, op in operations:
+        if op_type == "request_txn":
             txn = op.request_txn
-            nested = [_changes(inner[:]) for inner in (txn.success, txn.failure) if inner]
+            nested = [
+                _collect_writes(nested_branch[:]) for nested_branch in (txn.success, txn.failure) if nested_branch
+            ]
             if nested:
-                _add_new(put, nested[0][0] | nested[-1][0], deleted)
-            for _, more in nested:
-                deleted.update(more)
-    keys = [op.request_put.key for kind, op in operations if kind == "request_put"]
-    if len(own := set(keys)) < len(keys):
-        raise _DuplicateKey
-    _add_new(put, own, deleted)
-    return put, deleted
+                _add_put_keys(put_keys, nested[0][0] | nested[-1][0], deleted)
+            for _, nested_deleted in nested:
+                deleted.update(nested_deleted)
+    keys = [op.request_put.key for op_type, op in operations if op_type == "request_put"]
+    if len(direct_keys := set(keys)) < len(keys):
+        raise _DuplicateKeyError
+    _add_put_keys(put_keys, direct_keys, deleted)
+    return put_keys, deleted
 
 
-def _add_new(put: set[bytes], more: set[bytes], deleted: _Intervals) -> None:
-    """Raises _DuplicateKey if one of them is there already, or is deleted."""
-    if not put.isdisjoint(more) or (deleted and any(key in deleted for key in more)):
-        raise _DuplicateKey
-    put |= more
+def _add_put_keys(put_keys: set[bytes], new_keys: set[bytes], deleted: _IntervalSet) -> None:
+    """Add `new_keys` to `put_keys`. Raises `_DuplicateKeyError` if any of them is already put or deleted."""
+    if not put_keys.isdisjoint(new_keys) or (deleted and any(key in deleted for key in new_keys)):
+        raise _DuplicateKeyError
+    put_keys |= new_keys
 
 
-class _Intervals:
-    """A set of keys made of half-open intervals: disjoint, in order."""
+class _IntervalSet:
+    """A set of keys, stored as sorted, disjoint, half-open intervals."""
 
     def __init__(self) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
 
     def add(self, key: bytes, range_end: bytes) -> None:
-        """One key where `range_end` is empty.
+        """Add the range from `key` to `range_end`, or only `key` if `range_end` is empty.
 
-        `range_end` of a zero byte stands for all keys from `key` on, but etcd compares it as it is, so that the
-        interval is empty: a transaction may delete all keys from one on, and put one of them.
+        A `range_end` of one zero byte normally means all keys from `key` on. In this check etcd compares it literally,
+        which gives an empty interval. A transaction may therefore delete all keys from `key` on and also put one of
+        them.
         """
         self._add(key, range_end or key + b"\0")
 
@@ -171,7 +176,7 @@ class _Intervals:
         self._starts[first:last] = [start]
         self._ends[first:last] = [end]
 
-    def update(self, other: _Intervals) -> None:
+    def update(self, other: _IntervalSet) -> None:
         for start, end in zip(other._starts, other._ends, strict=True):
             self._add(start, end)
 
@@ -179,5 +184,5 @@ class _Intervals:
         return bool(self._starts)
 
     def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self._starts, key) - 1
-        return at >= 0 and key < self._ends[at]
+        index = bisect_right(self._starts, key) - 1
+        return index >= 0 and key < self._ends[index]

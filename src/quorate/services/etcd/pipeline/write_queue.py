@@ -1,20 +1,23 @@
-"""Commands of this node on their way to the log: gathered for one turn of the loop, submitted together, answered.
+"""Batches this node's commands, submits them to the consensus group, and delivers their outcomes.
 
-Every command is answered once: with its result, or with the reason why there is none.
+Every command gets exactly one outcome, which is either its result or one of these failures:
 
-- Refused (no leader for long, a full disk, the node stops): it was not and will not be done.
-- Lost (the leader changed, or the connection to it ended): it may have been done.  etcd lets the client wait until the
-  request times out and then says why, so these words are what a client is told here too, only sooner.  No client of
-  etcd takes them for "not done": `clientv3` repeats no write that has reached a server.
-- Timed out: it may have been done, or may yet be.
+- Rejected, because there was no leader for too long, the disk is full or the node is stopping. The command was not
+  applied and never will be.
+- Outcome unknown, because the leader changed or the connection to it was lost. The command may have been applied. etcd
+  reports this only when the request times out; Quorate returns the same errors sooner. No etcd client treats them as
+  "not applied", since `clientv3` never retries a write that has reached a server.
+- Timed out. The command may have been applied, or may still be.
 
-The group is given a piece of about PIECE_BYTES at a time.  Once it is congested the rest waits here, and beyond
-MAX_HELD_BYTES commands are refused with etcd's own word for a cluster that cannot keep up, TOO_MANY_REQUESTS.  Clients
-that send requests as large as they are on the wire do not come to that: the gRPC server stops reading from them before.
+Commands are submitted in batches of about `BATCH_BYTES`. While the group is overloaded, they wait here. Beyond
+`MAX_QUEUED_BYTES` they are rejected with TOO_MANY_REQUESTS, etcd's error for a cluster that cannot keep up. Clients
+whose commands are no larger than their requests on the wire never reach that limit, because the gRPC server stops
+reading from them first.
 
-Calls that are under way together have no order.  So large commands, about a piece at a time, wait until all nodes have
-applied those before them (`Group.is_followed`), and others go before them: these wait for one such piece of each node
-at most, however many a client sends at once.  Transactions that cost much work wait in `costly` first.
+Concurrent calls have no defined order, so small commands may overtake large ones. A batch of large commands waits until
+all nodes have applied the previous one (`Group.followers_caught_up`). A small command therefore waits for at most one
+large batch per node, however many large commands a client sends. Expensive transactions first pass through a
+`TxnThrottle`.
 """
 
 from __future__ import annotations
@@ -26,49 +29,51 @@ from typing import Final
 
 from quorate.consensus.api.replica import Leadership
 from quorate.net.grpc.api import Call
-from quorate.services.api import LARGE_COMMAND_BYTES, Group, Refused
-from quorate.services.etcd.auth.authenticator import Callers
-from quorate.services.etcd.auth.tokens import Ahead
+from quorate.services.api import LARGE_COMMAND_BYTES, Group, RejectReason
+from quorate.services.etcd.auth.authenticator import Authenticator
+from quorate.services.etcd.auth.tokens import AuthRevisionAhead
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
-from quorate.services.etcd.pipeline.txn_throttle import MAX_UNDER_WAY, Costly
+from quorate.services.etcd.pipeline.txn_throttle import MAX_IN_FLIGHT_OPS, TxnThrottle
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.txn import Cost
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.services.etcd.store.txn import TxnCost
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-PIECE_BYTES: Final = 512 << 10
-"""Half of what the group puts into one entry: larger ones would stop the loop, also of followers, for too long."""
-MAX_HELD_BYTES: Final = 128 << 20
-"""Commands that wait while the group is congested; it holds 8 MiB itself."""
+BATCH_BYTES: Final = 512 << 10
+"""Half of the group's limit for one log entry. Larger batches would stall the event loop for too long, on followers as
+well.
+"""
+MAX_QUEUED_BYTES: Final = 128 << 20
+"""Limit on the commands that wait here while the group is overloaded. The group buffers another 8 MiB."""
 COMMAND_OVERHEAD_BYTES: Final = 1 << 10
-"""Charged for each held command beside its bytes: its call and its stream."""
+"""Charged for each queued command in addition to its size, to cover its call and stream objects."""
 _NEVER_MS: Final = 1 << 62
-REFUSED: Final[Mapping[Refused, EtcdError]] = MappingProxyType(
+REJECTION_ERRORS: Final[Mapping[RejectReason, EtcdError]] = MappingProxyType(
     {
-        Refused.NO_LEADER: EtcdError.NO_LEADER,
-        Refused.DISK_FULL: EtcdError.NO_SPACE,
-        Refused.STOPPING: EtcdError.STOPPED,
+        RejectReason.NO_LEADER: EtcdError.NO_LEADER,
+        RejectReason.DISK_FULL: EtcdError.NO_SPACE,
+        RejectReason.STOPPING: EtcdError.STOPPED,
     }
 )
-"""What a client is told of a command that certainly was not applied."""
+"""The errors that a client receives for a command that was definitely not applied."""
 
 
-class _Submitted:
-    """Commands submitted in one turn."""
+class _InFlightBatch:
+    """The waiters of commands that were submitted together and are awaiting their outcomes."""
 
-    __slots__ = ("deadline_ms", "held", "left", "waiters")
+    __slots__ = ("deadline_ms", "pending_count", "source", "waiters")
 
-    def __init__(self, waiters: Sequence[Waiter], deadline_ms: int, held: _Held | None) -> None:
-        self.held = held
-        """The piece that they were part of.  None if they went at once."""
+    def __init__(self, waiters: Sequence[Waiter], deadline_ms: int, source: _QueuedBatch | None) -> None:
+        self.source = source
+        """The queued batch that the commands came from, or None if they were submitted without being queued."""
         self.waiters = waiters
-        self.left = len(waiters)
-        """How many of the last of them are still to come back; the group answers in the order of submission."""
+        self.pending_count = len(waiters)
+        """Number of waiters without an outcome. They are the last ones, because results arrive in submission order."""
         self.deadline_ms = deadline_ms
 
 
-class _Held:
-    """A piece that waits for the group."""
+class _QueuedBatch:
+    """A batch of commands that has not been submitted to the group yet."""
 
     __slots__ = ("commands", "deadline_ms", "size_bytes", "waiters", "weight_bytes")
 
@@ -76,321 +81,355 @@ class _Held:
         self.commands = commands
         self.waiters = waiters
         self.deadline_ms = deadline_ms
-        self.size_bytes = _size(commands)
+        self.size_bytes = _charged_bytes(commands)
         self.weight_bytes = self.size_bytes
-        """The room that it takes among large commands."""
+        """The size that the batch counts as in the queue of large commands."""
 
-    def drop_over(self) -> int:
-        """Forget commands whose clients were answered or have given up: they are not done.  How many bytes they had."""
+    def drop_abandoned(self) -> int:
+        """Drop the commands whose calls have already ended, so that they are never applied. Return the bytes freed."""
         before_bytes = self.size_bytes
         pairs = zip(self.commands, self.waiters, strict=True)
-        wanted = [(command, waiter) for command, waiter in pairs if isinstance(waiter, Proposal) or not waiter.is_over]
-        self.commands = [command for command, _ in wanted]
-        self.waiters = [waiter for _, waiter in wanted]
-        self.size_bytes = _size(self.commands)
+        live = [(command, waiter) for command, waiter in pairs if isinstance(waiter, Proposal) or not waiter.is_done]
+        self.commands = [command for command, _ in live]
+        self.waiters = [waiter for _, waiter in live]
+        self.size_bytes = _charged_bytes(self.commands)
         return before_bytes - self.size_bytes
 
 
-class Submissions:
-    """`proposing.Proposer`, and this door's half of the group's promises to it."""
+class WriteQueue:
+    """Batches and submits this node's writes with backpressure, and responds to each when it is applied or fails.
+
+    Implements `Proposer`. The frontend forwards the group's callbacks to the `on_...` methods.
+    """
 
     def __init__(
         self,
         group: Group,
         header: HeaderWriter,
-        callers: Callers,
+        authenticator: Authenticator,
         max_command_bytes: int,
         timeout_ms: int,
-        schedule: Callable[[], None],
-        complete: Callable[[Call, Result], None],
+        schedule_flush: Callable[[], None],
+        complete_write: Callable[[Call, Result], None],
     ) -> None:
         self._group = group
         self._header = header
-        self._callers = callers
-        self._accounts = callers.accounts
+        self._authenticator = authenticator
+        self._auth_store = authenticator.auth_store
         self._max_command_bytes = max_command_bytes
         self._timeout_ms = timeout_ms
-        self._schedule = schedule
-        """Have `submit` called at the end of the turn."""
-        self._complete = complete
-        """Answer a call with a result whose body is yet to be made."""
+        self._schedule_flush = schedule_flush
+        """Schedules a call of `flush` at the end of this event loop iteration."""
+        self._complete_write = complete_write
+        """Responds to a call whose response body still has to be read from the store."""
         self._commands: list[bytes] = []
         self._waiters: list[Waiter] = []
-        """One for each of `_commands`."""
+        """The waiter of each entry in `_commands`."""
         self._new_bytes = 0
-        """Of `_commands`."""
-        self._held: deque[_Held] = deque()
-        self._large: deque[_Held] = deque()
-        """Pieces of large commands ..."""
-        self._large_under_way: dict[_Held, None] = {}
-        """... and those that went last, together."""
-        self._rated: Costly[_Held] = Costly(group.now_ms, _is_wanted)
-        self._unrated: Costly[_Held] = Costly(group.now_ms, _is_wanted)
-        """Transactions of many puts and reads.  They do not wait for the rate of the others."""
-        self._under_way: deque[_Submitted] = deque()
-        self._congested = False
-        self._held_bytes = 0
+        """Total size of `_commands`."""
+        self._queued: deque[_QueuedBatch] = deque()
+        self._queued_large: deque[_QueuedBatch] = deque()
+        """Batches of large commands that wait for the followers to catch up."""
+        self._large_in_flight: dict[_QueuedBatch, None] = {}
+        """The large batches that were last submitted together, until they complete."""
+        self._rate_limited_txns: TxnThrottle[_QueuedBatch] = TxnThrottle(group.now_ms, _has_waiter)
+        self._bulk_txns: TxnThrottle[_QueuedBatch] = TxnThrottle(group.now_ms, _has_waiter)
+        """Transactions with many puts and reads. They have their own throttle so that they do not wait for tokens."""
+        self._in_flight: deque[_InFlightBatch] = deque()
+        self._is_overloaded = False
+        self._queued_bytes = 0
         self._has_stopped = False
         self._leadership = group.leadership
-        self.count = 0
-        """Commands taken so far."""
-        self.failed = 0
-        """Of them, those that got no result in time, or none at all."""
+        self.proposed_count = 0
+        """Number of commands accepted so far."""
+        self.failed_count = 0
+        """Number of accepted commands that timed out or failed without a result."""
 
-    def propose(self, command: bytes, waiter: Waiter, cost: Cost | None = None) -> None:
-        if self._accounts.enabled:
-            signed = self._sign(command, waiter, cost)
-            if signed is None:
+    def propose(self, command: bytes, waiter: Waiter, cost: TxnCost | None = None) -> None:
+        if self._auth_store.enabled:
+            authenticated = self._attach_user(command, waiter, cost)
+            if authenticated is None:
                 return
-            command = signed
+            command = authenticated
         size_bytes = len(command)
         if size_bytes > self._max_command_bytes:
             _fail(waiter, EtcdError.REQUEST_TOO_LARGE)
             return
-        if self._new_bytes + self._held_bytes > MAX_HELD_BYTES:
+        if self._new_bytes + self._queued_bytes > MAX_QUEUED_BYTES:
             _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
             return
         if self._has_stopped:
             _fail(waiter, EtcdError.STOPPED)
             return
         if not self._commands:
-            self._schedule()
-        self.count += 1
-        if cost is not None and not cost.is_free:
-            self._hold_costly(command, waiter, cost)
+            self._schedule_flush()
+        self.proposed_count += 1
+        if cost is not None and not cost.is_unthrottled:
+            self._throttle(command, waiter, cost)
             return
         self._new_bytes += size_bytes
         self._commands.append(command)
         self._waiters.append(waiter)
 
-    def _hold_costly(self, command: bytes, waiter: Waiter, cost: Cost) -> None:
-        held = _Held([command], [waiter], self._group.now_ms() + self._timeout_ms)
-        queue = self._rated if cost.is_rated else self._unrated
-        if queue.add("" if isinstance(waiter, Proposal) else waiter.peer, held, cost):
-            self._held_bytes += held.size_bytes
+    def _throttle(self, command: bytes, waiter: Waiter, cost: TxnCost) -> None:
+        batch = _QueuedBatch([command], [waiter], self._group.now_ms() + self._timeout_ms)
+        throttle = self._rate_limited_txns if cost.is_rate_limited else self._bulk_txns
+        if throttle.add("" if isinstance(waiter, Proposal) else waiter.peer, batch, cost):
+            self._queued_bytes += batch.size_bytes
         else:
             _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
 
-    def _sign(self, command: bytes, waiter: Waiter, cost: Cost | None) -> bytes | None:
-        """The command with its user.  None: the waiter has failed, or comes again behind a barrier."""
+    def _attach_user(self, command: bytes, waiter: Waiter, cost: TxnCost | None) -> bytes | None:
+        """Return `command` tagged with the caller's user, or None if it was rejected or will be retried after a read
+        index.
+        """
         call = waiter.caller if isinstance(waiter, Proposal) else waiter
         if call is None:
             return command
         try:
-            return self._callers.sign(command, call)
-        except Refusal as refusal:
-            _fail(waiter, refusal.error)
-        except Ahead:
-            self._group.barrier(lambda passed: self._propose_again(command, waiter, cost, call, passed))
+            return self._authenticator.add_user_prefix(command, call)
+        except EtcdRequestError as rejection:
+            _fail(waiter, rejection.error)
+        except AuthRevisionAhead:
+            self._group.read_index(
+                lambda succeeded: self._retry_after_read_index(command, waiter, cost, call, succeeded)
+            )
         return None
 
-    def _propose_again(self, command: bytes, waiter: Waiter, cost: Cost | None, call: Call, passed: bool) -> None:
-        """This node has heard of all users that there were."""
-        if not passed:
+    def _retry_after_read_index(
+        self, command: bytes, waiter: Waiter, cost: TxnCost | None, call: Call, succeeded: bool
+    ) -> None:
+        """Retry a command whose auth token was ahead of this node, now that the read index has completed."""
+        if not succeeded:
             _fail(waiter, EtcdError.LEADER_CHANGED)
             return
-        error = self._callers.why_unknown(call) if self._accounts.enabled else None
+        error = self._authenticator.authentication_error(call) if self._auth_store.enabled else None
         if error is None:
             self.propose(command, waiter, cost)
         else:
             _fail(waiter, error)
 
-    def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], generation: int) -> None:
-        """Behind what came before, but for what is held: the leader's own commands are few and small, and make room."""
+    def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], term: int) -> None:
+        """Submit the leader's own commands immediately, after a flush but ahead of anything that remains queued.
+
+        They skip backpressure because they are few and small, and they free up space.
+        """
         if self._has_stopped:
             for waiter in waiters:
-                waiter.failed(EtcdError.STOPPED)
+                waiter.on_failed(EtcdError.STOPPED)
             return
-        self.submit()
-        self.count += len(commands)
-        self._hand_over(commands, waiters, _NEVER_MS, generation)
+        self.flush()
+        self.proposed_count += len(commands)
+        self._submit(commands, waiters, _NEVER_MS, term)
 
-    def submit(self) -> None:
-        """At the end of a turn: what came in it, and what was held, as far as the group takes it."""
+    def flush(self) -> None:
+        """Submit the commands of this event loop iteration and the queued batches, as far as the group has capacity."""
         if self._commands:
             commands, self._commands = self._commands, []
             waiters, self._waiters = self._waiters, []
             new_bytes, self._new_bytes = self._new_bytes, 0
             deadline_ms = self._group.now_ms() + self._timeout_ms
             has_large = new_bytes >= LARGE_COMMAND_BYTES and max(map(len, commands)) >= LARGE_COMMAND_BYTES
-            if new_bytes <= PIECE_BYTES and not (has_large or self._held or self._congested):
-                self._hand_over(commands, waiters, deadline_ms)
+            if new_bytes <= BATCH_BYTES and not (has_large or self._queued or self._is_overloaded):
+                self._submit(commands, waiters, deadline_ms)
             else:
                 pairs = [*zip(commands, waiters, strict=True)]
-                self._hold([pair for pair in pairs if len(pair[0]) < LARGE_COMMAND_BYTES], deadline_ms, self._held)
-                self._hold([pair for pair in pairs if len(pair[0]) >= LARGE_COMMAND_BYTES], deadline_ms, self._large)
-        while self._held and not self._congested:
-            self._hand_over_held(self._held.popleft())
-        if self._rated.count:
-            self._hand_over_costly(self._rated)
-        if self._unrated.count:
-            self._hand_over_costly(self._unrated)
-        while self._large and not (self._congested or self._large_under_way) and self._group.is_followed():
-            self._hand_over_large()
+                self._enqueue([pair for pair in pairs if len(pair[0]) < LARGE_COMMAND_BYTES], deadline_ms, self._queued)
+                self._enqueue(
+                    [pair for pair in pairs if len(pair[0]) >= LARGE_COMMAND_BYTES], deadline_ms, self._queued_large
+                )
+        while self._queued and not self._is_overloaded:
+            self._submit_batch(self._queued.popleft())
+        if self._rate_limited_txns.queued_count:
+            self._submit_throttled(self._rate_limited_txns)
+        if self._bulk_txns.queued_count:
+            self._submit_throttled(self._bulk_txns)
+        while (
+            self._queued_large
+            and not (self._is_overloaded or self._large_in_flight)
+            and self._group.followers_caught_up()
+        ):
+            self._submit_large()
 
-    def _hand_over_costly(self, queue: Costly[_Held]) -> None:
-        while not self._congested and (held := queue.take()) is not None:
-            if held.size_bytes >= LARGE_COMMAND_BYTES + COMMAND_OVERHEAD_BYTES:
-                # It may wait there for long, and small transactions must not wait with it.
-                held.weight_bytes = max(held.size_bytes, queue.release(held) * PIECE_BYTES // MAX_UNDER_WAY)
-                self._large.append(held)
+    def _submit_throttled(self, throttle: TxnThrottle[_QueuedBatch]) -> None:
+        while not self._is_overloaded and (batch := throttle.pop_ready()) is not None:
+            if batch.size_bytes >= LARGE_COMMAND_BYTES + COMMAND_OVERHEAD_BYTES:
+                # A large transaction may wait for a long time, so release its slot to keep it from blocking small ones.
+                batch.weight_bytes = max(batch.size_bytes, throttle.release(batch) * BATCH_BYTES // MAX_IN_FLIGHT_OPS)
+                self._queued_large.append(batch)
             else:
-                self._hand_over_held(held)
+                self._submit_batch(batch)
 
-    def _hand_over_large(self) -> None:
-        """The first piece, and more while they fit into PIECE_BYTES together."""
-        room_bytes = max(PIECE_BYTES, self._large[0].weight_bytes)
-        while self._large and self._large[0].weight_bytes <= room_bytes:
-            held = self._large.popleft()
-            room_bytes -= held.weight_bytes
-            self._large_under_way[held] = None
-            self._hand_over_held(held)
+    def _submit_large(self) -> None:
+        """Submit the first large batch, and further ones while their total stays within `BATCH_BYTES`."""
+        budget_bytes = max(BATCH_BYTES, self._queued_large[0].weight_bytes)
+        while self._queued_large and self._queued_large[0].weight_bytes <= budget_bytes:
+            batch = self._queued_large.popleft()
+            budget_bytes -= batch.weight_bytes
+            self._large_in_flight[batch] = None
+            self._submit_batch(batch)
 
-    def _hand_over_held(self, held: _Held) -> None:
-        self._held_bytes -= held.size_bytes
-        held.drop_over()
-        if held.commands:
-            self._hand_over(held.commands, held.waiters, held.deadline_ms, held=held)
+    def _submit_batch(self, batch: _QueuedBatch) -> None:
+        self._queued_bytes -= batch.size_bytes
+        batch.drop_abandoned()
+        if batch.commands:
+            self._submit(batch.commands, batch.waiters, batch.deadline_ms, source=batch)
         else:
-            self._release(held)
+            self._release(batch)
 
-    def _hand_over(
+    def _submit(
         self,
         commands: Sequence[bytes],
         waiters: Sequence[Waiter],
         deadline_ms: int,
-        generation: int | None = None,
-        held: _Held | None = None,
+        term: int | None = None,
+        source: _QueuedBatch | None = None,
     ) -> None:
-        self._under_way.append(_Submitted(waiters, deadline_ms, held))
-        self._group.submit(commands, waiters, generation)
-        self._congested = self._group.congested()
+        self._in_flight.append(_InFlightBatch(waiters, deadline_ms, source))
+        self._group.submit(commands, waiters, term)
+        self._is_overloaded = self._group.is_overloaded()
 
-    def _hold(self, pairs: Sequence[tuple[bytes, Waiter]], deadline_ms: int, pieces: deque[_Held]) -> None:
-        """Cut it into pieces."""
+    def _enqueue(self, pairs: Sequence[tuple[bytes, Waiter]], deadline_ms: int, queue: deque[_QueuedBatch]) -> None:
+        """Split the (command, waiter) `pairs` into batches of about `BATCH_BYTES`, and append them to `queue`."""
         start = size_bytes = 0
         for end, (command, _) in enumerate(pairs, 1):
             size_bytes += len(command)
-            if size_bytes >= PIECE_BYTES or end == len(pairs):
-                piece = pairs[start:end]
-                held = _Held([command for command, _ in piece], [waiter for _, waiter in piece], deadline_ms)
-                pieces.append(held)
-                self._held_bytes += held.size_bytes
+            if size_bytes >= BATCH_BYTES or end == len(pairs):
+                batch_pairs = pairs[start:end]
+                batch = _QueuedBatch(
+                    [command for command, _ in batch_pairs], [waiter for _, waiter in batch_pairs], deadline_ms
+                )
+                queue.append(batch)
+                self._queued_bytes += batch.size_bytes
                 start, size_bytes = end, 0
 
-    def relieved(self) -> None:
-        """The group takes commands again, or large ones."""
-        self._congested = False
-        if self._is_holding():
-            self._schedule()
+    def on_drain(self) -> None:
+        """Resume submitting, because the group has capacity again or the followers have caught up."""
+        self._is_overloaded = False
+        if self._has_queued():
+            self._schedule_flush()
 
-    def _is_holding(self) -> bool:
-        return bool(self._held or self._large or self._rated.count or self._unrated.count)
+    def _has_queued(self) -> bool:
+        return bool(
+            self._queued or self._queued_large or self._rate_limited_txns.queued_count or self._bulk_txns.queued_count
+        )
 
     def stop(self) -> None:
-        """The node stops: the group was not given these, and gets no more."""
+        """Fail all commands that have not been submitted, and reject new ones, because the node is shutting down."""
         self._has_stopped = True
-        waiters = [waiter for held in self._all_held() for waiter in held.waiters] + self._waiters
-        self._held.clear()
-        self._large.clear()
-        self._rated.clear()
-        self._unrated.clear()
+        waiters = [waiter for batch in self._all_queued() for waiter in batch.waiters] + self._waiters
+        self._queued.clear()
+        self._queued_large.clear()
+        self._rate_limited_txns.clear()
+        self._bulk_txns.clear()
         self._commands, self._waiters = [], []
-        self._new_bytes = self._held_bytes = 0
+        self._new_bytes = self._queued_bytes = 0
         for waiter in waiters:
             _fail(waiter, EtcdError.STOPPED)
 
-    # --- answers -------------------------------------------------------------------------------
+    # --- outcomes ------------------------------------------------------------------------------
 
-    def applied(self, results: Sequence[Result], waiters: Sequence[Waiter]) -> None:
+    def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter]) -> None:
+        """Deliver each result to its waiter, which for a plain call means sending the response."""
         write_header = self._header.write
         for result, waiter in zip(results, waiters, strict=True):
             if isinstance(waiter, Proposal):
-                waiter.applied(result)
+                waiter.on_applied(result)
                 continue
             if result.error is not None:
                 waiter.fail(*result.error.value)
-            elif result.answer is not None:
-                self._complete(waiter, result)
+            elif result.lazy_response is not None:
+                self._complete_write(waiter, result)
             else:
                 waiter.reply(write_header(result.revision) + result.body)
-        self._came_back(len(waiters))
+        self._mark_completed(len(waiters))
 
-    def _came_back(self, count: int) -> None:
-        under_way = self._under_way
+    def _mark_completed(self, count: int) -> None:
+        """Remove the `count` oldest waiters from the in-flight batches."""
+        in_flight = self._in_flight
         while count:
-            first = under_way[0]
-            if first.left > count:
-                first.left -= count
+            oldest = in_flight[0]
+            if oldest.pending_count > count:
+                oldest.pending_count -= count
                 return
-            count -= first.left
-            under_way.popleft()
-            if first.held is not None:
-                self._release(first.held)
+            count -= oldest.pending_count
+            in_flight.popleft()
+            if oldest.source is not None:
+                self._release(oldest.source)
 
-    def _release(self, held: _Held) -> None:
-        """It is not under way any more: others may go."""
-        self._large_under_way.pop(held, None)
-        self._rated.release(held)
-        self._unrated.release(held)
-        if self._is_holding():
-            self._schedule()
+    def _release(self, batch: _QueuedBatch) -> None:
+        """Stop counting `batch` as in flight, so that queued batches can be submitted."""
+        self._large_in_flight.pop(batch, None)
+        self._rate_limited_txns.release(batch)
+        self._bulk_txns.release(batch)
+        if self._has_queued():
+            self._schedule_flush()
 
-    def refused(self, waiters: Sequence[Waiter], why: Refused) -> None:
-        self._end(waiters, REFUSED[why])
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        self._fail_in_flight(waiters, REJECTION_ERRORS[reason])
 
-    def lost(self, waiters: Sequence[Waiter]) -> None:
-        # The door is told of a new leadership only after the group has given up what was under way in the old one.
-        changed = self._group.leadership != self._leadership
-        self._end(waiters, EtcdError.TIMEOUT_LEADER_FAILED if changed else EtcdError.TIMEOUT_CONNECTION_LOST)
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
+        # The group fails the old term's proposals before it notifies the frontend, so `_leadership` is still the old
+        # one.
+        leader_changed = self._group.leadership != self._leadership
+        self._fail_in_flight(
+            waiters, EtcdError.TIMEOUT_LEADER_FAILED if leader_changed else EtcdError.TIMEOUT_CONNECTION_LOST
+        )
 
-    def leadership_changed(self, leadership: Leadership) -> None:
+    def on_leadership_change(self, leadership: Leadership) -> None:
         self._leadership = leadership
 
-    def _end(self, waiters: Sequence[Waiter], error: EtcdError) -> None:
-        """These get no result.  They need not be the first that are under way."""
-        gone = {id(waiter) for waiter in waiters}
-        kept: deque[_Submitted] = deque()
-        for submitted in self._under_way:
-            left = [waiter for waiter in submitted.waiters[-submitted.left :] if id(waiter) not in gone]
-            if left:
-                kept.append(_Submitted(left, submitted.deadline_ms, submitted.held))
-            elif submitted.held is not None:
-                self._release(submitted.held)
-        self._under_way = kept
-        self.failed += len(waiters)
+    def _fail_in_flight(self, waiters: Sequence[Waiter], error: EtcdError) -> None:
+        """Fail `waiters` with `error`. They may be anywhere among the commands in flight."""
+        failed_ids = {id(waiter) for waiter in waiters}
+        still_in_flight: deque[_InFlightBatch] = deque()
+        for submitted in self._in_flight:
+            remaining = [
+                waiter for waiter in submitted.waiters[-submitted.pending_count :] if id(waiter) not in failed_ids
+            ]
+            if remaining:
+                still_in_flight.append(_InFlightBatch(remaining, submitted.deadline_ms, submitted.source))
+            elif submitted.source is not None:
+                self._release(submitted.source)
+        self._in_flight = still_in_flight
+        self.failed_count += len(waiters)
         for waiter in waiters:
             _fail(waiter, error)
 
     def tick(self, now_ms: int) -> None:
-        """Calls that have waited too long are told so; a `Proposal` waits for its outcome."""
-        for submitted in self._under_way:
+        """Fail the calls that have timed out. A `Proposal` has no timeout and keeps waiting for its outcome."""
+        for submitted in self._in_flight:
             if submitted.deadline_ms <= now_ms:
                 submitted.deadline_ms = _NEVER_MS
-                self.failed += submitted.left
-                _time_out(submitted.waiters[-submitted.left :])
-        for held in self._all_held():
-            if held.deadline_ms <= now_ms:
-                held.deadline_ms = _NEVER_MS
-                self.failed += len(held.waiters)
-                _time_out(held.waiters)
-                self._held_bytes -= held.drop_over()
-        if self._rated.count:
-            self._schedule()
+                self.failed_count += submitted.pending_count
+                _time_out(submitted.waiters[-submitted.pending_count :])
+        for batch in self._all_queued():
+            if batch.deadline_ms <= now_ms:
+                batch.deadline_ms = _NEVER_MS
+                self.failed_count += len(batch.waiters)
+                _time_out(batch.waiters)
+                self._queued_bytes -= batch.drop_abandoned()
+        if self._rate_limited_txns.queued_count:
+            self._schedule_flush()
 
-    def _all_held(self) -> list[_Held]:
-        return [*self._held, *self._large, *self._rated.waiting(), *self._unrated.waiting()]
+    def _all_queued(self) -> list[_QueuedBatch]:
+        return [
+            *self._queued,
+            *self._queued_large,
+            *self._rate_limited_txns.queued_commands(),
+            *self._bulk_txns.queued_commands(),
+        ]
 
-    def outstanding(self) -> int:
-        held = sum(len(held.waiters) for held in self._all_held())
-        return len(self._commands) + held + sum(submitted.left for submitted in self._under_way)
+    def pending_count(self) -> int:
+        queued = sum(len(queued.waiters) for queued in self._all_queued())
+        return len(self._commands) + queued + sum(submitted.pending_count for submitted in self._in_flight)
 
 
-def _is_wanted(held: _Held) -> bool:
-    return any(isinstance(waiter, Proposal) or not waiter.is_over for waiter in held.waiters)
+def _has_waiter(batch: _QueuedBatch) -> bool:
+    return any(isinstance(waiter, Proposal) or not waiter.is_done for waiter in batch.waiters)
 
 
-def _size(commands: Sequence[bytes]) -> int:
+def _charged_bytes(commands: Sequence[bytes]) -> int:
     return sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
 
 
@@ -402,6 +441,6 @@ def _time_out(waiters: Sequence[Waiter]) -> None:
 
 def _fail(waiter: Waiter, error: EtcdError) -> None:
     if isinstance(waiter, Proposal):
-        waiter.failed(error)
+        waiter.on_failed(error)
     else:
         waiter.fail(error.code, error.message)

@@ -1,7 +1,7 @@
-"""What clients of etcd ask, for the audit log: keys and leases, never values.
+"""Records etcd requests in the audit log, with their keys and lease IDs but never their values.
 
 Administrative requests (members, leadership, snapshots, alarms, users and roles) and failed logins are always logged.
-Reads and writes are logged only if `audit.requests` asks for them; otherwise they have no overhead.
+Reads and writes are logged only if `audit.requests` enables them, and otherwise have no overhead.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from google.protobuf.message import DecodeError
 from quorate.net.grpc.api import Call, Method, StreamHandler, Streaming, Unary
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.security.principal import Principal, Proof
-from quorate.services.api import Audit
+from quorate.security.principal import AuthMethod, Principal
+from quorate.services.api import AuditSink
 from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.services.etcd.store.txn import is_read_only
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -36,111 +36,125 @@ from quorate.wire.etcd.etcd_pb2 import (
     WatchRequest,
 )
 
-LISTED_MOST: Final = 20
-"""Operations of one transaction."""
-KEY_BYTES_MOST: Final = 500
-_WATCH: Final = "/etcdserverpb.Watch/Watch"
-_LOG_IN: Final = "/etcdserverpb.Auth/Authenticate"
-_ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
-_REJECTIONS: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.UNKNOWN})
-"""Status codes with which etcd rejects a caller that lacks credentials or rights."""
+MAX_LOGGED_ITEMS: Final = 20
+"""Limit on the transaction operations or peer URLs in one audit record."""
+MAX_LOGGED_KEY_BYTES: Final = 500
+_WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
+_AUTHENTICATE_PATH: Final = "/etcdserverpb.Auth/Authenticate"
+_ALARM_PATH: Final = "/etcdserverpb.Maintenance/Alarm"
+_DENIAL_CODES: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.UNKNOWN})
+"""Status codes with which etcd rejects a caller that lacks credentials or permissions."""
 
-Who: TypeAlias = Callable[[Call], Principal]
-"""Whom to name for a call."""
+PrincipalGetter: TypeAlias = Callable[[Call], Principal]
+"""Returns the principal under which a call is logged."""
 
 
-def audited(methods: Mapping[str, Method], audit: Audit | None, who: Who, administrator: Who) -> Mapping[str, Method]:
-    """Wrap the methods that are audited.
+def with_audit(
+    methods: Mapping[str, Method],
+    audit: AuditSink | None,
+    get_principal: PrincipalGetter,
+    get_admin_principal: PrincipalGetter,
+) -> Mapping[str, Method]:
+    """Return `methods` with the audited ones wrapped.
 
     Args:
         methods: The handlers by gRPC path.
         audit: The audit log, or None to return `methods` unchanged.
-        who: Returns the principal of a read or write.
-        administrator: Returns the principal of an administrative request, which may carry an operator's token.
+        get_principal: Returns the principal of a read or write.
+        get_admin_principal: Returns the principal of an administrative request, which may carry an operator's token.
     """
     if audit is None:
         return methods
     wrapped = dict(methods)
-    for path in _ADMINISTRATIVE:
+    for path in _ADMIN_METHODS:
         method = methods[path]
         wrapped[path] = (
-            Streaming(partial(_AdministrativeStream, method, audit, path, administrator))
+            Streaming(partial(_AdminStream, method, audit, path, get_admin_principal))
             if isinstance(method, Streaming)
-            else Unary(partial(_handle_administrative, method, audit, path, administrator))
+            else Unary(partial(_handle_admin, method, audit, path, get_admin_principal))
         )
-    log_in = methods[_LOG_IN]
-    assert isinstance(log_in, Unary)
-    wrapped[_LOG_IN] = Unary(lambda call, message: log_in.handle(_LogIn(call, audit, message), message))
-    for path, (kind, tell) in _UNARY.items() if audit.reads or audit.writes else ():
+    authenticate = methods[_AUTHENTICATE_PATH]
+    assert isinstance(authenticate, Unary)
+    wrapped[_AUTHENTICATE_PATH] = Unary(
+        lambda call, message: authenticate.handle(_AuthenticateCall(call, audit, message), message)
+    )
+    for path, (request_type, summarize) in _DATA_METHODS.items() if audit.logs_reads or audit.logs_writes else ():
         method = methods[path]
         assert isinstance(method, Unary)
-        wrapped[path] = Unary(_audited(path, kind, tell, method.handle, audit, who))
-    watch = methods[_WATCH]
-    if audit.reads:
+        wrapped[path] = Unary(_audit_unary(path, request_type, summarize, method.handle, audit, get_principal))
+    watch = methods[_WATCH_PATH]
+    if audit.logs_reads:
         assert isinstance(watch, Streaming)
-        wrapped[_WATCH] = Streaming(lambda call: _Watch(call, watch.open(call), audit, who(call)))
+        wrapped[_WATCH_PATH] = Streaming(
+            lambda call: _AuditedWatchStream(call, watch.open(call), audit, get_principal(call))
+        )
     return wrapped
 
 
-def _audited(
-    path: str, kind: Any, tell: Callable[[Any], Told], handle: UnaryHandler, audit: Audit, who: Who
+def _audit_unary(
+    path: str,
+    request_type: Any,
+    summarize: Callable[[Any], RequestSummary],
+    handle: UnaryHandler,
+    audit: AuditSink,
+    get_principal: PrincipalGetter,
 ) -> UnaryHandler:
-    def noted(call: Call, message: bytes) -> None:
+    def audited_handler(call: Call, message: bytes) -> None:
         try:
-            writes, about = tell(kind.FromString(message))
+            is_write, subject = summarize(request_type.FromString(message))
         except DecodeError:
-            writes, about = False, None  # the client hears of it
-        if audit.writes if writes else audit.reads:
-            call = _Noted(call, audit, _name(path), about, who(call))
+            is_write, subject = False, None  # the handler reports the error to the client
+        if audit.logs_writes if is_write else audit.logs_reads:
+            call = _AuditedCall(call, audit, _method_name(path), subject, get_principal(call))
         handle(call, message)
 
-    return noted
+    return audited_handler
 
 
-class _Noted:
-    """A call with one answer (`quorate.net.grpc.api.Call`).  Its outcome is noted, also if its client has gone."""
+class _AuditedCall:
+    """Wraps a unary `Call` and writes its outcome to the audit log, even if the client has disconnected."""
 
-    __slots__ = ("_audit", "_call", "_name", "_who", "about", "is_noted", "peer", "principal")
+    __slots__ = ("_audit", "_audit_principal", "_call", "_name", "is_recorded", "peer", "principal", "subject")
 
-    def __init__(self, call: Call, audit: Audit, name: str, about: object, who: Principal) -> None:
+    def __init__(self, call: Call, audit: AuditSink, name: str, subject: object, principal: Principal) -> None:
         self._call = call
         self._audit = audit
         self._name = name
-        self.about = about
-        self.is_noted = False
-        self._who = who
+        self.subject = subject
+        self.is_recorded = False
+        self._audit_principal = principal
         self.peer: str = call.peer
         self.principal: Principal = call.principal
 
-    def note(self, outcome: str) -> None:
-        self.is_noted = True
-        self._audit.note("etcd", self._who, self.peer, self._name, self.about, outcome)
+    def record(self, outcome: str) -> None:
+        self.is_recorded = True
+        self._audit.record("etcd", self._audit_principal, self.peer, self._name, self.subject, outcome)
 
     @property
     def metadata(self) -> Mapping[str, str]:
         return self._call.metadata
 
     @property
-    def is_over(self) -> bool:
-        return self._call.is_over
+    def is_done(self) -> bool:
+        return self._call.is_done
 
     def reply(self, message: bytes) -> None:
-        self.note("ok")
+        self.record("ok")
         self._call.reply(message)
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
-        self.note("ok")
-        self._call.reply_in_parts(message)
+    def reply_chunked(self, message: ChunkedMessage) -> None:
+        self.record("ok")
+        self._call.reply_chunked(message)
 
     def fail(self, code: Code, message: str) -> None:
-        self.note(message)
+        self.record(message)
         self._call.fail(code, message)
 
     def send(self, message: bytes) -> None:
         self._call.send(message)
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
-        self._call.send_in_parts(message)
+    def send_chunked(self, message: ChunkedMessage) -> None:
+        self._call.send_chunked(message)
 
     def finish(self) -> None:
         self._call.finish()
@@ -148,170 +162,175 @@ class _Noted:
     def unsent_bytes(self) -> int:
         return self._call.unsent_bytes()
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
-        return self._call.must_wait(lambda _: resume(self))
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
+        return self._call.defer_if_backlogged(lambda _: resume(self))
 
 
-class _LogIn(_Noted):
-    """Only its failure is noted."""
+class _AuthenticateCall(_AuditedCall):
+    """Wraps an Authenticate call, and writes it to the audit log only if it fails."""
 
     __slots__ = ()
 
-    def __init__(self, call: Call, audit: Audit, message: bytes) -> None:
+    def __init__(self, call: Call, audit: AuditSink, message: bytes) -> None:
         name = ""
-        with suppress(DecodeError):  # the client hears of it
-            name = _text(AuthenticateRequest.FromString(message).name.encode())
-        super().__init__(call, audit, _name(_LOG_IN), None, Principal(name, Proof.NONE))
+        with suppress(DecodeError):  # the handler reports the error to the client
+            name = _format_key(AuthenticateRequest.FromString(message).name.encode())
+        super().__init__(call, audit, _method_name(_AUTHENTICATE_PATH), None, Principal(name, AuthMethod.NONE))
 
-    def note(self, outcome: str) -> None:
+    def record(self, outcome: str) -> None:
         if outcome != "ok":
-            self._audit.refuse("etcd", self._who, self.peer, self._name, outcome)
+            self._audit.record_denial("etcd", self._audit_principal, self.peer, self._name, outcome)
 
 
-class _AdministrativeCall(_Noted):
-    """An administrative request, logged once with its outcome."""
+class _AdminCall(_AuditedCall):
+    """Wraps an administrative call, and writes it to the audit log once, with its outcome."""
 
     __slots__ = ("_path",)
 
-    def __init__(self, call: Call, audit: Audit, path: str, who: Principal) -> None:
-        super().__init__(call, audit, _name(path), None, who)
+    def __init__(self, call: Call, audit: AuditSink, path: str, principal: Principal) -> None:
+        super().__init__(call, audit, _method_name(path), None, principal)
         self._path = path
 
-    def describe(self, message: bytes) -> None:
-        """Record the subject of the request."""
-        kind, describe = _ADMINISTRATIVE[self._path]
+    def set_subject(self, message: bytes) -> None:
+        """Decode the request and keep its subject for the audit record."""
+        request_type, describe = _ADMIN_METHODS[self._path]
         with suppress(DecodeError):  # The handler reports it to the client.
-            self.about = describe(kind.FromString(message))
+            self.subject = describe(request_type.FromString(message))
 
-    def note(self, outcome: str) -> None:
-        if not self.is_noted:
-            super().note(outcome)
+    def record(self, outcome: str) -> None:
+        if not self.is_recorded:
+            super().record(outcome)
 
     def finish(self) -> None:
-        self.note("ok")
+        self.record("ok")
         super().finish()
 
     def fail(self, code: Code, message: str) -> None:
-        if code in _REJECTIONS and not self.is_noted:
-            # Rate-limited, so that a client without rights cannot flood the log until older entries are rotated out.
-            self.is_noted = True
-            self._audit.refuse("etcd", self._who, self.peer, self._name, message, self.about)
+        if code in _DENIAL_CODES and not self.is_recorded:
+            # Denials are rate-limited, so that an unauthorized client cannot flood the log and rotate older entries
+            # out.
+            self.is_recorded = True
+            self._audit.record_denial("etcd", self._audit_principal, self.peer, self._name, message, self.subject)
         super().fail(code, message)
 
 
-def _handle_administrative(method: Unary, audit: Audit, path: str, who: Who, call: Call, message: bytes) -> None:
-    if path == _ALARM and _lists_alarms(message):
+def _handle_admin(
+    method: Unary, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call, message: bytes
+) -> None:
+    if path == _ALARM_PATH and _is_alarm_query(message):
         method.handle(call, message)
         return
-    audited_call = _AdministrativeCall(call, audit, path, who(call))
-    audited_call.describe(message)
+    audited_call = _AdminCall(call, audit, path, get_principal(call))
+    audited_call.set_subject(message)
     method.handle(audited_call, message)
 
 
-def _lists_alarms(message: bytes) -> bool:
-    """Return whether an Alarm request only reads.  Health checks send these all the time."""
+def _is_alarm_query(message: bytes) -> bool:
+    """Return whether an Alarm request only lists the alarms. Health checks send these constantly."""
     try:
         return pb.AlarmRequest.FromString(message).action == pb.AlarmRequest.GET
     except DecodeError:
         return False
 
 
-class _AdministrativeStream:
-    """The `StreamHandler` of an administrative request that is served as a stream."""
+class _AdminStream:
+    """Wraps the `StreamHandler` of an administrative request, and writes the request to the audit log."""
 
-    def __init__(self, method: Streaming, audit: Audit, path: str, who: Who, call: Call) -> None:
-        self._call = _AdministrativeCall(call, audit, path, who(call))
+    def __init__(
+        self, method: Streaming, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call
+    ) -> None:
+        self._call = _AdminCall(call, audit, path, get_principal(call))
         self._handler = method.open(self._call)
 
-    def message(self, message: bytes) -> None:
-        self._call.describe(message)
-        self._handler.message(message)
+    def on_message(self, message: bytes) -> None:
+        self._call.set_subject(message)
+        self._handler.on_message(message)
 
-    def half_closed(self) -> None:
-        self._handler.half_closed()
+    def on_half_close(self) -> None:
+        self._handler.on_half_close()
 
-    def writable(self) -> None:
-        self._handler.writable()
+    def on_writable(self) -> None:
+        self._handler.on_writable()
 
-    def closed(self) -> None:
-        self._call.note("unknown: whoever asked did not wait for it")
-        self._handler.closed()
+    def on_close(self) -> None:
+        self._call.record("unknown: the client did not wait for the response")
+        self._handler.on_close()
 
 
-class _Watch:
-    """A stream of watches (`StreamHandler`)."""
+class _AuditedWatchStream:
+    """Wraps the `StreamHandler` of a Watch call, and writes each request to create a watch to the audit log."""
 
-    def __init__(self, call: Call, handler: StreamHandler, audit: Audit, who: Principal) -> None:
+    def __init__(self, call: Call, handler: StreamHandler, audit: AuditSink, principal: Principal) -> None:
         self._call = call
         self._handler = handler
         self._audit = audit
-        self._who = who
+        self._audit_principal = principal
 
-    def message(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         try:
             request = WatchRequest.FromString(message)
         except DecodeError:
-            request = WatchRequest()  # the client hears of it
+            request = WatchRequest()  # the handler reports the error to the client
         if request.HasField("create_request"):
-            about = _span(request.create_request)
-            self._audit.note("etcd", self._who, self._call.peer, _name(_WATCH), about, "ok")
-        self._handler.message(message)
+            subject = _describe_range(request.create_request)
+            self._audit.record("etcd", self._audit_principal, self._call.peer, _method_name(_WATCH_PATH), subject, "ok")
+        self._handler.on_message(message)
 
-    def half_closed(self) -> None:
-        self._handler.half_closed()
+    def on_half_close(self) -> None:
+        self._handler.on_half_close()
 
-    def writable(self) -> None:
-        self._handler.writable()
+    def on_writable(self) -> None:
+        self._handler.on_writable()
 
-    def closed(self) -> None:
-        self._handler.closed()
-
-
-# --- what a request is about -------------------------------------------------------------------
-
-Told = tuple[bool, object]
-"""(it writes, the keys)"""
+    def on_close(self) -> None:
+        self._handler.on_close()
 
 
-def _name(path: str) -> str:
+# --- request subjects --------------------------------------------------------------------------
+
+RequestSummary = tuple[bool, object]
+"""Whether the request is a write, and the subject to log."""
+
+
+def _method_name(path: str) -> str:
     return path.rpartition(".")[2]
 
 
-def _text(key: bytes) -> str:
-    cut = "..." if len(key) > KEY_BYTES_MOST else ""
-    return key[:KEY_BYTES_MOST].decode("utf-8", "backslashreplace") + cut
+def _format_key(key: bytes) -> str:
+    ellipsis = "..." if len(key) > MAX_LOGGED_KEY_BYTES else ""
+    return key[:MAX_LOGGED_KEY_BYTES].decode("utf-8", "backslashreplace") + ellipsis
 
 
-def _span(request: Any) -> dict[str, object]:
-    """Of any message with a key and maybe the end of a range."""
+def _describe_range(request: Any) -> dict[str, object]:
+    """Describe the key and the optional range end of any message that has them."""
     if isinstance(request, PutRequest) or not request.range_end:
-        return {"key": _text(request.key)}
-    return {"key": _text(request.key), "range_end": _text(request.range_end)}
+        return {"key": _format_key(request.key)}
+    return {"key": _format_key(request.key), "range_end": _format_key(request.range_end)}
 
 
-def _parts(request: TxnRequest) -> Iterator[dict[str, object]]:
+def _describe_txn_ops(request: TxnRequest) -> Iterator[dict[str, object]]:
     for compare in request.compare:
-        yield {"call": "compare", **_span(compare)}
+        yield {"call": "compare", **_describe_range(compare)}
     for operation in (*request.success, *request.failure):
         name = operation.WhichOneof("request")
         if name == "request_txn":
-            yield from _parts(operation.request_txn)
+            yield from _describe_txn_ops(operation.request_txn)
         elif name is not None:
-            yield {"call": name.removeprefix("request_"), **_span(getattr(operation, name))}
+            yield {"call": name.removeprefix("request_"), **_describe_range(getattr(operation, name))}
 
 
-def _transaction(request: TxnRequest) -> Told:
-    parts: Iterable[dict[str, object]] = islice(_parts(request), LISTED_MOST + 1)
-    listed = list(parts)
-    return not is_read_only(request), [*listed[:LISTED_MOST], *(["..."] if len(listed) > LISTED_MOST else [])]
+def _summarize_txn(request: TxnRequest) -> RequestSummary:
+    operations: Iterable[dict[str, object]] = islice(_describe_txn_ops(request), MAX_LOGGED_ITEMS + 1)
+    listed = list(operations)
+    return not is_read_only(request), [*listed[:MAX_LOGGED_ITEMS], *(["..."] if len(listed) > MAX_LOGGED_ITEMS else [])]
 
 
-_UNARY: Final[Mapping[str, tuple[Any, Callable[[Any], Told]]]] = MappingProxyType(
+_DATA_METHODS: Final[Mapping[str, tuple[Any, Callable[[Any], RequestSummary]]]] = MappingProxyType(
     {
-        "/etcdserverpb.KV/Range": (RangeRequest, lambda request: (False, _span(request))),
-        "/etcdserverpb.KV/Put": (PutRequest, lambda request: (True, _span(request))),
-        "/etcdserverpb.KV/DeleteRange": (DeleteRangeRequest, lambda request: (True, _span(request))),
-        "/etcdserverpb.KV/Txn": (TxnRequest, _transaction),
+        "/etcdserverpb.KV/Range": (RangeRequest, lambda request: (False, _describe_range(request))),
+        "/etcdserverpb.KV/Put": (PutRequest, lambda request: (True, _describe_range(request))),
+        "/etcdserverpb.KV/DeleteRange": (DeleteRangeRequest, lambda request: (True, _describe_range(request))),
+        "/etcdserverpb.KV/Txn": (TxnRequest, _summarize_txn),
         "/etcdserverpb.KV/Compact": (CompactionRequest, lambda request: (True, {"revision": request.revision})),
         "/etcdserverpb.Lease/LeaseGrant": (LeaseGrantRequest, lambda request: (True, {"lease": request.ID})),
         "/etcdserverpb.Lease/LeaseRevoke": (LeaseRevokeRequest, lambda request: (True, {"lease": request.ID})),
@@ -320,22 +339,22 @@ _UNARY: Final[Mapping[str, tuple[Any, Callable[[Any], Told]]]] = MappingProxyTyp
 )
 
 
-def _member(request: Any) -> dict[str, object]:
-    """Return the member id in hexadecimal, as etcdctl shows it."""
+def _describe_member(request: Any) -> dict[str, object]:
+    """Return the member ID in hexadecimal, as etcdctl shows it."""
     return {"id": f"{request.ID:x}"}
 
 
-def _names(**fields: str) -> Callable[[Any], object]:
-    """Return a function that copies the named text fields of a request: log key -> field name."""
-    return lambda request: {key: _text(getattr(request, field).encode()) for key, field in fields.items()} or None
+def _describe_fields(**fields: str) -> Callable[[Any], object]:
+    """Return a function that copies text fields from a request. `fields` maps each log key to a field name."""
+    return lambda request: {key: _format_key(getattr(request, field).encode()) for key, field in fields.items()} or None
 
 
-def _enum_name(kind: Any, number: int) -> str:
-    """Return the name of a protobuf enum value.  A client may send any number."""
-    return str(kind.Name(number) if number in kind.values() else number)
+def _enum_name(enum_type: Any, number: int) -> str:
+    """Return the name of a protobuf enum value, or its number if it is unknown. A client may send any number."""
+    return str(enum_type.Name(number) if number in enum_type.values() else number)
 
 
-def _alarm(request: pb.AlarmRequest) -> object:
+def _describe_alarm(request: pb.AlarmRequest) -> object:
     return {
         "action": _enum_name(pb.AlarmRequest.AlarmAction, request.action),
         "alarm": _enum_name(pb.AlarmType, request.alarm),
@@ -343,47 +362,49 @@ def _alarm(request: pb.AlarmRequest) -> object:
     }
 
 
-def _granted_permission(request: pb.AuthRoleGrantPermissionRequest) -> object:
+def _describe_permission_grant(request: pb.AuthRoleGrantPermissionRequest) -> object:
     permission = request.perm
     return {
-        "role": _text(request.name.encode()),
+        "role": _format_key(request.name.encode()),
         "permission": _enum_name(type(permission).Type, permission.permType),
-        **_span(permission),
+        **_describe_range(permission),
     }
 
 
-def _urls(request: Any) -> dict[str, object]:
-    return {"urls": [_text(url.encode()) for url in request.peerURLs[:LISTED_MOST]]}
+def _describe_urls(request: Any) -> dict[str, object]:
+    return {"urls": [_format_key(url.encode()) for url in request.peerURLs[:MAX_LOGGED_ITEMS]]}
 
 
-_ADMINISTRATIVE: Final[Mapping[str, tuple[Any, Callable[[Any], object]]]] = MappingProxyType(
+_ADMIN_METHODS: Final[Mapping[str, tuple[Any, Callable[[Any], object]]]] = MappingProxyType(
     {
-        "/etcdserverpb.Cluster/MemberAdd": (pb.MemberAddRequest, _urls),
-        "/etcdserverpb.Cluster/MemberRemove": (pb.MemberRemoveRequest, _member),
-        "/etcdserverpb.Cluster/MemberPromote": (pb.MemberPromoteRequest, _member),
+        "/etcdserverpb.Cluster/MemberAdd": (pb.MemberAddRequest, _describe_urls),
+        "/etcdserverpb.Cluster/MemberRemove": (pb.MemberRemoveRequest, _describe_member),
+        "/etcdserverpb.Cluster/MemberPromote": (pb.MemberPromoteRequest, _describe_member),
         "/etcdserverpb.Cluster/MemberUpdate": (
             pb.MemberUpdateRequest,
-            lambda request: _member(request) | _urls(request),
+            lambda request: _describe_member(request) | _describe_urls(request),
         ),
         "/etcdserverpb.Maintenance/MoveLeader": (pb.MoveLeaderRequest, lambda request: {"id": f"{request.targetID:x}"}),
-        "/etcdserverpb.Maintenance/Snapshot": (pb.SnapshotRequest, _names()),
-        "/etcdserverpb.Maintenance/Defragment": (pb.DefragmentRequest, _names()),
-        "/etcdserverpb.Maintenance/Downgrade": (pb.DowngradeRequest, _names(version="version")),
-        _ALARM: (pb.AlarmRequest, _alarm),
-        "/etcdserverpb.Auth/AuthEnable": (pb.AuthEnableRequest, _names()),
-        "/etcdserverpb.Auth/AuthDisable": (pb.AuthDisableRequest, _names()),
-        "/etcdserverpb.Auth/UserAdd": (pb.AuthUserAddRequest, _names(user="name")),
-        "/etcdserverpb.Auth/UserDelete": (pb.AuthUserDeleteRequest, _names(user="name")),
-        "/etcdserverpb.Auth/UserChangePassword": (pb.AuthUserChangePasswordRequest, _names(user="name")),
-        "/etcdserverpb.Auth/UserGrantRole": (pb.AuthUserGrantRoleRequest, _names(user="user", role="role")),
-        "/etcdserverpb.Auth/UserRevokeRole": (pb.AuthUserRevokeRoleRequest, _names(user="name", role="role")),
-        "/etcdserverpb.Auth/RoleAdd": (pb.AuthRoleAddRequest, _names(role="name")),
-        "/etcdserverpb.Auth/RoleDelete": (pb.AuthRoleDeleteRequest, _names(role="role")),
-        "/etcdserverpb.Auth/RoleGrantPermission": (pb.AuthRoleGrantPermissionRequest, _granted_permission),
+        "/etcdserverpb.Maintenance/Snapshot": (pb.SnapshotRequest, _describe_fields()),
+        "/etcdserverpb.Maintenance/Defragment": (pb.DefragmentRequest, _describe_fields()),
+        "/etcdserverpb.Maintenance/Downgrade": (pb.DowngradeRequest, _describe_fields(version="version")),
+        _ALARM_PATH: (pb.AlarmRequest, _describe_alarm),
+        "/etcdserverpb.Auth/AuthEnable": (pb.AuthEnableRequest, _describe_fields()),
+        "/etcdserverpb.Auth/AuthDisable": (pb.AuthDisableRequest, _describe_fields()),
+        "/etcdserverpb.Auth/UserAdd": (pb.AuthUserAddRequest, _describe_fields(user="name")),
+        "/etcdserverpb.Auth/UserDelete": (pb.AuthUserDeleteRequest, _describe_fields(user="name")),
+        "/etcdserverpb.Auth/UserChangePassword": (pb.AuthUserChangePasswordRequest, _describe_fields(user="name")),
+        "/etcdserverpb.Auth/UserGrantRole": (pb.AuthUserGrantRoleRequest, _describe_fields(user="user", role="role")),
+        "/etcdserverpb.Auth/UserRevokeRole": (pb.AuthUserRevokeRoleRequest, _describe_fields(user="name", role="role")),
+        "/etcdserverpb.Auth/RoleAdd": (pb.AuthRoleAddRequest, _describe_fields(role="name")),
+        "/etcdserverpb.Auth/RoleDelete": (pb.AuthRoleDeleteRequest, _describe_fields(role="role")),
+        "/etcdserverpb.Auth/RoleGrantPermission": (pb.AuthRoleGrantPermissionRequest, _describe_permission_grant),
         "/etcdserverpb.Auth/RoleRevokePermission": (
             pb.AuthRoleRevokePermissionRequest,
-            lambda request: {"role": _text(request.role.encode()), **_span(request)},
+            lambda request: {"role": _format_key(request.role.encode()), **_describe_range(request)},
         ),
     }
 )
-"""gRPC path -> (request type, function that returns the subject of a request).  Passwords are never included."""
+"""Maps a gRPC path to its request type and a function that returns the request's subject. Passwords are never
+included.
+"""

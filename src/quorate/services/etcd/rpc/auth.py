@@ -1,4 +1,4 @@
-"""The calls of the Auth service."""
+"""The handlers of etcd's Auth service: users, roles, permissions and login."""
 
 from __future__ import annotations
 
@@ -10,53 +10,56 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message import Message
 
 from quorate.net.grpc.api import Call
-from quorate.services.etcd.auth.authenticator import Callers
-from quorate.services.etcd.auth.passwords import Passwords
-from quorate.services.etcd.auth.tokens import Tokens
+from quorate.services.etcd.auth.authenticator import Authenticator
+from quorate.services.etcd.auth.passwords import PasswordHasher
+from quorate.services.etcd.auth.tokens import TokenProvider
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
-from quorate.services.etcd.pipeline.read_queue import Reads
+from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import auth_store as change
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import permission_message
-from quorate.services.etcd.store.permissions import Rights
+from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.wire.etcd.fast_encode import bytes_field
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
 
-Answer: TypeAlias = Callable[[Rights | None, Any], Message]
-"""(what the caller may do; None where that is everything, request) -> response without its header.  Raises Refusal."""
+AuthQuery: TypeAlias = Callable[[UserPermissions | None, Any], Message]
+"""Takes the caller's permissions (None if unrestricted) and the request, and returns the response without a header. May
+raise `EtcdRequestError`.
+"""
 
 
-class AuthCalls:
-    """Changes go through the log as they come, but for passwords, which are hashed before.
+class AuthServer:
+    """Serves etcd's Auth RPCs, which manage users and roles and exchange passwords for tokens.
 
-    Reads, and whatever needs a password, wait for a barrier first: so strangers have nothing hashed, and nobody is
-    judged by what was true before.
+    Changes go through the log unmodified, except that passwords are hashed first. Queries and requests with a password
+    wait for a read index. This keeps unauthorized clients from triggering expensive hashing, and ensures that no check
+    uses stale users or roles.
     """
 
     def __init__(
         self,
         store: Store,
-        callers: Callers,
-        tokens: Tokens,
-        passwords: Passwords,
+        authenticator: Authenticator,
+        tokens: TokenProvider,
+        passwords: PasswordHasher,
         proposer: Proposer,
-        reads: Reads,
+        read_queue: ReadQueue,
         header: HeaderWriter,
     ) -> None:
         self._store = store
-        self._accounts = store.accounts
-        self._callers = callers
+        self._auth_store = store.auth_store
+        self._authenticator = authenticator
         self._tokens = tokens
         self._passwords = passwords
         self._proposer = proposer
-        self._reads = reads
+        self._read_queue = read_queue
         self._header = header
 
     def methods(self) -> Mapping[str, UnaryHandler]:
@@ -71,7 +74,7 @@ class AuthCalls:
             "RoleGrantPermission": (change.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest),
             "RoleRevokePermission": (change.REVOKE_PERMISSION, pb.AuthRoleRevokePermissionRequest),
         }
-        reads: Mapping[str, tuple[type[Message], Answer]] = {
+        queries: Mapping[str, tuple[type[Message], AuthQuery]] = {
             "AuthStatus": (pb.AuthStatusRequest, self._status),
             "UserGet": (pb.AuthUserGetRequest, self._get_user),
             "UserList": (pb.AuthUserListRequest, self._list_users),
@@ -79,127 +82,135 @@ class AuthCalls:
             "RoleList": (pb.AuthRoleListRequest, self._list_roles),
         }
         return {
-            **{_SERVICE + name: partial(self._change, *which) for name, which in changes.items()},
-            **{_SERVICE + name: partial(self._read, *which) for name, which in reads.items()},
-            _SERVICE + "UserAdd": partial(self._behind_barrier, pb.AuthUserAddRequest, self._add_user),
+            **{_SERVICE + name: partial(self._propose_change, *args) for name, args in changes.items()},
+            **{_SERVICE + name: partial(self._serve_query, *args) for name, args in queries.items()},
+            _SERVICE + "UserAdd": partial(self._after_read_index, pb.AuthUserAddRequest, self._add_user),
             _SERVICE + "UserChangePassword": partial(
-                self._behind_barrier, pb.AuthUserChangePasswordRequest, self._change_password
+                self._after_read_index, pb.AuthUserChangePasswordRequest, self._change_password
             ),
-            _SERVICE + "Authenticate": partial(self._behind_barrier, pb.AuthenticateRequest, self._log_in),
+            _SERVICE + "Authenticate": partial(self._after_read_index, pb.AuthenticateRequest, self._authenticate),
         }
 
-    def _behind_barrier(
-        self, kind: type[Message], then: Callable[[tuple[Call, Any]], Result | None], call: Call, message: bytes
+    def _after_read_index(
+        self,
+        request_type: type[Message],
+        handler: Callable[[tuple[Call, Any]], Result | None],
+        call: Call,
+        message: bytes,
     ) -> None:
-        request = decode(kind, call, message)
+        request = decode(request_type, call, message)
         if request is not None:
-            self._reads.add(call, (call, request), then, len(message))
+            self._read_queue.add_linearizable(call, (call, request), handler, len(message))
 
     # --- changes -------------------------------------------------------------------------------
 
-    def _change(self, which: bytes, kind: type[Message], call: Call, message: bytes) -> None:
-        if decode(kind, call, message) is not None:
-            self._proposer.propose(commands.ACCOUNTS + which + message, call)
+    def _propose_change(self, opcode: bytes, request_type: type[Message], call: Call, message: bytes) -> None:
+        if decode(request_type, call, message) is not None:
+            self._proposer.propose(commands.AUTH + opcode + message, call)
 
-    def _add_user(self, asked: tuple[Call, pb.AuthUserAddRequest]) -> None:
-        request = asked[1]
-        # etcd hashes the empty password rather than take a hash that was given.
+    def _add_user(self, pending: tuple[Call, pb.AuthUserAddRequest]) -> None:
+        request = pending[1]
+        # If the password is empty and a hash is supplied, the hash is used. etcd hashes the empty password instead.
         is_hashed = request.options.no_password or (request.hashedPassword and not request.password)
-        self._hash(change.ADD_USER, *asked, is_hashed=bool(is_hashed))
+        self._hash_and_propose(change.ADD_USER, *pending, is_hashed=bool(is_hashed))
 
-    def _change_password(self, asked: tuple[Call, pb.AuthUserChangePasswordRequest]) -> None:
-        self._hash(change.CHANGE_PASSWORD, *asked, is_hashed=not asked[1].password)
+    def _change_password(self, pending: tuple[Call, pb.AuthUserChangePasswordRequest]) -> None:
+        self._hash_and_propose(change.CHANGE_PASSWORD, *pending, is_hashed=not pending[1].password)
 
-    def _hash(
+    def _hash_and_propose(
         self,
-        which: bytes,
+        opcode: bytes,
         call: Call,
         request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest,
         *,
         is_hashed: bool,
     ) -> None:
-        """Raises Refusal."""
-        limits = self._callers.limits(call)
-        if limits is not None:
-            limits.check_root()
+        """Propose `request` with its password replaced by a hash. Raises `EtcdRequestError` unless the caller is
+        root.
+        """
+        permissions = self._authenticator.permissions_if_enabled(call)
+        if permissions is not None:
+            permissions.check_root()
 
         def propose(hashed: str) -> None:
             request.hashedPassword, request.password = hashed, ""
-            self._proposer.propose(commands.ACCOUNTS + which + request.SerializeToString(), call)
+            self._proposer.propose(commands.AUTH + opcode + request.SerializeToString(), call)
 
         if is_hashed:
             propose(request.hashedPassword)
         else:
             self._passwords.hash(request.password, call, lambda hashed: propose(b64encode(hashed).decode()))
 
-    # --- logging in ----------------------------------------------------------------------------
+    # --- login ---------------------------------------------------------------------------------
 
-    def _log_in(self, asked: tuple[Call, pb.AuthenticateRequest]) -> None:
-        """Raises Refusal."""
-        call, request = asked
-        if not self._accounts.enabled:
-            raise Refusal(EtcdError.AUTH_NOT_ENABLED)
-        user = self._accounts.users.get(request.name)
+    def _authenticate(self, pending: tuple[Call, pb.AuthenticateRequest]) -> None:
+        """Start verifying the user's password. Raises `EtcdRequestError` if the user cannot log in with one."""
+        call, request = pending
+        if not self._auth_store.enabled:
+            raise EtcdRequestError(EtcdError.AUTH_NOT_ENABLED)
+        user = self._auth_store.users.get(request.name)
         if user is None:
-            raise Refusal(EtcdError.AUTH_FAILED)
+            raise EtcdRequestError(EtcdError.AUTH_FAILED)
         if not user.has_password:
-            raise Refusal(EtcdError.USER_WITHOUT_PASSWORD)
-        self._passwords.check(request.password, user.password, call, partial(self._checked, asked, user.password))
+            raise EtcdRequestError(EtcdError.USER_WITHOUT_PASSWORD)
+        self._passwords.check(
+            request.password, user.password, call, partial(self._on_password_checked, pending, user.password)
+        )
 
-    def _checked(self, asked: tuple[Call, pb.AuthenticateRequest], hashed: bytes, is_right: bool) -> None:
-        call, request = asked
-        user = self._accounts.users.get(request.name)
+    def _on_password_checked(self, pending: tuple[Call, pb.AuthenticateRequest], hashed: bytes, matches: bool) -> None:
+        call, request = pending
+        user = self._auth_store.users.get(request.name)
         try:
-            if not self._accounts.enabled or user is None or user.password != hashed:
-                self._log_in(asked)  # It was changed meanwhile.
-            elif not is_right:
-                raise Refusal(EtcdError.AUTH_FAILED)
+            if not self._auth_store.enabled or user is None or user.password != hashed:
+                self._authenticate(pending)  # The user or the auth state changed during the check, so start over.
+            elif not matches:
+                raise EtcdRequestError(EtcdError.AUTH_FAILED)
             else:
-                token = self._tokens.issue(user, self._callers.cluster_ms)
+                token = self._tokens.issue(user, self._authenticator.cluster_time_ms)
                 call.reply(self._header.write(self._store.revision) + bytes_field(2, token.encode()))
-        except Refusal as refusal:
-            call.fail(*refusal.error.value)
+        except EtcdRequestError as rejection:
+            call.fail(*rejection.error.value)
 
     # --- reads ---------------------------------------------------------------------------------
 
-    def _read(self, kind: type[Message], answer: Answer, call: Call, message: bytes) -> None:
-        def read(asked: tuple[Call, Message]) -> Result:
-            response = answer(self._callers.limits(asked[0]), asked[1])
+    def _serve_query(self, request_type: type[Message], query: AuthQuery, call: Call, message: bytes) -> None:
+        def read(pending: tuple[Call, Message]) -> Result:
+            response = query(self._authenticator.permissions_if_enabled(pending[0]), pending[1])
             return Result(self._store.revision, response.SerializeToString())
 
-        self._behind_barrier(kind, read, call, message)
+        self._after_read_index(request_type, read, call, message)
 
-    def _status(self, limits: Rights | None, _: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
-        if limits is not None:
-            limits.check_root()
-        return pb.AuthStatusResponse(enabled=self._accounts.enabled, authRevision=self._accounts.revision)
+    def _status(self, permissions: UserPermissions | None, _: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+        if permissions is not None:
+            permissions.check_root()
+        return pb.AuthStatusResponse(enabled=self._auth_store.enabled, authRevision=self._auth_store.revision)
 
-    def _get_user(self, limits: Rights | None, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
-        """Everybody may know about himself."""
-        if limits is not None and limits.name != request.name:
-            limits.check_root()
-        user = self._accounts.users.get(request.name)
+    def _get_user(self, permissions: UserPermissions | None, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+        """Return a user's roles. Users may query themselves; querying others requires root."""
+        if permissions is not None and permissions.name != request.name:
+            permissions.check_root()
+        user = self._auth_store.users.get(request.name)
         if user is None:
-            raise Refusal(EtcdError.USER_NOT_FOUND)
+            raise EtcdRequestError(EtcdError.USER_NOT_FOUND)
         return pb.AuthUserGetResponse(roles=user.roles)
 
-    def _list_users(self, limits: Rights | None, _: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
-        if limits is not None:
-            limits.check_root()
-        return pb.AuthUserListResponse(users=sorted(self._accounts.users))
+    def _list_users(self, permissions: UserPermissions | None, _: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+        if permissions is not None:
+            permissions.check_root()
+        return pb.AuthUserListResponse(users=sorted(self._auth_store.users))
 
-    def _get_role(self, limits: Rights | None, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
-        """And about the roles that he has."""
-        if limits is not None:
-            user = self._accounts.users.get(limits.name)
+    def _get_role(self, permissions: UserPermissions | None, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+        """Return a role's permissions. Users may query their own roles; querying others requires root."""
+        if permissions is not None:
+            user = self._auth_store.users.get(permissions.name)
             if user is None or request.role not in user.roles:
-                limits.check_root()
-        role = self._accounts.roles.get(request.role)
+                permissions.check_root()
+        role = self._auth_store.roles.get(request.role)
         if role is None:
-            raise Refusal(EtcdError.ROLE_NOT_FOUND)
+            raise EtcdRequestError(EtcdError.ROLE_NOT_FOUND)
         return pb.AuthRoleGetResponse(perm=map(permission_message, role.permissions))
 
-    def _list_roles(self, limits: Rights | None, _: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-        if limits is not None:
-            limits.check_root()
-        return pb.AuthRoleListResponse(roles=sorted(self._accounts.roles))
+    def _list_roles(self, permissions: UserPermissions | None, _: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+        if permissions is not None:
+            permissions.check_root()
+        return pb.AuthRoleListResponse(roles=sorted(self._auth_store.roles))

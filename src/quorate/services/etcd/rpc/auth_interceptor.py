@@ -1,6 +1,6 @@
-"""What somebody must be for calls that neither go through the log nor read keys: where there are users.
+"""Checks permissions for the RPCs that neither go through the log nor read keys, such as Maintenance.
 
-Source: etcd 3.5's `api/v3rpc/maintenance.go`, `member.go` and `lease.go`.
+Source: `api/v3rpc/maintenance.go`, `member.go` and `lease.go` in etcd 3.5.
 """
 
 from __future__ import annotations
@@ -14,58 +14,58 @@ from google.protobuf.message import DecodeError
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.security.principal import Principal
-from quorate.services.api import Cluster, Group
-from quorate.services.etcd.auth.authenticator import Callers
+from quorate.services.api import ClusterAdmin, Group
+from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.services.etcd.rpc.require_leader import EndedStream
-from quorate.services.etcd.store.permissions import Rights
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.services.etcd.store.permissions import UserPermissions
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.wire.etcd.etcd_pb2 import AlarmRequest
 
-MAX_HELD: Final = 1_000
-"""Messages of a stream that is yet to be opened."""
+MAX_BUFFERED_MESSAGES: Final = 1_000
+"""Limit on the messages buffered for a stream that has not been opened yet."""
 
-Need: TypeAlias = Callable[[Rights, bytes], None]
-"""(caller, request).  Raises Refusal."""
-
-
-def _somebody(caller: Rights, _: bytes) -> None:
-    caller.check_name()
+Requirement: TypeAlias = Callable[[UserPermissions, bytes], None]
+"""Takes the caller's permissions and the request, and raises `EtcdRequestError` if the call is not allowed."""
 
 
-def _root(caller: Rights, _: bytes) -> None:
+def _require_user(caller: UserPermissions, _: bytes) -> None:
+    caller.check_authenticated()
+
+
+def _require_root(caller: UserPermissions, _: bytes) -> None:
     caller.check_root()
 
 
-def _root_to_change(caller: Rights, message: bytes) -> None:
-    caller.check_name()
+def _require_root_to_modify(caller: UserPermissions, message: bytes) -> None:
+    caller.check_authenticated()
     if AlarmRequest.FromString(message).action != AlarmRequest.GET:
         caller.check_root()
 
 
-_NEEDS: Final[Mapping[str, Need]] = MappingProxyType(
+_REQUIREMENTS: Final[Mapping[str, Requirement]] = MappingProxyType(
     {
-        **{f"/etcdserverpb.Cluster/Member{what}": _root for what in ("Add", "Remove", "Update", "Promote")},
-        "/etcdserverpb.Cluster/MemberList": _somebody,
-        "/etcdserverpb.Lease/LeaseTimeToLive": _somebody,
-        "/etcdserverpb.Lease/LeaseLeases": _somebody,
-        "/etcdserverpb.Maintenance/Alarm": _root_to_change,
-        "/etcdserverpb.Maintenance/Status": _somebody,
-        **{f"/etcdserverpb.Maintenance/{what}": _root for what in ("Defragment", "Hash", "HashKV", "Snapshot")},
-        **{f"/etcdserverpb.Maintenance/{what}": _root for what in ("MoveLeader", "Downgrade")},
+        **{f"/etcdserverpb.Cluster/Member{name}": _require_root for name in ("Add", "Remove", "Update", "Promote")},
+        "/etcdserverpb.Cluster/MemberList": _require_user,
+        "/etcdserverpb.Lease/LeaseTimeToLive": _require_user,
+        "/etcdserverpb.Lease/LeaseLeases": _require_user,
+        "/etcdserverpb.Maintenance/Alarm": _require_root_to_modify,
+        "/etcdserverpb.Maintenance/Status": _require_user,
+        **{f"/etcdserverpb.Maintenance/{name}": _require_root for name in ("Defragment", "Hash", "HashKV", "Snapshot")},
+        **{f"/etcdserverpb.Maintenance/{name}": _require_root for name in ("MoveLeader", "Downgrade")},
     }
 )
-_OF_OPERATORS: Final = frozenset(
+_OPERATOR_METHODS: Final = frozenset(
     {
-        *(f"/etcdserverpb.Cluster/Member{what}" for what in ("Add", "Remove", "Promote")),
+        *(f"/etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Promote")),
         "/etcdserverpb.Maintenance/MoveLeader",
     }
 )
-ONLY_OPERATORS: Final = (
+OPERATOR_REQUIRED_MESSAGE: Final = (
     "quorate: only operators may change members and leaders: use `quorate member` and `quorate leader`, an operator's "
     "certificate, or the header `Authorization: Bearer OPERATOR_TOKEN` (docs/security.md)"
 )
-_INNER_WORDS: Final[Mapping[EtcdError, str]] = MappingProxyType(
+_INTERNAL_MESSAGES: Final[Mapping[EtcdError, str]] = MappingProxyType(
     {
         EtcdError.INVALID_TOKEN: "auth: invalid auth token",
         EtcdError.NO_USER: "auth: user name is empty",
@@ -73,122 +73,126 @@ _INNER_WORDS: Final[Mapping[EtcdError, str]] = MappingProxyType(
         EtcdError.USER_NOT_FOUND: "auth: user not found",
     }
 )
-_SAY_INNER_WORDS: Final = frozenset(
-    f"/etcdserverpb.Maintenance/{what}" for what in ("Defragment", "Hash", "HashKV", "Snapshot")
+_UNTRANSLATED_METHODS: Final = frozenset(
+    f"/etcdserverpb.Maintenance/{name}" for name in ("Defragment", "Hash", "HashKV", "Snapshot")
 )
-"""Calls in which etcd forgets to translate them for its clients."""
+"""For these methods, etcd returns its internal auth errors instead of translating them to the client-facing ones."""
 
 
-class Gate:
-    """Wraps handlers of calls that need somebody."""
+class AuthInterceptor:
+    """Wraps gRPC handlers to reject callers that are not the required user, root or operator."""
 
-    def __init__(self, callers: Callers, group: Group, cluster: Cluster) -> None:
-        self._callers = callers
+    def __init__(self, authenticator: Authenticator, group: Group, cluster: ClusterAdmin) -> None:
+        self._authenticator = authenticator
         self._group = group
         self._cluster = cluster
 
     def unary(self, path: str, handle: UnaryHandler) -> UnaryHandler:
-        need = _NEEDS.get(path)
-        if need is None:
+        requirement = _REQUIREMENTS.get(path)
+        if requirement is None:
             return handle
 
         def guarded(call: Call, message: bytes) -> None:
-            if self._admits(path, need, call, message):
+            if self._authorize(path, requirement, call, message):
                 handle(call, message)
 
         return guarded
 
     def streaming(self, path: str, open_stream: Callable[[Call], StreamHandler]) -> Callable[[Call], StreamHandler]:
-        need = _NEEDS.get(path)
+        requirement = _REQUIREMENTS.get(path)
 
-        def admit(call: Call) -> StreamHandler:
-            return open_stream(call) if need is None or self._admits(path, need, call, b"") else EndedStream()
+        def open_if_authorized(call: Call) -> StreamHandler:
+            return (
+                open_stream(call)
+                if requirement is None or self._authorize(path, requirement, call, b"")
+                else EndedStream()
+            )
 
         def guarded(call: Call) -> StreamHandler:
-            if not (self._callers.accounts.enabled and self._callers.is_ahead(call)):
-                return admit(call)
-            waiting = _Waiting(call, admit)
-            self._group.barrier(lambda _: waiting.go_on())
-            return waiting
+            if not (self._authenticator.auth_store.enabled and self._authenticator.is_token_ahead(call)):
+                return open_if_authorized(call)
+            deferred = _DeferredStream(call, open_if_authorized)
+            self._group.read_index(lambda _: deferred.open())
+            return deferred
 
         return guarded
 
     def principal(self, call: Call) -> Principal:
         """Return the principal under which an administrative request is audited."""
-        return self._operator(call) or self._callers.principal(call)
+        return self._operator(call) or self._authenticator.principal(call)
 
     def _operator(self, call: Call) -> Principal | None:
         """Return the operator whose admin token the request carries, if any."""
         scheme, _, token = call.metadata.get("authorization", "").partition(" ")
         return self._cluster.operator_by_token(token.strip()) if scheme.lower() == "bearer" else None
 
-    def _admits(self, path: str, need: Need, call: Call, message: bytes) -> bool:
-        """If not, the call has failed."""
-        if path in _OF_OPERATORS and not (self._cluster.permits(call.principal) or self._operator(call)):
-            # Root would not do: where users are switched off, whoever can connect can switch them on, and be root.
-            call.fail(Code.PERMISSION_DENIED, ONLY_OPERATORS)
+    def _authorize(self, path: str, requirement: Requirement, call: Call, message: bytes) -> bool:
+        """Return whether the caller may make this call, and fail the call if not."""
+        if path in _OPERATOR_METHODS and not (self._cluster.is_authorized(call.principal) or self._operator(call)):
+            # Being root is not enough: while authentication is off, any client can enable it and make itself root.
+            call.fail(Code.PERMISSION_DENIED, OPERATOR_REQUIRED_MESSAGE)
             return False
-        if not self._callers.accounts.enabled:
+        if not self._authenticator.auth_store.enabled:
             return True
         try:
-            need(self._callers.rights(call), message)
+            requirement(self._authenticator.permissions(call), message)
         except DecodeError:
-            pass  # The handler says so.
-        except Refusal as refusal:
-            error = refusal.error
-            if path in _SAY_INNER_WORDS:
-                call.fail(Code.UNKNOWN, _INNER_WORDS[error])
+            pass  # The handler reports the error to the client.
+        except EtcdRequestError as rejection:
+            error = rejection.error
+            if path in _UNTRANSLATED_METHODS:
+                call.fail(Code.UNKNOWN, _INTERNAL_MESSAGES[error])
             else:
                 call.fail(*error.value)
             return False
         return True
 
 
-class _Waiting:
-    """A stream of somebody whom this node does not know yet: opened behind a barrier."""
+class _DeferredStream:
+    """Buffers a stream's messages until a read index lets this node recognize the caller's auth token."""
 
     def __init__(self, call: Call, open_stream: Callable[[Call], StreamHandler]) -> None:
         self._call = call
-        self._open = open_stream
+        self._open_stream = open_stream
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
         self._half_closed = False
-        self._is_over = False
+        self._is_closed = False
 
-    def go_on(self) -> None:
-        if not self._is_over:
-            self._hand_over(self._open(self._call))
+    def open(self) -> None:
+        if not self._is_closed:
+            self._replay(self._open_stream(self._call))
 
-    def _hand_over(self, handler: StreamHandler) -> None:
-        if self._is_over:
-            handler.closed()
+    def _replay(self, handler: StreamHandler) -> None:
+        if self._is_closed:
+            handler.on_close()
             return
         self._handler = handler
         for message in self._messages:
-            handler.message(message)
-            if self._call.is_over:
+            handler.on_message(message)
+            if self._call.is_done:
                 return
         if self._half_closed:
-            handler.half_closed()
+            handler.on_half_close()
 
-    def message(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         if self._handler is not None:
-            self._handler.message(message)
-        elif len(self._messages) < MAX_HELD:
+            self._handler.on_message(message)
+        elif len(self._messages) < MAX_BUFFERED_MESSAGES:
             self._messages.append(message)
         else:
             self._call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
 
-    def half_closed(self) -> None:
+    def on_half_close(self) -> None:
         self._half_closed = True
         if self._handler is not None:
-            self._handler.half_closed()
+            self._handler.on_half_close()
 
-    def writable(self) -> None:
+    def on_writable(self) -> None:
         if self._handler is not None:
-            self._handler.writable()
+            self._handler.on_writable()
 
-    def closed(self) -> None:
-        self._is_over = True
+    def on_close(self) -> None:
+        self._is_closed = True
         if self._handler is not None:
-            self._handler.closed()
+            self._handler.on_close()

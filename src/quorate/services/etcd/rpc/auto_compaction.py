@@ -1,9 +1,9 @@
-"""Compaction by itself: history is forgotten when it is older than the settings say.
+"""Automatically compacts history that is older than the configured retention period.
 
-Who writes all the time (each job of a queue is several changes) would else reach the quota within hours.  etcd has the
-same, as `--auto-compaction-retention`.
+Without it, a workload that writes constantly would reach the quota within hours; each job in a queue, for example,
+takes several writes. etcd's equivalent is `--auto-compaction-retention`.
 
-Every node notes the store's revision now and then, so that whoever leads next can go on.  The leader alone proposes.
+Only the leader proposes compactions, but every node samples the store's revision so that the next leader can continue.
 """
 
 from __future__ import annotations
@@ -20,50 +20,63 @@ from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 
-NOTES: Final = 10
-"""In the time for which history is kept: so it is kept for a tenth longer at most."""
+SAMPLES_PER_RETENTION: Final = 10
+"""Sampling this often keeps history at most a tenth longer than the retention period."""
 
 
-class Compacting(Proposal):
-    """It waits for its own proposals.  One that is lost or refused is made up for by the next."""
+class AutoCompactor(Proposal):
+    """Periodically proposes a compaction up to the revision that was current one retention period ago.
 
-    def __init__(self, store: Store, group: Group, proposer: Proposer, kept_ms: int, reserve_bytes: int) -> None:
-        """`kept_ms` is 0 for ever.  Where the quota has no room for `reserve_bytes`, a tenth of the history is kept."""
+    It is the waiter of its own proposals. A failed proposal is not retried, because the next one covers its revisions.
+    """
+
+    def __init__(self, store: Store, group: Group, proposer: Proposer, retention_ms: int, reserve_bytes: int) -> None:
+        """Create a compactor.
+
+        Args:
+            store: The store whose revision is sampled.
+            group: Tells whether this node is the leader.
+            proposer: Replicates the compactions.
+            retention_ms: How long history is kept. 0 keeps it forever.
+            reserve_bytes: If less than this is left of the quota, the retention drops to a tenth.
+        """
         self._store = store
         self._group = group
         self._proposer = proposer
-        self._kept_ms = kept_ms
+        self._retention_ms = retention_ms
         self._reserve_bytes = reserve_bytes
-        self._notes: deque[tuple[int, int]] = deque()
-        """(time in ms, revision), oldest first."""
-        self._is_under_way = False
+        self._samples: deque[tuple[int, int]] = deque()
+        """Samples of (time in ms, revision), oldest first."""
+        self._is_in_flight = False
 
     def tick(self, now_ms: int) -> None:
-        if not self._kept_ms:
+        if not self._retention_ms:
             return
-        notes, distance_ms = self._notes, self._kept_ms // NOTES
-        if not notes or now_ms - notes[-1][0] >= distance_ms:
-            notes.append((now_ms, self._store.revision))
-        noted_ms, revision = notes[0]
-        kept_ms = distance_ms if self._store.has_alarm(self._reserve_bytes) else self._kept_ms
-        if now_ms - noted_ms >= kept_ms and not self._is_under_way:
-            notes.popleft()
+        samples, interval_ms = self._samples, self._retention_ms // SAMPLES_PER_RETENTION
+        if not samples or now_ms - samples[-1][0] >= interval_ms:
+            samples.append((now_ms, self._store.revision))
+        sampled_ms, revision = samples[0]
+        retention_ms = interval_ms if self._store.is_out_of_space(self._reserve_bytes) else self._retention_ms
+        if now_ms - sampled_ms >= retention_ms and not self._is_in_flight:
+            samples.popleft()
             self._compact(revision)
 
     def _compact(self, revision: int) -> None:
-        """Nothing where there is nothing to forget: an idle cluster writes no log."""
+        """Propose a compaction if this node is the leader and there is history to discard. An idle cluster writes
+        nothing.
+        """
         leadership = self._group.leadership
-        leads = leadership.ready and leadership.leader == self._group.node_id
-        if not leads or revision <= max(self._store.compacted_revision, 1):
+        is_leader = leadership.ready and leadership.leader == self._group.node_id
+        if not is_leader or revision <= max(self._store.compacted_revision, 1):
             return
-        accounts = self._store.accounts
-        head = commands.as_user(ROOT, accounts.revision) if accounts.enabled else b""
-        command = head + commands.COMPACT + pb.CompactionRequest(revision=revision).SerializeToString()
-        self._is_under_way = True
-        self._proposer.propose_as_leader([command], [self], leadership.generation)
+        auth_store = self._store.auth_store
+        user_prefix = commands.encode_user_prefix(ROOT, auth_store.revision) if auth_store.enabled else b""
+        command = user_prefix + commands.COMPACT + pb.CompactionRequest(revision=revision).SerializeToString()
+        self._is_in_flight = True
+        self._proposer.propose_as_leader([command], [self], leadership.term)
 
-    def applied(self, result: Result) -> None:
-        self._is_under_way = False
+    def on_applied(self, result: Result) -> None:
+        self._is_in_flight = False
 
-    def failed(self, error: EtcdError) -> None:
-        self._is_under_way = False
+    def on_failed(self, error: EtcdError) -> None:
+        self._is_in_flight = False

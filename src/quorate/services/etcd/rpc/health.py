@@ -1,7 +1,7 @@
-"""The gRPC health protocol, by which Kubernetes and load balancers ask whether a server lives.
+"""The gRPC health checking protocol, which Kubernetes and load balancers use as a liveness probe.
 
-Source: github.com/grpc/grpc, doc/health-checking.md.  A node that answers is SERVING, as in etcd 3.4: whether its group
-has a leader is another question, and nobody should start a node again for that.
+Source: github.com/grpc/grpc, doc/health-checking.md. As in etcd 3.4, any node that responds is SERVING. The status does
+not depend on whether there is a leader, because a missing leader is no reason to restart a node.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from quorate.wire.etcd.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
 
 
 def check_health(call: Call, message: bytes) -> None:
-    """The server as a whole is called ''; of its services nothing is told by itself."""
+    """Report SERVING for the whole server, whose service name is empty. Individual services are not reported."""
     request = decode(HealthCheckRequest, call, message)
     if request is None:
         return
@@ -23,24 +23,24 @@ def check_health(call: Call, message: bytes) -> None:
         call.reply(HealthCheckResponse(status=HealthCheckResponse.SERVING).SerializeToString())
 
 
-class HealthWatch:
-    """A call that wants to hear of changes: there are none while anybody can hear."""
+class HealthWatchStream:
+    """Handles a Health/Watch stream. It sends the status once, because it never changes while the server runs."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
-        self._was_asked = False
+        self._has_request = False
 
-    def message(self, message: bytes) -> None:
-        request = None if self._was_asked else decode(HealthCheckRequest, self._call, message)
-        self._was_asked = True
+    def on_message(self, message: bytes) -> None:
+        request = None if self._has_request else decode(HealthCheckRequest, self._call, message)
+        self._has_request = True
         if request is not None:
             status = HealthCheckResponse.SERVICE_UNKNOWN if request.service else HealthCheckResponse.SERVING
             self._call.send(HealthCheckResponse(status=status).SerializeToString())
 
-    def half_closed(self) -> None:
-        if not self._was_asked:
+    def on_half_close(self) -> None:
+        if not self._has_request:
             self._call.fail(Code.UNKNOWN, "EOF")
 
-    def writable(self) -> None: ...
+    def on_writable(self) -> None: ...
 
-    def closed(self) -> None: ...
+    def on_close(self) -> None: ...

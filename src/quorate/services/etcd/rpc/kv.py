@@ -1,4 +1,4 @@
-"""The calls of the KV service: checked, then proposed or read."""
+"""The handlers of etcd's KV service, which validate a request and then propose it or queue it as a read."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES
 from quorate.services.etcd.pipeline import validation
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
-from quorate.services.etcd.pipeline.read_queue import Reads
+from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
-from quorate.services.etcd.store.txn import is_read_only, most_put_bytes, put_bytes
+from quorate.services.etcd.store.txn import is_read_only, max_put_bytes, put_bytes
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
@@ -23,16 +23,20 @@ from quorate.wire.etcd.etcd_pb2 import (
 )
 from quorate.wire.etcd.fast_encode import read_two_fields
 
-_KEY_FIELD = 0x0A
+_KEY_FIELD_TAG = 0x0A
 
 
-class KeyCalls:
-    """Handlers of unary methods: `handle(call, message)`."""
+class KvServer:
+    """Serves etcd's KV RPCs: Range, Put, DeleteRange, Txn and Compact.
 
-    def __init__(self, store: Store, proposer: Proposer, reads: Reads, max_txn_ops: int) -> None:
+    Each handler takes the call and the serialized request, and returns without waiting. The write queue or the read
+    queue sends the response.
+    """
+
+    def __init__(self, store: Store, proposer: Proposer, read_queue: ReadQueue, max_txn_ops: int) -> None:
         self._store = store
         self._proposer = proposer
-        self._reads = reads
+        self._read_queue = read_queue
         self._max_txn_ops = max_txn_ops
 
     def methods(self) -> Mapping[str, UnaryHandler]:
@@ -45,21 +49,21 @@ class KeyCalls:
         }
 
     def put(self, call: Call, message: bytes) -> None:
-        if self._store.lacks_space(VERSION_OVERHEAD_BYTES + len(message)):
+        if self._store.exceeds_quota(VERSION_OVERHEAD_BYTES + len(message)):
             call.fail(*EtcdError.NO_SPACE.value)
             return
-        plain = read_two_fields(message, 0)
-        if plain is not None and plain[0]:
-            # A key and a value, and nothing else: there is nothing to check.
+        key_and_value = read_two_fields(message, 0)
+        if key_and_value is not None and key_and_value[0]:
+            # Fast path: a request with only a key and a value needs no validation.
             self._proposer.propose(commands.PUT + message, call)
             return
         request = decode(PutRequest, call, message)
-        if request is not None and _passes(call, validation.check_put(request)):
+        if request is not None and _accept_or_fail(call, validation.check_put(request)):
             self._proposer.propose(commands.PUT + message, call)
 
     def delete_range(self, call: Call, message: bytes) -> None:
         request = decode(DeleteRangeRequest, call, message)
-        if request is not None and _passes(call, validation.check_delete_range(request)):
+        if request is not None and _accept_or_fail(call, validation.check_delete_range(request)):
             self._proposer.propose(commands.DELETE_RANGE + message, call)
 
     def compact(self, call: Call, message: bytes) -> None:
@@ -71,34 +75,39 @@ class KeyCalls:
         if self._store.is_halted:
             call.fail(*EtcdError.CORRUPT.value)
             return
-        if 2 < size_bytes < 130 and message[0] == _KEY_FIELD and message[1] == size_bytes - 2:
-            # Nothing but a key of at most 127 bytes: the commonest read needs no decoding.
-            self._reads.add(call, message[2:], self._store.get, size_bytes)
+        if 2 < size_bytes < 130 and message[0] == _KEY_FIELD_TAG and message[1] == size_bytes - 2:
+            # Fast path for the most common read: a request with only a key of at most 127 bytes needs no decoding.
+            self._read_queue.add_linearizable(call, message[2:], self._store.get, size_bytes)
             return
         request = decode(RangeRequest, call, message)
-        if request is None or not _passes(call, validation.check_range(request)):
+        if request is None or not _accept_or_fail(call, validation.check_range(request)):
             return
-        add = self._reads.add_serializable if request.serializable else self._reads.add
-        add(call, request, self._store.answer_range, size_bytes)
+        enqueue = self._read_queue.add_serializable if request.serializable else self._read_queue.add_linearizable
+        enqueue(call, request, self._store.serve_range, size_bytes)
 
     def txn(self, call: Call, message: bytes) -> None:
         request = decode(TxnRequest, call, message)
-        if request is None or not _passes(call, validation.check_txn(request, self._max_txn_ops)):
+        if request is None or not _accept_or_fail(call, validation.check_txn(request, self._max_txn_ops)):
             return
-        if self._store.lacks_space(most_put_bytes(len(message))):
-            # Only now it is worth to look at each put.
+        if self._store.exceeds_quota(max_put_bytes(len(message))):
+            # The cheap upper bound exceeds the quota, so compute the exact size of the puts.
             cost_bytes = put_bytes(request)
-            if cost_bytes and self._store.lacks_space(cost_bytes):
+            if cost_bytes and self._store.exceeds_quota(cost_bytes):
                 call.fail(*EtcdError.NO_SPACE.value)
                 return
         if not is_read_only(request) or self._store.is_halted:
             self._proposer.propose(commands.TXN + message, call, self._store.estimate_cost(request))
         else:
-            add = self._reads.add_serializable if validation.is_serializable(request) else self._reads.add
-            add(call, request, self._store.txn, len(message))
+            enqueue = (
+                self._read_queue.add_serializable
+                if validation.is_serializable(request)
+                else self._read_queue.add_linearizable
+            )
+            enqueue(call, request, self._store.txn, len(message))
 
 
-def _passes(call: Call, error: EtcdError | None) -> bool:
+def _accept_or_fail(call: Call, error: EtcdError | None) -> bool:
+    """Return True if there is no `error`. Otherwise fail `call` with it and return False."""
     if error is None:
         return True
     call.fail(*error.value)

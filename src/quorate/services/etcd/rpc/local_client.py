@@ -1,8 +1,8 @@
-"""The door's own methods, called for a client.
+"""An in-process client that calls this node's gRPC handlers on behalf of a remote client.
 
-etcd's Lock and Election are clients of the server that they are in, and so are ours.  An inner call has the metadata of
-the client's call: what the client may not do by itself, it may not do through them either.  Errors keep their words and
-lose their code, as with etcd.
+As in etcd, the Lock and Election services are clients of the server that they run in. A local call carries the metadata
+of the original call, so it has exactly the permissions of the remote client. Errors keep their message but lose their
+status code, which also matches etcd.
 """
 
 from __future__ import annotations
@@ -18,155 +18,157 @@ from quorate.net.grpc.api import Call, Method, Streaming, Unary
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.security.principal import Principal
-from quorate.services.etcd.pipeline.async_handlers import LOW_WATER_BYTES, Failed, M
+from quorate.services.etcd.pipeline.async_handlers import LOW_WATER_BYTES, M, RpcError
 from quorate.wire.etcd import etcd_pb2 as pb
 
-WATCH: Final = "/etcdserverpb.Watch/Watch"
+WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
 MAX_RESPONSE_BYTES: Final = 32 << 20
 """Limit for a watch response that the server itself decodes, which blocks the event loop."""
 
 
-class InnerClient:
-    """Calls methods in the name of whoever made a call."""
+class LocalClient:
+    """Calls this node's gRPC handlers in process, with the credentials of an existing call."""
 
     def __init__(self, methods: Mapping[str, Method], call: Call) -> None:
         self._methods = methods
-        self._call = _Inner(call)  # now: once it is over, nobody knows whose it was
+        self._caller = _LocalCall(call)  # copy the credentials now, because they are lost when the call ends
 
-    async def ask(self, path: str, request: Message, kind: type[M]) -> M:
-        """A unary method.  Raises Failed."""
-        call = _Asked(self._call)
-        self._begin(path, request, call)
-        answer = await call.answer
-        if isinstance(answer, str):
-            raise Failed(Code.UNKNOWN, answer)
-        return kind.FromString(answer)
+    async def call(self, path: str, request: Message, response_type: type[M]) -> M:
+        """Call a unary method and return its response. Raises `RpcError` if it fails."""
+        call = _UnaryCall(self._caller)
+        self._start_unary(path, request, call)
+        outcome = await call.outcome
+        if isinstance(outcome, str):
+            raise RpcError(Code.UNKNOWN, outcome)
+        return response_type.FromString(outcome)
 
-    def tell(self, path: str, request: Message) -> None:
-        """As `ask`, where nobody waits for the answer."""
-        self._begin(path, request, _Told(self._call))
+    def call_nowait(self, path: str, request: Message) -> None:
+        """Call a unary method and ignore its outcome."""
+        self._start_unary(path, request, _FireAndForgetCall(self._caller))
 
-    def _begin(self, path: str, request: Message, call: _Inner) -> None:
+    def _start_unary(self, path: str, request: Message, call: _LocalCall) -> None:
         method = self._methods[path]
         assert isinstance(method, Unary)
         method.handle(call, request.SerializeToString())
 
-    def watch(self, key: bytes, range_end: bytes, start_revision: int) -> InnerWatch:
-        """Events of a key (`range_end` empty) or a range from a revision on.  Close it."""
-        method = self._methods[WATCH]
+    def watch(self, key: bytes, range_end: bytes, start_revision: int) -> LocalWatch:
+        """Watch a range from `start_revision`, or one key if `range_end` is empty. The caller must close the watch."""
+        method = self._methods[WATCH_PATH]
         assert isinstance(method, Streaming)
-        return InnerWatch(method, _Streamed(self._call), key, range_end, start_revision)
+        return LocalWatch(method, _StreamingCall(self._caller), key, range_end, start_revision)
 
 
-class InnerWatch:
-    """A watch by which the server itself hears of changes.  Close it."""
+class LocalWatch:
+    """An in-process watch through which the server waits for changes to keys. It must be closed after use."""
 
-    def __init__(self, method: Streaming, call: _Streamed, key: bytes, range_end: bytes, start_revision: int) -> None:
+    def __init__(
+        self, method: Streaming, call: _StreamingCall, key: bytes, range_end: bytes, start_revision: int
+    ) -> None:
         self._call = call
         self._handler = method.open(call)
         create = pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=start_revision)
-        self._handler.message(pb.WatchRequest(create_request=create).SerializeToString())
+        self._handler.on_message(pb.WatchRequest(create_request=create).SerializeToString())
 
-    async def next(self) -> pb.WatchResponse | None:
-        """The next response with events; None if a compaction took what comes next.  Raises Failed."""
+    async def next_response(self) -> pb.WatchResponse | None:
+        """Return the next response that has events, or None if they were compacted. Raises `RpcError` on failure."""
         while True:
-            response = pb.WatchResponse.FromString(await self._call.next())
-            if self._call.was_full and not self._call.unsent_bytes():
-                self._call.was_full = False
-                self._handler.writable()
+            response = pb.WatchResponse.FromString(await self._call.next_message())
+            if self._call.must_notify_writable and not self._call.unsent_bytes():
+                self._call.must_notify_writable = False
+                self._handler.on_writable()
             if response.compact_revision:
                 return None
             if response.canceled:
-                raise Failed(Code.UNKNOWN, response.cancel_reason)
+                raise RpcError(Code.UNKNOWN, response.cancel_reason)
             if response.events:
                 return response
 
     def close(self) -> None:
-        self._call.is_over = True
-        self._handler.closed()
+        self._call.is_done = True
+        self._handler.on_close()
 
 
-class _Inner:
-    """`quorate.net.grpc.api.Call`, but for the answer."""
+class _LocalCall:
+    """Base class for in-process gRPC calls, which copies the caller's credentials and discards the response."""
 
-    def __init__(self, by: Call) -> None:
-        self.metadata: Mapping[str, str] = by.metadata
-        self.peer: str = by.peer
-        self.principal: Principal = by.principal
-        self.is_over: bool = False
+    def __init__(self, caller: Call) -> None:
+        self.metadata: Mapping[str, str] = caller.metadata
+        self.peer: str = caller.peer
+        self.principal: Principal = caller.principal
+        self.is_done: bool = False
 
     def reply(self, message: bytes) -> None:
-        self.is_over = True
+        self.is_done = True
 
-    def reply_in_parts(self, message: ChunkedMessage) -> None:
+    def reply_chunked(self, message: ChunkedMessage) -> None:
         self.reply(message.read_all())
 
     def fail(self, code: Code, message: str) -> None:
-        self.is_over = True
+        self.is_done = True
 
     def send(self, message: bytes) -> None:
-        raise AssertionError("a unary method answers by reply")
+        raise AssertionError("a unary method must respond with reply, not send")
 
-    def send_in_parts(self, message: ChunkedMessage) -> None:
+    def send_chunked(self, message: ChunkedMessage) -> None:
         if message.size_bytes > MAX_RESPONSE_BYTES:
             self.fail(Code.UNKNOWN, "etcdserver: too many keys of this lock or election changed at once; try again")
         else:
             self.send(message.read_all())
 
     def finish(self) -> None:
-        self.is_over = True
+        self.is_done = True
 
     def unsent_bytes(self) -> int:
         return 0
 
-    def must_wait(self, resume: Callable[[Call], None]) -> bool:
+    def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
         return False
 
 
-class _Told(_Inner):
-    """Nobody wants the answer."""
+class _FireAndForgetCall(_LocalCall):
+    """An in-process unary call whose outcome is ignored."""
 
 
-class _Asked(_Inner):
-    """Over as soon as nobody waits for the answer any more."""
+class _UnaryCall(_LocalCall):
+    """An in-process unary call that delivers its outcome through a future, and ends if that is cancelled."""
 
-    def __init__(self, by: Call) -> None:
-        super().__init__(by)
-        self.answer: asyncio.Future[bytes | str] = asyncio.get_running_loop().create_future()
-        """The response, or the text of the error.  An exception's traceback would refer to this call, in a cycle."""
-        self.answer.add_done_callback(self._end)
+    def __init__(self, caller: Call) -> None:
+        super().__init__(caller)
+        self.outcome: asyncio.Future[bytes | str] = asyncio.get_running_loop().create_future()
+        """The response or the error message. An exception would create a reference cycle through its traceback."""
+        self.outcome.add_done_callback(self._mark_done)
 
-    def _end(self, _: object) -> None:
-        self.is_over = True
+    def _mark_done(self, _: object) -> None:
+        self.is_done = True
 
     def reply(self, message: bytes) -> None:
-        if not self.answer.done():
-            self.answer.set_result(message)
+        if not self.outcome.done():
+            self.outcome.set_result(message)
 
     def fail(self, code: Code, message: str) -> None:
-        if not self.answer.done():
-            self.answer.set_result(message)
+        if not self.outcome.done():
+            self.outcome.set_result(message)
 
 
-class _Streamed(_Inner):
-    """Keeps messages until somebody takes them."""
+class _StreamingCall(_LocalCall):
+    """An in-process streaming call that buffers its responses until they are read."""
 
-    def __init__(self, by: Call) -> None:
-        super().__init__(by)
+    def __init__(self, caller: Call) -> None:
+        super().__init__(caller)
         self._messages: deque[bytes] = deque()
         self._unsent_bytes = 0
-        self.was_full = False
-        """The method has seen that much waits, and is owed a `writable`."""
+        self.must_notify_writable = False
+        """The handler saw the buffer above the low-water mark, and is waiting for `on_writable`."""
         self._error: str | None = None
-        self._woken: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
 
-    async def next(self) -> bytes:
-        """Raises Failed once the method has ended the call."""
+    async def next_message(self) -> bytes:
+        """Return the next message. Raises `RpcError` once the buffer is empty and the handler has failed the call."""
         while not self._messages:
             if self._error is not None:
-                raise Failed(Code.UNKNOWN, self._error)
-            self._woken = asyncio.get_running_loop().create_future()
-            await self._woken
+                raise RpcError(Code.UNKNOWN, self._error)
+            self._wakeup = asyncio.get_running_loop().create_future()
+            await self._wakeup
         message = self._messages.popleft()
         self._unsent_bytes -= len(message)
         return message
@@ -177,14 +179,14 @@ class _Streamed(_Inner):
         self._wake()
 
     def fail(self, code: Code, message: str) -> None:
-        self.is_over = True
+        self.is_done = True
         self._error = message
         self._wake()
 
     def _wake(self) -> None:
-        if self._woken is not None and not self._woken.done():
-            self._woken.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
     def unsent_bytes(self) -> int:
-        self.was_full = self.was_full or self._unsent_bytes > LOW_WATER_BYTES
+        self.must_notify_writable = self.must_notify_writable or self._unsent_bytes > LOW_WATER_BYTES
         return self._unsent_bytes

@@ -1,7 +1,7 @@
-"""Maintenance: how a member is, and what operators do to it.
+"""The handlers of etcd's Maintenance service: status, alarms, snapshots, hashes and leadership transfer.
 
-What reads the whole store does so beside the load: one piece of about a millisecond in each turn of the loop, however
-many clients ask at a time.
+Requests that read the whole store run alongside normal traffic. Together they perform one step of about a millisecond
+per event loop iteration, however many of them there are.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from typing import Final, TypeVar
 
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.runtime.steps import Steps
-from quorate.services.api import Cluster, Group, NotDone, WhyNot
+from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Group
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
-from quorate.services.etcd.backup.bbolt_export import buckets, hash_all, hash_changes
+from quorate.services.etcd.backup.bbolt_export import build_buckets, hash_all, hash_kv
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.range import revision_error
-from quorate.services.etcd.pipeline.async_handlers import Client, Failed, answered_by
+from quorate.services.etcd.pipeline.async_handlers import AsyncCall, RpcError, async_handler
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
-from quorate.services.etcd.rpc.member_info import Members
+from quorate.services.etcd.rpc.member_info import MemberDirectory
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.export import Export
+from quorate.services.etcd.store.export import StoreExport
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
@@ -39,26 +39,30 @@ relies on watch progress requests for that (`feature_support_checker.go`).
 """
 STORAGE_VERSION: Final = "3.5.0"
 """The schema version of the database file that Snapshot returns."""
-BLOB_BYTES: Final = 64 << 10
-"""Of a snapshot in one message: many clients take none of more than 4 MiB."""
-PATIENCE_S: Final = 60.0
-SLOWEST_BYTES_PER_S: Final = 256 << 10
-"""A snapshot whose client falls so long behind this pace is given up: it keeps the store from giving memory back."""
+SNAPSHOT_CHUNK_BYTES: Final = 64 << 10
+"""Snapshot bytes per message. Many clients reject messages larger than 4 MiB."""
+SNAPSHOT_GRACE_S: Final = 60.0
+MIN_SNAPSHOT_BYTES_PER_S: Final = 256 << 10
+"""A snapshot is aborted if its client falls `SNAPSHOT_GRACE_S` behind this rate, because it prevents the store from
+freeing compacted versions.
+"""
 MAX_EXPORTS: Final = 32
-"""Calls that read the whole store.  Each has a list of all leases."""
+"""Limit on concurrent calls that read the whole store. Each holds a list of all leases."""
 
 _log = logging.getLogger("quorate.etcd")
 
 T = TypeVar("T")
 
 
-class Maintenance:
+class MaintenanceServer:
+    """Serves etcd's Maintenance RPCs, such as Status, Alarm, Snapshot, HashKV and MoveLeader."""
+
     def __init__(
         self,
         store: Store,
         group: Group,
-        cluster: Cluster,
-        members: Members,
+        cluster: ClusterAdmin,
+        members: MemberDirectory,
         proposer: Proposer,
         header: HeaderWriter,
         max_request_bytes: int,
@@ -70,12 +74,12 @@ class Maintenance:
         self._proposer = proposer
         self._header = header
         self._max_request_bytes = max_request_bytes
-        self._turn = asyncio.Lock()
-        """Held by whoever does a piece."""
-        self._exports = 0
-        """Under way."""
+        self._step_lock = asyncio.Lock()
+        """Held during each step of an export, so that only one step runs per event loop iteration."""
+        self._export_count = 0
+        """Number of exports in progress."""
 
-    def unary(self) -> Mapping[str, UnaryHandler]:
+    def unary_methods(self) -> Mapping[str, UnaryHandler]:
         return {
             "/etcdserverpb.Maintenance/Status": self.status,
             "/etcdserverpb.Maintenance/Alarm": self.alarm,
@@ -83,81 +87,87 @@ class Maintenance:
             "/etcdserverpb.Maintenance/Downgrade": self.downgrade,
         }
 
-    def streaming(self) -> Mapping[str, Callable[[Call], StreamHandler]]:
+    def streaming_methods(self) -> Mapping[str, Callable[[Call], StreamHandler]]:
         return {
-            "/etcdserverpb.Maintenance/Snapshot": answered_by(pb.SnapshotRequest, self._snapshot),
-            "/etcdserverpb.Maintenance/Hash": answered_by(pb.HashRequest, self._hash),
-            "/etcdserverpb.Maintenance/HashKV": answered_by(pb.HashKVRequest, self._hash_kv),
-            "/etcdserverpb.Maintenance/MoveLeader": answered_by(pb.MoveLeaderRequest, self._move_leader),
+            "/etcdserverpb.Maintenance/Snapshot": async_handler(pb.SnapshotRequest, self._snapshot),
+            "/etcdserverpb.Maintenance/Hash": async_handler(pb.HashRequest, self._hash),
+            "/etcdserverpb.Maintenance/HashKV": async_handler(pb.HashKVRequest, self._hash_kv),
+            "/etcdserverpb.Maintenance/MoveLeader": async_handler(pb.MoveLeaderRequest, self._move_leader),
         }
 
-    # --- how it is ---------------------------------------------------------------------------
+    # --- status ------------------------------------------------------------------------------
 
     def status(self, call: Call, message: bytes) -> None:
         if decode(pb.StatusRequest, call, message) is None:
             return
-        described = self._group.describe()
+        group_status = self._group.describe()
         leader = self._group.leadership.leader
         size_bytes = self._store.size_bytes
         errors = [EtcdError.NO_LEADER.message] if leader is None else []
-        for alarm in self.alarms():
-            # As Go prints the message, which leaves out what is 0.
+        for alarm in self.active_alarms():
+            # Match Go's text format for the message, which omits zero fields.
             member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
             errors.append(f"{member}alarm:{pb.AlarmType.Name(alarm.alarm)} ")
-        answer = pb.StatusResponse(
+        response = pb.StatusResponse(
             header=self._header.message(self._store.revision),
             version=ETCD_VERSION,
             dbSize=size_bytes,
             dbSizeInUse=size_bytes,
-            leader=0 if leader is None else self._members.number(leader),
-            raftIndex=described["commit_index"],
-            raftAppliedIndex=described["applied_index"],
+            leader=0 if leader is None else self._members.member_id(leader),
+            raftIndex=group_status["commit_index"],
+            raftAppliedIndex=group_status["applied_index"],
             raftTerm=self._header.term,
-            isLearner=self._group.node_id in described["learners"],
+            isLearner=self._group.node_id in group_status["learners"],
             errors=errors,
             storageVersion=STORAGE_VERSION,
             dbSizeQuota=self._store.quota_bytes,
             downgradeInfo=pb.DowngradeInfo(enabled=False),
         )
-        call.reply(answer.SerializeToString())
+        call.reply(response.SerializeToString())
 
     # --- alarms ------------------------------------------------------------------------------
 
     def alarm(self, call: Call, message: bytes) -> None:
-        """Those that clients raise stand in the store until they are disarmed; the others go with their reason."""
+        """List, raise or disarm alarms.
+
+        An alarm raised by a client is stored until it is disarmed. An automatic alarm clears when its cause does.
+        """
         request = decode(pb.AlarmRequest, call, message)
         if request is None:
             return
         if request.action != pb.AlarmRequest.GET:
             self._proposer.propose(commands.ALARM + message, call)
             return
-        wanted = [alarm for alarm in self.alarms() if request.alarm in (pb.NONE, alarm.alarm)]
+        matching = [alarm for alarm in self.active_alarms() if request.alarm in (pb.NONE, alarm.alarm)]
         header = self._header.message(self._store.revision)
-        call.reply(pb.AlarmResponse(header=header, alarms=wanted).SerializeToString())
+        call.reply(pb.AlarmResponse(header=header, alarms=matching).SerializeToString())
 
-    def alarms(self) -> list[pb.AlarmMember]:
-        """There now, whoever asks."""
-        found = set(self._store.alarms)
-        if self._store.has_alarm(self._max_request_bytes):
-            found.add((self._header.member_id, pb.NOSPACE))
-        found |= {(self._members.number(node), pb.CORRUPT) for node in self._group.describe()["divergent_voters"]}
-        return [pb.AlarmMember(memberID=member, alarm=pb.AlarmType.Name(kind)) for member, kind in sorted(found)]
+    def active_alarms(self) -> list[pb.AlarmMember]:
+        """Return the stored alarms, plus the automatic ones for a full quota and for diverged replicas."""
+        active = set(self._store.alarms)
+        if self._store.is_out_of_space(self._max_request_bytes):
+            active.add((self._header.member_id, pb.NOSPACE))
+        active |= {(self._members.member_id(node), pb.CORRUPT) for node in self._group.describe()["divergent_voters"]}
+        return [
+            pb.AlarmMember(memberID=member, alarm=pb.AlarmType.Name(alarm_type))
+            for member, alarm_type in sorted(active)
+        ]
 
-    # --- what operators do -------------------------------------------------------------------
+    # --- operator actions --------------------------------------------------------------------
 
     def defragment(self, call: Call, message: bytes) -> None:
-        """Memory is given back by itself; what can be given back on disk is the log, behind a new snapshot."""
+        """Reclaim disk space by taking a snapshot and truncating the WAL. Memory is freed automatically."""
         if decode(pb.DefragmentRequest, call, message) is None:
             return
-        is_started = self._cluster.free_log()
+        is_started = self._cluster.reclaim_wal_space()
         _log.info(
-            "defragment: what compactions have freed is given back by itself; %s",
-            "a snapshot is taken, and the log before it removed" if is_started else "the log has nothing to give back",
+            "defragment: compacted data is freed automatically; %s",
+            "taking a snapshot to truncate the WAL" if is_started else "the WAL has no space to reclaim",
         )
-        call.reply(b"")  # etcd sends no header with it.
+        call.reply(b"")  # etcd sends no header in this response.
 
     def downgrade(self, call: Call, message: bytes) -> None:
-        """Every release speaks with the one before it (docs/upgrades.md), so nothing has to be prepared."""
+        """Reject every downgrade request. Each release is compatible with the previous one (docs/upgrades.md)."""
         request = decode(pb.DowngradeRequest, call, message)
         if request is None:
             return
@@ -168,84 +178,92 @@ class Maintenance:
         else:
             call.fail(*EtcdError.INVALID_DOWNGRADE.value)
 
-    async def _move_leader(self, client: Client, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
+    async def _move_leader(self, call: AsyncCall, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
         if self._group.leadership.leader != self._group.node_id:
-            raise Failed.of(EtcdError.NOT_LEADER)
-        target = next((m for m in self._cluster.members() if self._members.number(m.node) == request.targetID), None)
-        if target is None or not target.votes:
-            raise Failed.of(EtcdError.BAD_TRANSFEREE)
+            raise RpcError.from_etcd_error(EtcdError.NOT_LEADER)
+        target = next(
+            (member for member in self._cluster.members() if self._members.member_id(member.node) == request.targetID),
+            None,
+        )
+        if target is None or not target.is_voter:
+            raise RpcError.from_etcd_error(EtcdError.BAD_TRANSFEREE)
         try:
-            await self._cluster.hand_over(target.node)
-        except NotDone as error:
-            raise Failed.of(EtcdError.NOT_LEADER if error.why is WhyNot.NOT_LEADER else EtcdError.TIMEOUT) from error
-        return pb.MoveLeaderResponse()  # etcd sends no header with it.
+            await self._cluster.transfer_leadership(target.node)
+        except ClusterChangeError as error:
+            raise RpcError.from_etcd_error(
+                EtcdError.NOT_LEADER if error.code is ClusterErrorCode.NOT_LEADER else EtcdError.TIMEOUT
+            ) from error
+        return pb.MoveLeaderResponse()  # etcd sends no header in this response.
 
-    # --- the whole store ---------------------------------------------------------------------
+    # --- snapshots and hashes ----------------------------------------------------------------
 
     @contextmanager
-    def _export(self) -> Iterator[Export]:
-        """Raises Failed where there are too many."""
-        if self._exports >= MAX_EXPORTS:
-            raise Failed.of(EtcdError.TOO_MANY_REQUESTS)
-        self._exports += 1
+    def _export(self) -> Iterator[StoreExport]:
+        """Provide a consistent export of the store. Raises `RpcError` if too many exports are in progress."""
+        if self._export_count >= MAX_EXPORTS:
+            raise RpcError.from_etcd_error(EtcdError.TOO_MANY_REQUESTS)
+        self._export_count += 1
         try:
             yield self._store.export()
         finally:
-            self._exports -= 1
+            self._export_count -= 1
 
-    async def _snapshot(self, client: Client, request: pb.SnapshotRequest) -> None:
-        """The file of a database, and last the SHA-256 of all before, by which etcd's tools know that it is whole."""
+    async def _snapshot(self, call: AsyncCall, request: pb.SnapshotRequest) -> None:
+        """Stream the store as a bbolt file, followed by the SHA-256 with which etcd's tools verify it."""
         with self._export() as export:
             index = self._group.describe()["applied_index"]
-            writer = DatabaseWriter(await self._finish(buckets(export, index, self._header.term)))
-            await self._finish(writer.measure())
-            await self._send(client, writer)
+            writer = DatabaseWriter(await self._run_steps(build_buckets(export, index, self._header.term)))
+            await self._run_steps(writer.measure())
+            await self._send_database(call, writer)
 
-    async def _send(self, client: Client, writer: DatabaseWriter) -> None:
-        began_s = asyncio.get_running_loop().time()
-        digest, left_bytes, file = sha256(), writer.size_bytes, writer.write()
-        while (pages := await self._next(file)) is not None:
+    async def _send_database(self, call: AsyncCall, writer: DatabaseWriter) -> None:
+        started_s = asyncio.get_running_loop().time()
+        digest, remaining_bytes, page_chunks = sha256(), writer.size_bytes, writer.write()
+        while (pages := await self._next_pages(page_chunks)) is not None:
             digest.update(pages)
-            for start in range(0, len(pages), BLOB_BYTES):
-                blob = pages[start : start + BLOB_BYTES]
-                left_bytes -= len(blob)
+            for start in range(0, len(pages), SNAPSHOT_CHUNK_BYTES):
+                blob = pages[start : start + SNAPSHOT_CHUNK_BYTES]
+                remaining_bytes -= len(blob)
                 try:
-                    sent_bytes = writer.size_bytes - left_bytes
-                    async with asyncio.timeout_at(began_s + PATIENCE_S + sent_bytes / SLOWEST_BYTES_PER_S):
-                        await client.send(
-                            pb.SnapshotResponse(remaining_bytes=left_bytes, blob=blob, version=STORAGE_VERSION)
+                    sent_bytes = writer.size_bytes - remaining_bytes
+                    async with asyncio.timeout_at(started_s + SNAPSHOT_GRACE_S + sent_bytes / MIN_SNAPSHOT_BYTES_PER_S):
+                        await call.send(
+                            pb.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=STORAGE_VERSION)
                         )
                 except TimeoutError:
-                    raise Failed.of(EtcdError.TIMEOUT) from None
-        await client.send(pb.SnapshotResponse(blob=digest.digest(), version=STORAGE_VERSION))
+                    raise RpcError.from_etcd_error(EtcdError.TIMEOUT) from None
+        await call.send(pb.SnapshotResponse(blob=digest.digest(), version=STORAGE_VERSION))
 
-    async def _hash(self, client: Client, request: pb.HashRequest) -> pb.HashResponse:
+    async def _hash(self, call: AsyncCall, request: pb.HashRequest) -> pb.HashResponse:
         with self._export() as export:
-            total = await self._finish(hash_all(export))
-        return pb.HashResponse(header=self._header.message(export.revision), hash=total)
+            checksum = await self._run_steps(hash_all(export))
+        return pb.HashResponse(header=self._header.message(export.revision), hash=checksum)
 
-    async def _hash_kv(self, client: Client, request: pb.HashKVRequest) -> pb.HashKVResponse:
+    async def _hash_kv(self, call: AsyncCall, request: pb.HashKVRequest) -> pb.HashKVResponse:
         with self._export() as export:
             compacted_revision = export.compacted_revision
             error = revision_error(request.revision, export.revision, compacted_revision)
             if error is not None:
-                raise Failed.of(error)
+                raise RpcError.from_etcd_error(error)
             revision = request.revision or export.revision
-            total = await self._finish(hash_changes(export, revision))
+            checksum = await self._run_steps(hash_kv(export, revision))
         header = self._header.message(export.revision)
-        return pb.HashKVResponse(header=header, hash=total, compact_revision=compacted_revision, hash_revision=revision)
+        return pb.HashKVResponse(
+            header=header, hash=checksum, compact_revision=compacted_revision, hash_revision=revision
+        )
 
-    async def _finish(self, steps: Steps[T]) -> T:
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        """Run `steps` to completion, at most one step per event loop iteration, and return the result."""
         while True:
-            async with self._turn:
+            async with self._step_lock:
                 await asyncio.sleep(0)
                 try:
                     next(steps)
-                except StopIteration as end:
-                    result: T = end.value
+                except StopIteration as stop:
+                    result: T = stop.value
                     return result
 
-    async def _next(self, pages: Iterator[bytes]) -> bytes | None:
-        async with self._turn:
+    async def _next_pages(self, pages: Iterator[bytes]) -> bytes | None:
+        async with self._step_lock:
             await asyncio.sleep(0)
             return next(pages, None)

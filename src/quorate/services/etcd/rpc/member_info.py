@@ -1,4 +1,4 @@
-"""The members in etcd's terms: numbers of 64 bits, names, URLs."""
+"""Converts between Quorate's cluster members and etcd's representation: 64-bit IDs, names and URLs."""
 
 from __future__ import annotations
 
@@ -6,57 +6,57 @@ from collections.abc import Sequence
 from urllib.parse import urlsplit
 
 from quorate.consensus.api.replica import NodeId
-from quorate.services.api import Cluster, Member
-from quorate.services.etcd.common.response_header import member_number
-from quorate.services.etcd.pipeline.async_handlers import Failed
+from quorate.services.api import ClusterAdmin, Member
+from quorate.services.etcd.common.response_header import etcd_member_id
+from quorate.services.etcd.pipeline.async_handlers import RpcError
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 
 
-class Members:
-    """What clients are told of the members, and how they name them."""
+class MemberDirectory:
+    """Describes the cluster's members to etcd clients, and looks them up by etcd member ID."""
 
-    def __init__(self, cluster: Cluster, cluster_id: str, scheme: str) -> None:
-        """`scheme` is that of this door; the others are taken to have the same."""
+    def __init__(self, cluster: ClusterAdmin, cluster_id: str, scheme: str) -> None:
+        """Create the directory. `scheme` is this node's URL scheme, and the other members are assumed to share it."""
         self._cluster = cluster
         self._cluster_id = cluster_id
         self._scheme = scheme
 
-    def number(self, node: NodeId) -> int:
-        """The member's id, as clients know it."""
-        return member_number(self._cluster_id, node)
+    def member_id(self, node: NodeId) -> int:
+        """Return the etcd member ID of `node`."""
+        return etcd_member_id(self._cluster_id, node)
 
-    def find(self, number: int) -> Member:
-        """Raises Failed."""
+    def find(self, member_id: int) -> Member:
+        """Return the member with this etcd ID. Raises `RpcError` if there is none."""
         for member in self._cluster.members():
-            if self.number(member.node) == number:
+            if self.member_id(member.node) == member_id:
                 return member
-        raise Failed.of(EtcdError.MEMBER_NOT_FOUND)
+        raise RpcError.from_etcd_error(EtcdError.MEMBER_NOT_FOUND)
 
-    def messages(self) -> list[pb.Member]:
-        """In the order of their ids, as etcd has them."""
-        return sorted(map(self.message, self._cluster.members()), key=lambda member: member.ID)
+    def list_members(self) -> list[pb.Member]:
+        """Return all members as protobuf messages, sorted by ID as in etcd."""
+        return sorted(map(self.to_protobuf, self._cluster.members()), key=lambda member: member.ID)
 
-    def message(self, member: Member) -> pb.Member:
-        """One that has not come yet has neither name nor URLs for clients: etcd calls it unstarted."""
+    def to_protobuf(self, member: Member) -> pb.Member:
+        """Describe `member`. Until it has joined, it has no name or client URLs, and etcd calls it unstarted."""
         return pb.Member(
-            ID=self.number(member.node),
+            ID=self.member_id(member.node),
             name=member.name,
             peerURLs=[f"http://{member.address}"],
-            clientURLs=[f"{self._scheme}://{member.client}"] if member.client else [],
-            isLearner=not member.votes,
+            clientURLs=[f"{self._scheme}://{member.client_address}"] if member.client_address else [],
+            isLearner=not member.is_voter,
         )
 
 
-def address_of(urls: Sequence[str]) -> str:
-    """host:port of a member's URL for its peers.  Raises Failed."""
+def parse_peer_address(urls: Sequence[str]) -> str:
+    """Return the host:port of a member's peer URL. Raises `RpcError` unless there is exactly one valid URL."""
     if len(urls) > 1:
-        raise Failed(EtcdError.MEMBER_BAD_URLS.code, "quorate: a member has one address for its peers, not several")
+        raise RpcError(EtcdError.MEMBER_BAD_URLS.code, "quorate: a member must have exactly one peer URL")
     try:
         parts = urlsplit(urls[0].strip())
         has_port = parts.port is not None
     except (IndexError, ValueError):
         has_port = False
     if not has_port or parts.scheme not in ("http", "https") or parts.path:
-        raise Failed.of(EtcdError.MEMBER_BAD_URLS)
+        raise RpcError.from_etcd_error(EtcdError.MEMBER_BAD_URLS)
     return parts.netloc

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from quorate.net.grpc.api import Call, Method, StreamHandler, Streaming, Unary
-from quorate.security.principal import OBSERVER_DENIED
-from quorate.services.api import Audit
+from quorate.security.principal import OBSERVER_DENIED_MESSAGE
+from quorate.services.api import AuditSink
 from quorate.services.etcd.common.config import ADMIN_METHOD
 from quorate.services.etcd.rpc.require_leader import EndedStream
 from quorate.wire.etcd.errors import EtcdError
@@ -24,7 +24,7 @@ MONITORING_METHODS: Final = frozenset(
 """An allowlist, so that a new RPC is denied to observers by default."""
 
 
-def restrict_observers(methods: Mapping[str, Method], audit: Audit | None) -> Mapping[str, Method]:
+def restrict_observers(methods: Mapping[str, Method], audit: AuditSink | None) -> Mapping[str, Method]:
     """Wrap every method except `MONITORING_METHODS` so that it fails with PERMISSION_DENIED for an observer."""
     return {
         path: method if path in MONITORING_METHODS else _restrict(path, method, audit)
@@ -32,10 +32,10 @@ def restrict_observers(methods: Mapping[str, Method], audit: Audit | None) -> Ma
     }
 
 
-def _restrict(path: str, method: Method, audit: Audit | None) -> Method:
+def _restrict(path: str, method: Method, audit: AuditSink | None) -> Method:
     def deny(call: Call) -> None:
         if audit is not None:
-            audit.refuse("etcd", call.principal, call.peer, path.rpartition(".")[2], OBSERVER_DENIED)
+            audit.record_denial("etcd", call.principal, call.peer, path.rpartition(".")[2], OBSERVER_DENIED_MESSAGE)
         # etcd clients recognize errors by their exact text, so only the audit log has the reason.
         call.fail(*EtcdError.PERMISSION_DENIED.value)
 

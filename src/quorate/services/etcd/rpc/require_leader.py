@@ -1,7 +1,7 @@
-"""Clients that rather hear of it than wait while no leader is known (etcd's `clientv3.WithRequireLeader`).
+"""Fails calls that set etcd's `clientv3.WithRequireLeader` option while no leader is known.
 
-As in etcd, their unary calls are refused at once, and their streams end only after a while: `etcdctl watch` does not
-come back from this error.
+As in etcd, unary calls are rejected immediately, but streams end only after a grace period, because `etcdctl watch`
+does not recover from this error.
 """
 
 from __future__ import annotations
@@ -13,45 +13,45 @@ from quorate.services.api import Group
 from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.wire.etcd.errors import EtcdError
 
-ELECTIONS = 3
-"""Election timeouts without a leader before streams end, as in etcd."""
-MIN_PATIENCE_MS = 3_000
-"""What that comes to with etcd's default settings.  Our elections begin sooner, but a slow one takes as long."""
-_PRUNE_ABOVE = 64
+MAX_NO_LEADER_TIMEOUTS = 3
+"""Streams end after this many election timeouts without a leader, as in etcd."""
+MIN_GRACE_MS = 3_000
+"""The grace period with etcd's default settings. Quorate starts elections sooner, but a slow one takes just as long."""
+_MIN_PRUNE_THRESHOLD = 64
 
 
 class EndedStream:
-    """Of a call that has failed in opening."""
+    """A `StreamHandler` that does nothing, for a call that was rejected when it was opened."""
 
-    def message(self, message: bytes) -> None: ...
+    def on_message(self, message: bytes) -> None: ...
 
-    def half_closed(self) -> None: ...
+    def on_half_close(self) -> None: ...
 
-    def writable(self) -> None: ...
+    def on_writable(self) -> None: ...
 
-    def closed(self) -> None: ...
+    def on_close(self) -> None: ...
 
 
-class LeaderWanted:
-    """Wraps handlers, and keeps account of the streams."""
+class RequireLeaderInterceptor:
+    """Wraps gRPC handlers to enforce the require-leader option, and tracks open streams so that it can end them."""
 
     def __init__(self, group: Group, election_timeout_ms: int) -> None:
         self._group = group
-        self._patience_ms = max(ELECTIONS * election_timeout_ms, MIN_PATIENCE_MS)
-        self._has_given_up = False
-        """There was no leader for so long that streams have ended: new ones are refused."""
+        self._grace_ms = max(MAX_NO_LEADER_TIMEOUTS * election_timeout_ms, MIN_GRACE_MS)
+        self._grace_expired = False
+        """There has been no leader for the whole grace period, so new streams that require one are rejected."""
         self._streams: dict[Call, None] = {}
-        """All that are open, and some that were."""
-        self._wanting: dict[Call, None] = {}
-        """Those of them that want a leader."""
-        self._prune_above = _PRUNE_ABOVE
-        self._without_since_ms: int | None = None
+        """All open streams, plus ended ones that have not been pruned yet."""
+        self._requiring_leader: dict[Call, None] = {}
+        """The subset of `_streams` that requires a leader."""
+        self._prune_threshold = _MIN_PRUNE_THRESHOLD
+        self._no_leader_since_ms: int | None = None
 
     def unary(self, handle: UnaryHandler) -> UnaryHandler:
         group = self._group
 
         def guarded(call: Call, message: bytes) -> None:
-            if group.leadership.leader is None and _wants_leader(call):
+            if group.leadership.leader is None and _requires_leader(call):
                 call.fail(*EtcdError.NO_LEADER.value)
             else:
                 handle(call, message)
@@ -60,46 +60,46 @@ class LeaderWanted:
 
     def streaming(self, open_stream: Callable[[Call], StreamHandler]) -> Callable[[Call], StreamHandler]:
         def guarded(call: Call) -> StreamHandler:
-            wants = _wants_leader(call)
-            if wants and self._has_given_up and self._group.leadership.leader is None:
+            requires_leader = _requires_leader(call)
+            if requires_leader and self._grace_expired and self._group.leadership.leader is None:
                 call.fail(*EtcdError.NO_LEADER.value)
                 return EndedStream()
-            self._remember(call, wants)
+            self._track(call, requires_leader)
             return open_stream(call)
 
         return guarded
 
-    def _remember(self, call: Call, wants: bool) -> None:
-        if len(self._streams) >= self._prune_above:
-            self._streams = {open_: None for open_ in self._streams if not open_.is_over}
-            self._wanting = {open_: None for open_ in self._wanting if not open_.is_over}
-            self._prune_above = 2 * len(self._streams) + _PRUNE_ABOVE
+    def _track(self, call: Call, requires_leader: bool) -> None:
+        if len(self._streams) >= self._prune_threshold:
+            self._streams = {stream: None for stream in self._streams if not stream.is_done}
+            self._requiring_leader = {stream: None for stream in self._requiring_leader if not stream.is_done}
+            self._prune_threshold = 2 * len(self._streams) + _MIN_PRUNE_THRESHOLD
         self._streams[call] = None
-        if wants:
-            self._wanting[call] = None
+        if requires_leader:
+            self._requiring_leader[call] = None
 
     def tick(self, now_ms: int) -> None:
         if self._group.leadership.leader is not None:
-            self._without_since_ms = None
-            self._has_given_up = False
-        elif self._without_since_ms is None:
-            self._without_since_ms = now_ms
-        elif now_ms >= self._without_since_ms + self._patience_ms:
-            self._has_given_up = True
-            wanting, self._wanting = self._wanting, {}
-            _end(wanting, EtcdError.NO_LEADER)
+            self._no_leader_since_ms = None
+            self._grace_expired = False
+        elif self._no_leader_since_ms is None:
+            self._no_leader_since_ms = now_ms
+        elif now_ms >= self._no_leader_since_ms + self._grace_ms:
+            self._grace_expired = True
+            streams, self._requiring_leader = self._requiring_leader, {}
+            _fail_all(streams, EtcdError.NO_LEADER)
 
     def stop(self) -> None:
-        """End all streams: they would be waited for."""
-        streams, self._streams, self._wanting = self._streams, {}, {}
-        _end(streams, EtcdError.STOPPED)
+        """End all streams, so that shutdown does not wait for them."""
+        streams, self._streams, self._requiring_leader = self._streams, {}, {}
+        _fail_all(streams, EtcdError.STOPPED)
 
 
-def _wants_leader(call: Call) -> bool:
+def _requires_leader(call: Call) -> bool:
     return call.metadata.get("hasleader") == "true"
 
 
-def _end(streams: dict[Call, None], error: EtcdError) -> None:
+def _fail_all(streams: dict[Call, None], error: EtcdError) -> None:
     for call in streams:
-        if not call.is_over:
+        if not call.is_done:
             call.fail(*error.value)

@@ -1,6 +1,6 @@
-"""When a revision was made: etcd keeps no times, and people ask for them.
+"""Records the approximate time of each revision for the console, because etcd's data model has no timestamps.
 
-So each door notes them, to the second, while its node runs.
+The times are accurate to about a second. They are kept in memory, so they cover only the time since the node started.
 """
 
 from __future__ import annotations
@@ -10,33 +10,33 @@ from bisect import bisect_left
 from typing import Final
 
 PRECISION_MS: Final = 1_000
-MAX_NOTES: Final = 100_000
-"""More than a day of constant writing, in 1.6 MB."""
+MAX_SAMPLES: Final = 100_000
+"""Enough for more than a day of constant writes, in 1.6 MB."""
 
 
 class RevisionTimes:
-    """See the module's head."""
+    """Maps revisions to the approximate wall-clock time at which they were written."""
 
     def __init__(self) -> None:
         self._revisions = array("q")
         self._times_ms = array("q")
 
-    def note(self, revision: int, time_ms: int) -> None:
-        """The store is at this revision.  Its time never goes back."""
+    def record(self, revision: int, time_ms: int) -> None:
+        """Record that the store has reached `revision` at `time_ms`, which must never decrease."""
         revisions, times_ms = self._revisions, self._times_ms
         if not revisions:
             revisions.append(revision)
-            times_ms.append(0)  # it is older than this
+            times_ms.append(0)  # the time of revisions from before startup is unknown
         elif revision > revisions[-1]:
             if len(revisions) > 1 and time_ms - times_ms[-2] < PRECISION_MS:
                 revisions[-1] = revision
                 return
             revisions.append(revision)
             times_ms.append(time_ms)
-            if len(revisions) > MAX_NOTES:
-                del revisions[: MAX_NOTES // 10], times_ms[: MAX_NOTES // 10]
+            if len(revisions) > MAX_SAMPLES:
+                del revisions[: MAX_SAMPLES // 10], times_ms[: MAX_SAMPLES // 10]
 
-    def at_ms(self, revision: int) -> int:
-        """Unix time; 0 where it is not known."""
-        place = bisect_left(self._revisions, revision)
-        return self._times_ms[place] if place < len(self._times_ms) else 0
+    def time_ms_of(self, revision: int) -> int:
+        """Return the Unix time of `revision` in milliseconds, or 0 if it is unknown."""
+        index = bisect_left(self._revisions, revision)
+        return self._times_ms[index] if index < len(self._times_ms) else 0

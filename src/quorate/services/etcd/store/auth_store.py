@@ -1,7 +1,10 @@
-"""Users and roles as replicated state.  Source of what each change does: etcd's `server/auth/store.go`.
+"""The replicated users and roles of the etcd service, and the commands that change them.
 
-The *revision* counts changes, as etcd's does.  A call rests on the revision that its token or this node had when it
-came; where that is not the present one any more, nobody knows what the caller may do, and it has to come again.
+The auth revision counts changes to users and roles, as in etcd. Each request carries the auth revision from its token,
+or the one that its node had when the request arrived. If that revision is no longer current, the caller's permissions
+may have changed. The request then fails with AUTH_REVISION_OLD, and the client must retry it.
+
+Source for the semantics of each change: etcd's `server/auth/store.go`.
 """
 
 from __future__ import annotations
@@ -24,61 +27,65 @@ from quorate.services.etcd.store.auth_records import (
     Role,
     User,
     permission_bytes,
-    role_bytes,
+    role_grant_bytes,
     size_bytes,
 )
-from quorate.services.etcd.store.key_ranges import NO_END, Ranges
-from quorate.services.etcd.store.permissions import EVERYTHING, NOBODY, NOTHING, Rights
+from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
+from quorate.services.etcd.store.permissions import ALL_KEYS, ANONYMOUS, NO_KEYS, UserPermissions
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-MAX_BYTES: Final = 4 << 20
-"""Of all records: some ten thousand users.  They are compared between nodes at once, which takes milliseconds."""
-_REMEMBERED: Final = 10_000
-"""Rights that are not worked out anew."""
+MAX_AUTH_STORE_BYTES: Final = 4 << 20
+"""Limits the total size of all records, to roughly ten thousand users. The consistency check between nodes hashes all
+of them in one call, which takes milliseconds at this size.
+"""
+_MAX_CACHE_ENTRIES: Final = 10_000
+"""Limits each cache of computed permissions."""
 
 ENABLE, DISABLE = b"e", b"d"
 ADD_USER, DELETE_USER, CHANGE_PASSWORD = b"u", b"U", b"p"
 GRANT_ROLE, REVOKE_ROLE = b"g", b"G"
 ADD_ROLE, DELETE_ROLE = b"r", b"R"
 GRANT_PERMISSION, REVOKE_PERMISSION = b"k", b"K"
-"""Changes; what comes with them is the request of that call."""
+"""The first byte of an auth change. The encoded request of the corresponding RPC follows it."""
 
 _key: Final = attrgetter("key")
 _range_end: Final = attrgetter("range_end")
 
-Change: TypeAlias = Callable[[Any], bool]
-"""(request) -> whether anything has changed.  Raises Refusal before it changes anything."""
+ChangeHandler: TypeAlias = Callable[[Any], bool]
+"""Applies a request, and returns whether to increment the auth revision. If it raises `EtcdRequestError`, it has
+changed nothing.
+"""
 
 
-class Switch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What there is beside the records."""
+class AuthState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Records whether authentication is enabled, and the current auth revision."""
 
     enabled: bool = False
     revision: int = 1
     enabled_revision: int = 0
-    """When it was switched on last.  Tokens of an earlier time are void."""
+    """The auth revision at which authentication was last enabled. Simple tokens issued before that are invalid."""
 
 
-class Accounts:
-    """Of one store."""
+class AuthStore:
+    """Stores etcd's users and roles, applies changes to them, and computes each user's permissions."""
 
     def __init__(self) -> None:
         self.enabled = False
-        """False: everybody may do everything."""
-        self.switch = Switch()
+        """Whether authentication is enabled. If it is not, every request is permitted."""
+        self.state = AuthState()
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}
-        self.changes = 0
-        """Grows whenever anybody's rights may have changed."""
-        self.held_bytes = 0
-        """By all records, as `records.size_bytes` counts."""
-        self._rights: dict[str, Rights] = {}
-        """By name, and those of `_heads`: as of the last change."""
-        self._heads: dict[bytes, Rights] = {}
-        self._last: tuple[bytes, Rights] | None = None
-        """The head that was opened last: many come in a row."""
-        self._changes: Final[Mapping[bytes, tuple[type[Message], Change]]] = {
+        self.change_count = 0
+        """Incremented whenever any user's permissions may have changed, so that caches can detect stale entries."""
+        self.total_bytes = 0
+        """The total size of all records, as computed by `auth_records.size_bytes`."""
+        self._permissions_by_user: dict[str, UserPermissions] = {}
+        """This cache and the next one are cleared on every change."""
+        self._permissions_by_prefix: dict[bytes, UserPermissions] = {}
+        self._last_prefix: tuple[bytes, UserPermissions] | None = None
+        """The most recently parsed user prefix, since consecutive commands often come from the same user."""
+        self._handlers: Final[Mapping[bytes, tuple[type[Message], ChangeHandler]]] = {
             ENABLE: (pb.AuthEnableRequest, self._enable),
             DISABLE: (pb.AuthDisableRequest, self._disable),
             ADD_USER: (pb.AuthUserAddRequest, self._add_user),
@@ -94,233 +101,242 @@ class Accounts:
 
     @property
     def revision(self) -> int:
-        return self.switch.revision
+        return self.state.revision
 
-    # --- who may do what ---
+    # --- permissions -------------
 
-    def open(self, entry: bytes) -> tuple[Rights | None, bytes]:
-        """Whose command this is, and the command.  None: it is the cluster's own."""
-        if self._last is not None and entry.startswith(self._last[0]):
-            # A head says how long it is, so none is the beginning of another.
-            return self._last[1], entry[len(self._last[0]) :]
-        if entry[:1] != command.AS:
-            return (None if entry[:1] == command.EXPIRE else NOBODY), entry
+    def unwrap_command(self, entry: bytes) -> tuple[UserPermissions | None, bytes]:
+        """Split a log entry into its user's permissions and the bare command.
+
+        The permissions are None for a command that the cluster itself proposed, which needs no check.
+        """
+        if self._last_prefix is not None and entry.startswith(self._last_prefix[0]):
+            # A user prefix contains its own length, so it cannot be the start of a different one.
+            return self._last_prefix[1], entry[len(self._last_prefix[0]) :]
+        if entry[:1] != command.AS_USER:
+            return (None if entry[:1] == command.EXPIRE else ANONYMOUS), entry
         end = int.from_bytes(entry[1:3])
-        head = entry[:end]
-        rights = self._heads.get(head)
-        if rights is None:
+        prefix = entry[:end]
+        permissions = self._permissions_by_prefix.get(prefix)
+        if permissions is None:
             try:
-                rights = self.rights(*command.user_of(head))
+                permissions = self.permissions_for(*command.decode_user_prefix(prefix))
             except (struct_error, UnicodeDecodeError):
-                return NOBODY, b""  # which is no command
-            if len(self._heads) >= _REMEMBERED:
-                self._heads.clear()
-            self._heads[head] = rights
-        self._last = head, rights
-        return rights, entry[end:]
+                return ANONYMOUS, b""  # the empty command is rejected as malformed
+            if len(self._permissions_by_prefix) >= _MAX_CACHE_ENTRIES:
+                self._permissions_by_prefix.clear()
+            self._permissions_by_prefix[prefix] = permissions
+        self._last_prefix = prefix, permissions
+        return permissions, entry[end:]
 
-    def rights(self, name: str, revision: int) -> Rights:
-        """Of a user whose call rests on that revision."""
+    def permissions_for(self, name: str, revision: int) -> UserPermissions:
+        """Return the permissions of the user `name` for a request made at auth revision `revision`."""
         if not name:
-            return NOBODY
-        rights = self._rights.get(name)
-        if rights is None:
-            if len(self._rights) >= _REMEMBERED:
-                self._rights.clear()
-            self._rights[name] = rights = self._rights_of(name)
+            return ANONYMOUS
+        permissions = self._permissions_by_user.get(name)
+        if permissions is None:
+            if len(self._permissions_by_user) >= _MAX_CACHE_ENTRIES:
+                self._permissions_by_user.clear()
+            self._permissions_by_user[name] = permissions = self._compute_permissions(name)
         if revision < self.revision:
-            return Rights(name, NOTHING, NOTHING, EtcdError.AUTH_REVISION_OLD, rights.root_error)
-        return rights
+            return UserPermissions(name, NO_KEYS, NO_KEYS, EtcdError.AUTH_REVISION_OLD, permissions.root_error)
+        return permissions
 
-    def _rights_of(self, name: str) -> Rights:
+    def _compute_permissions(self, name: str) -> UserPermissions:
         user = self.users.get(name)
         if user is None:
-            return Rights(name, NOTHING, NOTHING, EtcdError.PERMISSION_DENIED, EtcdError.USER_NOT_FOUND)
+            return UserPermissions(name, NO_KEYS, NO_KEYS, EtcdError.PERMISSION_DENIED, EtcdError.USER_NOT_FOUND)
         if ROOT in user.roles:
-            return Rights(name, EVERYTHING, EVERYTHING, EtcdError.PERMISSION_DENIED, None)
-        permissions = [each for role in user.roles if role in self.roles for each in self.roles[role].permissions]
-        reads, writes = (
-            Ranges((each.key, each.range_end) for each in permissions if each.kind in (kind, pb.Permission.READWRITE))
+            return UserPermissions(name, ALL_KEYS, ALL_KEYS, EtcdError.PERMISSION_DENIED, None)
+        grants = [item for role in user.roles if role in self.roles for item in self.roles[role].permissions]
+        readable, writable = (
+            KeyRangeSet((item.key, item.range_end) for item in grants if item.kind in (kind, pb.Permission.READWRITE))
             for kind in (pb.Permission.READ, pb.Permission.WRITE)
         )
-        return Rights(name, reads, writes, EtcdError.PERMISSION_DENIED, EtcdError.PERMISSION_DENIED)
+        return UserPermissions(name, readable, writable, EtcdError.PERMISSION_DENIED, EtcdError.PERMISSION_DENIED)
 
-    # --- state as a whole ---
+    # --- snapshots -------------
 
-    def load(self, switch: Switch, users: Sequence[User], roles: Sequence[Role]) -> None:
-        """In place of all that is known.  Raises ValueError where that cannot be."""
+    def load(self, state: AuthState, users: Sequence[User], roles: Sequence[Role]) -> None:
+        """Replace all users, roles and auth state. Raise ValueError if a name occurs twice."""
         self.users = {user.name: user for user in users}
         self.roles = {role.name: role for role in roles}
         if len(self.users) < len(users) or len(self.roles) < len(roles):
-            raise ValueError("snapshot: two users or two roles of one name")
-        self.held_bytes = sum(map(size_bytes, users)) + sum(map(size_bytes, roles))
-        self._turn(switch)
+            raise ValueError("snapshot: duplicate user or role name")
+        self.total_bytes = sum(map(size_bytes, users)) + sum(map(size_bytes, roles))
+        self._set_state(state)
 
     def digest(self) -> bytes:
-        """Equal accounts have equal digests."""
-        return sha256(msgspec.msgpack.encode((self.switch, [*self.users.values()], [*self.roles.values()]))).digest()
+        """Return a SHA-256 digest of the auth state, users and roles, for comparison between replicas."""
+        return sha256(msgspec.msgpack.encode((self.state, [*self.users.values()], [*self.roles.values()]))).digest()
 
     # --- changes ---
 
     def is_known_change(self, kind: bytes) -> bool:
         """Return whether `apply` supports a change that starts with this byte."""
-        return kind in self._changes
+        return kind in self._handlers
 
     def apply(self, change: bytes) -> EtcdError | None:
-        """One byte that says which, and the request.  Raises DecodeError."""
-        known = self._changes.get(change[:1])
-        if known is None:
+        """Apply a change, which is a kind byte followed by an encoded request. Return the error if it is rejected.
+
+        Raises:
+            DecodeError: The request is malformed.
+        """
+        registration = self._handlers.get(change[:1])
+        if registration is None:
             return EtcdError.MALFORMED
-        kind, make = known
+        request_type, handler = registration
         try:
-            if make(kind.FromString(change[1:])):
-                self._turn(msgspec.structs.replace(self.switch, revision=self.revision + 1))
-        except Refusal as refusal:
-            return refusal.error
+            if handler(request_type.FromString(change[1:])):
+                self._set_state(msgspec.structs.replace(self.state, revision=self.revision + 1))
+        except EtcdRequestError as rejection:
+            return rejection.error
         return None
 
-    def _turn(self, switch: Switch) -> None:
-        self.switch = switch
-        self.enabled = switch.enabled
-        self.changes += 1
-        self._rights.clear()
-        self._heads.clear()
-        self._last = None
+    def _set_state(self, state: AuthState) -> None:
+        self.state = state
+        self.enabled = state.enabled
+        self.change_count += 1
+        self._permissions_by_user.clear()
+        self._permissions_by_prefix.clear()
+        self._last_prefix = None
 
     def _enable(self, _: pb.AuthEnableRequest) -> bool:
         if not self.enabled:
             root = self.users.get(ROOT)
             if root is None:
-                raise Refusal(EtcdError.NO_ROOT_USER)
+                raise EtcdRequestError(EtcdError.NO_ROOT_USER)
             if ROOT not in root.roles:
-                raise Refusal(EtcdError.NO_ROOT_ROLE)
-            self._turn(msgspec.structs.replace(self.switch, enabled=True, enabled_revision=self.revision))
+                raise EtcdRequestError(EtcdError.NO_ROOT_ROLE)
+            self._set_state(msgspec.structs.replace(self.state, enabled=True, enabled_revision=self.revision))
         return False
 
     def _disable(self, _: pb.AuthDisableRequest) -> bool:
         was_enabled = self.enabled
-        self.switch = msgspec.structs.replace(self.switch, enabled=False)
+        self.state = msgspec.structs.replace(self.state, enabled=False)
         return was_enabled
 
-    def _user(self, name: str) -> User:
+    def _get_user(self, name: str) -> User:
         user = self.users.get(name)
         if user is None:
-            raise Refusal(EtcdError.USER_NOT_FOUND)
+            raise EtcdRequestError(EtcdError.USER_NOT_FOUND)
         return user
 
-    def _role(self, name: str) -> Role:
+    def _get_role(self, name: str) -> Role:
         role = self.roles.get(name)
         if role is None:
-            raise Refusal(EtcdError.ROLE_NOT_FOUND)
+            raise EtcdRequestError(EtcdError.ROLE_NOT_FOUND)
         return role
 
-    def _put(self, record: User | Role, more_bytes: int) -> bool:
-        """`more_bytes`: how much the record grows.  Measuring a large record would take long."""
+    def _put_record(self, record: User | Role, added_bytes: int) -> bool:
+        """Store a record that grew by `added_bytes`. The caller computes that, because measuring a large record is
+        slow.
+        """
         table: dict[str, Any] = self.users if isinstance(record, User) else self.roles
-        if more_bytes > 0 and self.held_bytes + more_bytes > MAX_BYTES:
-            raise Refusal(EtcdError.NO_SPACE)
-        self.held_bytes += more_bytes
+        if added_bytes > 0 and self.total_bytes + added_bytes > MAX_AUTH_STORE_BYTES:
+            raise EtcdRequestError(EtcdError.NO_SPACE)
+        self.total_bytes += added_bytes
         table[record.name] = record
         return True
 
     def _add_user(self, request: pb.AuthUserAddRequest) -> bool:
         if not request.name:
-            raise Refusal(EtcdError.NO_USER)
+            raise EtcdRequestError(EtcdError.NO_USER)
         if request.name in self.users:
-            raise Refusal(EtcdError.USER_EXISTS)
+            raise EtcdRequestError(EtcdError.USER_EXISTS)
         if len(request.name.encode()) > command.MAX_NAME_BYTES:
-            raise Refusal(EtcdError.REQUEST_TOO_LARGE)
+            raise EtcdRequestError(EtcdError.REQUEST_TOO_LARGE)
         has_password = not request.options.no_password
-        user = User(request.name, has_password, _password(request) if has_password else b"")
-        return self._put(user, size_bytes(user))
+        user = User(request.name, has_password, _decode_password_hash(request) if has_password else b"")
+        return self._put_record(user, size_bytes(user))
 
     def _delete_user(self, request: pb.AuthUserDeleteRequest) -> bool:
         if self.enabled and request.name == ROOT:
-            raise Refusal(EtcdError.INVALID_AUTH_MANAGEMENT)
-        self.held_bytes -= size_bytes(self._user(request.name))
+            raise EtcdRequestError(EtcdError.INVALID_AUTH_MANAGEMENT)
+        self.total_bytes -= size_bytes(self._get_user(request.name))
         del self.users[request.name]
         return True
 
     def _change_password(self, request: pb.AuthUserChangePasswordRequest) -> bool:
-        user = self._user(request.name)
-        password = _password(request) if user.has_password else b""
-        return self._put(msgspec.structs.replace(user, password=password), len(password) - len(user.password))
+        user = self._get_user(request.name)
+        password = _decode_password_hash(request) if user.has_password else b""
+        return self._put_record(msgspec.structs.replace(user, password=password), len(password) - len(user.password))
 
     def _grant_role(self, request: pb.AuthUserGrantRoleRequest) -> bool:
-        user = self._user(request.user)
+        user = self._get_user(request.user)
         if request.role != ROOT:
-            self._role(request.role)
+            self._get_role(request.role)
         if request.role in user.roles:
             return False
         roles = [*user.roles]
         insort(roles, request.role)
-        return self._put(msgspec.structs.replace(user, roles=tuple(roles)), role_bytes(request.role))
+        return self._put_record(msgspec.structs.replace(user, roles=tuple(roles)), role_grant_bytes(request.role))
 
     def _revoke_role(self, request: pb.AuthUserRevokeRoleRequest) -> bool:
         if self.enabled and request.name == request.role == ROOT:
-            raise Refusal(EtcdError.INVALID_AUTH_MANAGEMENT)
-        user = self._user(request.name)
+            raise EtcdRequestError(EtcdError.INVALID_AUTH_MANAGEMENT)
+        user = self._get_user(request.name)
         if request.role not in user.roles:
-            raise Refusal(EtcdError.ROLE_NOT_GRANTED)
-        return self._put(_without(user, request.role), -role_bytes(request.role))
+            raise EtcdRequestError(EtcdError.ROLE_NOT_GRANTED)
+        return self._put_record(_without_role(user, request.role), -role_grant_bytes(request.role))
 
     def _add_role(self, request: pb.AuthRoleAddRequest) -> bool:
         if not request.name:
-            raise Refusal(EtcdError.NO_ROLE)
+            raise EtcdRequestError(EtcdError.NO_ROLE)
         if request.name in self.roles:
-            raise Refusal(EtcdError.ROLE_EXISTS)
+            raise EtcdRequestError(EtcdError.ROLE_EXISTS)
         role = Role(request.name)
-        return self._put(role, size_bytes(role))
+        return self._put_record(role, size_bytes(role))
 
     def _delete_role(self, request: pb.AuthRoleDeleteRequest) -> bool:
         if self.enabled and request.role == ROOT:
-            raise Refusal(EtcdError.INVALID_AUTH_MANAGEMENT)
-        self.held_bytes -= size_bytes(self._role(request.role))
+            raise EtcdRequestError(EtcdError.INVALID_AUTH_MANAGEMENT)
+        self.total_bytes -= size_bytes(self._get_role(request.role))
         del self.roles[request.role]
         for user in [user for user in self.users.values() if request.role in user.roles]:
-            self._put(_without(user, request.role), -role_bytes(request.role))
+            self._put_record(_without_role(user, request.role), -role_grant_bytes(request.role))
         return True
 
     def _grant_permission(self, request: pb.AuthRoleGrantPermissionRequest) -> bool:
         if not request.HasField("perm"):
-            raise Refusal(EtcdError.NO_PERMISSION)
+            raise EtcdRequestError(EtcdError.NO_PERMISSION)
         granted = Permission(request.perm.permType, request.perm.key, request.perm.range_end)
         if not granted.key or (granted.range_end not in (b"", NO_END) and granted.key >= granted.range_end):
-            raise Refusal(EtcdError.INVALID_AUTH_MANAGEMENT)
-        role = self._role(request.name)
-        place = _place(role, granted)
-        if place is not None:
-            before, behind, more_bytes = role.permissions[:place], role.permissions[place + 1 :], 0
+            raise EtcdRequestError(EtcdError.INVALID_AUTH_MANAGEMENT)
+        role = self._get_role(request.name)
+        index = _find_permission(role, granted)
+        if index is not None:
+            before, after, added_bytes = role.permissions[:index], role.permissions[index + 1 :], 0
         else:
-            place = bisect_right(role.permissions, granted.key, key=_key)
-            before, behind = role.permissions[:place], role.permissions[place:]
-            more_bytes = permission_bytes(granted)
-        return self._put(Role(role.name, (*before, granted, *behind)), more_bytes)
+            index = bisect_right(role.permissions, granted.key, key=_key)
+            before, after = role.permissions[:index], role.permissions[index:]
+            added_bytes = permission_bytes(granted)
+        return self._put_record(Role(role.name, (*before, granted, *after)), added_bytes)
 
     def _revoke_permission(self, request: pb.AuthRoleRevokePermissionRequest) -> bool:
-        role = self._role(request.role)
-        place = _place(role, request)
-        if place is None:
-            raise Refusal(EtcdError.PERMISSION_NOT_GRANTED)
-        kept = role.permissions[:place] + role.permissions[place + 1 :]
-        return self._put(Role(role.name, kept), -permission_bytes(role.permissions[place]))
+        role = self._get_role(request.role)
+        index = _find_permission(role, request)
+        if index is None:
+            raise EtcdRequestError(EtcdError.PERMISSION_NOT_GRANTED)
+        remaining = role.permissions[:index] + role.permissions[index + 1 :]
+        return self._put_record(Role(role.name, remaining), -permission_bytes(role.permissions[index]))
 
 
-def _password(request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest) -> bytes:
-    """Its hash.  The words for one that is no base64 are etcd's."""
+def _decode_password_hash(request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest) -> bytes:
+    """Return the password hash in `request`. Invalid base64 is rejected with the same error as in etcd."""
     try:
         return b64decode(request.hashedPassword, validate=True)
     except ValueError:
-        raise Refusal(EtcdError.USER_WITHOUT_PASSWORD) from None
+        raise EtcdRequestError(EtcdError.USER_WITHOUT_PASSWORD) from None
 
 
-def _place(role: Role, keys: Permission | pb.AuthRoleRevokePermissionRequest) -> int | None:
-    """Of the permission for the same keys, of which there is one at most."""
-    first = bisect_left(role.permissions, keys.key, key=_key)
-    last = bisect_right(role.permissions, keys.key, first, key=_key)
-    ends = [*map(_range_end, role.permissions[first:last])]
-    return first + ends.index(keys.range_end) if keys.range_end in ends else None
+def _find_permission(role: Role, key_range: Permission | pb.AuthRoleRevokePermissionRequest) -> int | None:
+    """Return the index of the role's permission for exactly this key range, or None. There is at most one."""
+    first = bisect_left(role.permissions, key_range.key, key=_key)
+    last = bisect_right(role.permissions, key_range.key, first, key=_key)
+    range_ends = [*map(_range_end, role.permissions[first:last])]
+    return first + range_ends.index(key_range.range_end) if key_range.range_end in range_ends else None
 
 
-def _without(user: User, role: str) -> User:
-    return msgspec.structs.replace(user, roles=tuple(each for each in user.roles if each != role))
+def _without_role(user: User, role: str) -> User:
+    return msgspec.structs.replace(user, roles=tuple(item for item in user.roles if item != role))

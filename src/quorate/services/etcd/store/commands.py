@@ -1,9 +1,11 @@
-"""Commands: what the door proposes and the store applies.
+"""The encoding of the commands that the etcd frontend proposes and the store applies.
 
-One byte says what it is; the rest is the client's request exactly as it came, so nothing is encoded again.  Commands of
-leases have a fixed layout, because what the client left open (the id of a lease) is drawn before they are proposed.
+The first byte identifies the kind of command. The rest is the client's request exactly as it arrived, which avoids
+encoding it again. Lease commands have a fixed layout instead, because the frontend may have to choose a random lease ID
+before it proposes them.
 
-The door has checked each request (`checks`); the store answers with an error what it cannot decode.
+The frontend validates each request (`pipeline.validation`). If the store still cannot decode a command, it returns an
+error result.
 """
 
 from __future__ import annotations
@@ -19,50 +21,52 @@ COMPACT: Final = b"c"
 GRANT: Final = b"g"
 REVOKE: Final = b"r"
 EXPIRE: Final = b"e"
-ACCOUNTS: Final = b"u"
-"""A change of users and roles: one byte that says which (`auth.accounts`), and the request."""
-AS: Final = b"@"
-"""Before any of a client's commands, where there are users: whose it is."""
+AUTH: Final = b"u"
+"""A change to users or roles, followed by a byte for the kind of change (see `auth_store`) and the request."""
+AS_USER: Final = b"@"
+"""A prefix that names the user. It precedes every client command while authentication is enabled."""
 
 ALARM: Final = b"!"
-"""An AlarmRequest that raises or disarms."""
+"""An AlarmRequest that activates or deactivates an alarm."""
 
 GRANT_BODY: Final = Struct(">qq")
-"""id, TTL in seconds."""
+"""The lease ID and the TTL in seconds."""
 REVOKE_BODY: Final = Struct(">q")
-"""id."""
+"""The lease ID."""
 EXPIRE_BODY: Final = Struct(">qq")
-"""id, generation: a lease that was granted anew under the same id is another one."""
+"""The lease ID and epoch. The epoch protects a newer lease that reuses the ID."""
 
 FIXED_BODIES: Final = MappingProxyType({GRANT: GRANT_BODY, REVOKE: REVOKE_BODY, EXPIRE: EXPIRE_BODY})
 
-_AS_HEAD: Final = Struct(">cHQ")
-"""AS, how long the head is with the user's name behind it, revision of users and roles that the call rests on."""
+_USER_PREFIX: Final = Struct(">cHQ")
+"""`AS_USER`, the length of the whole prefix, and the request's auth revision. The user name follows."""
 MAX_NAME_BYTES: Final = 1 << 15
 
 
-def as_user(name: str, revision: int) -> bytes:
-    """The head of a command that is this user's."""
+def encode_user_prefix(name: str, revision: int) -> bytes:
+    """Return the prefix that attributes a command to the user `name` at auth revision `revision`."""
     encoded = name.encode()
-    return _AS_HEAD.pack(AS, _AS_HEAD.size + len(encoded), revision) + encoded
+    return _USER_PREFIX.pack(AS_USER, _USER_PREFIX.size + len(encoded), revision) + encoded
 
 
-def user_of(head: bytes) -> tuple[str, int]:
-    """(name, revision) of such a head."""
-    _, _, revision = _AS_HEAD.unpack_from(head)
-    return head[_AS_HEAD.size :].decode(), revision
+def decode_user_prefix(prefix: bytes) -> tuple[str, int]:
+    """Return the user name and auth revision in a user prefix."""
+    _, _, revision = _USER_PREFIX.unpack_from(prefix)
+    return prefix[_USER_PREFIX.size :].decode(), revision
 
 
-def grant(lease: int, ttl_s: int) -> bytes:
-    """A new lease.  LEASE_EXISTS where the id is taken."""
-    return GRANT + GRANT_BODY.pack(lease, ttl_s)
+def grant(lease_id: int, ttl_s: int) -> bytes:
+    """Return a command that grants a lease. It fails with LEASE_EXISTS if the ID is in use."""
+    return GRANT + GRANT_BODY.pack(lease_id, ttl_s)
 
 
-def revoke(lease: int) -> bytes:
-    """The client gives a lease up: its keys are deleted, all in one revision.  LEASE_NOT_FOUND where there is none."""
-    return REVOKE + REVOKE_BODY.pack(lease)
+def revoke(lease_id: int) -> bytes:
+    """Return a command that revokes a lease and deletes its keys in one revision, or fails with LEASE_NOT_FOUND."""
+    return REVOKE + REVOKE_BODY.pack(lease_id)
 
 
-def expire(lease: int, generation: int) -> bytes:
-    """The leader heard nothing of a lease for its TTL; does nothing where it is gone or is another one by now."""
-    return EXPIRE + EXPIRE_BODY.pack(lease, generation)
+def expire(lease_id: int, epoch: int) -> bytes:
+    """Return a command that ends a lease whose TTL has elapsed. It does nothing if the lease is gone or was
+    replaced.
+    """
+    return EXPIRE + EXPIRE_BODY.pack(lease_id, epoch)

@@ -1,6 +1,7 @@
-"""The state at one moment, read from the first change to the last while the store goes on.
+"""A point-in-time view of the whole store, which backups and hashes read while writes continue.
 
-Versions do not change.  While an export is held nothing is swept, so the history up to its revision stays as it is.
+Versions are immutable, and the compactor frees none while an export exists. The history up to the export's revision
+therefore does not change.
 """
 
 from __future__ import annotations
@@ -9,37 +10,40 @@ from collections.abc import Iterator
 
 from quorate.services.etcd.mvcc.key_value import Version
 from quorate.services.etcd.mvcc.keyspace import Keyspace
-from quorate.services.etcd.store.auth_store import Accounts
-from quorate.services.etcd.store.pinned_read import Pin
+from quorate.services.etcd.store.auth_store import AuthStore
+from quorate.services.etcd.store.pinned_read import RevisionPin
 
 
-class Export:
-    """Made by `Store.export`.  Let go of it when it is read: until then the memory of compactions is not given back."""
+class StoreExport:
+    """The history, leases, users and roles of the store at one revision, as returned by `Store.export`.
+
+    Drop all references to it after use, because it prevents compaction from freeing memory.
+    """
 
     def __init__(
-        self, keyspace: Keyspace, accounts: Accounts, revision: int, compacted_revision: int, pin: Pin
+        self, keyspace: Keyspace, auth_store: AuthStore, revision: int, compacted_revision: int, pin: RevisionPin
     ) -> None:
         self._keyspace = keyspace
         self._pin = pin
         self.revision = revision
         self.compacted_revision = compacted_revision
-        """-1 where nothing was ever compacted."""
+        """-1 if the store has never been compacted."""
         self.leases = [*keyspace.leases.values()]
-        self.switch = accounts.switch
-        self.users = [*accounts.users.values()]
-        self.roles = [*accounts.roles.values()]
+        self.auth_state = auth_store.state
+        self.users = [*auth_store.users.values()]
+        self.roles = [*auth_store.roles.values()]
 
     def changes(self) -> Iterator[tuple[int, Version]]:
-        """All that is remembered, in order; each with its number within its revision, counted from 0."""
-        number = revision = 0
-        for version in self._keyspace.remembered(0, self.compacted_revision):
+        """Yield each retained version in order, with its sub-revision (its index within its revision)."""
+        sub_revision = revision = 0
+        for version in self._keyspace.retained_versions(0, self.compacted_revision):
             if version.mod_revision != revision:
-                number, revision = 0, version.mod_revision
+                sub_revision, revision = 0, version.mod_revision
                 if revision > self.revision:
                     return
-            yield number, version
-            number += 1
+            yield sub_revision, version
+            sub_revision += 1
 
     def is_latest_at(self, version: Version, revision: int) -> bool:
-        """Whether this is what its key was at a revision that is not compacted."""
-        return self._keyspace.at(version.key, revision) is version
+        """Return whether `version` was its key's live version at `revision`, which must not be compacted."""
+        return self._keyspace.get_at(version.key, revision) is version

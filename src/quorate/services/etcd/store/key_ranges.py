@@ -1,4 +1,4 @@
-"""Sets of keys made of ranges, for the question whether all keys of another range are in it."""
+"""A set of key ranges for permission checks, which tests whether a key or a whole range is covered."""
 
 from __future__ import annotations
 
@@ -8,44 +8,47 @@ from operator import itemgetter
 from typing import Final
 
 NO_END: Final = b"\0"
-"""As the end of a range: the key and all behind it.  An empty end stands for the key alone."""
+"""As a `range_end`, this means all keys from the start key on. An empty `range_end` means only the start key."""
 
 
-class Ranges:
-    """(key, end) as in a RangeRequest.  Those that touch are one."""
+class KeyRangeSet:
+    """An immutable union of key ranges, each given as (key, range_end) like in a RangeRequest.
+
+    Overlapping and adjacent ranges are merged.
+    """
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        """Of each of `_starts` the first key behind its range; None where there is none."""
+        """The exclusive end of the range at the same index in `_starts`, or None if it is unbounded."""
         for start, range_end in sorted(ranges, key=itemgetter(0)):
             end = None if range_end == NO_END else range_end or start + b"\0"
-            if not self._ends or self._is_behind(start):
+            if not self._ends or self._is_past_last_range(start):
                 self._starts.append(start)
                 self._ends.append(end)
-            elif end is None or self._is_behind(end):
+            elif end is None or self._is_past_last_range(end):
                 self._ends[-1] = end
 
-    def _is_behind(self, key: bytes) -> bool:
-        """The last range so far."""
-        last = self._ends[-1]
-        return last is not None and key > last
+    def _is_past_last_range(self, key: bytes) -> bool:
+        """Return whether `key` is greater than the end of the last range added."""
+        last_end = self._ends[-1]
+        return last_end is not None and key > last_end
 
-    def has(self, key: bytes) -> bool:
-        place = bisect_right(self._starts, key) - 1
-        if place < 0:
+    def contains(self, key: bytes) -> bool:
+        index = bisect_right(self._starts, key) - 1
+        if index < 0:
             return False
-        end = self._ends[place]
+        end = self._ends[index]
         return end is None or key < end
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """All keys of this range.  Of an empty one its first, as in etcd."""
+        """Return whether the set contains the whole range. For an empty range, only `key` is checked, as in etcd."""
         if not range_end:
-            return self.has(key)
-        place = bisect_right(self._starts, key) - 1
-        if place < 0:
+            return self.contains(key)
+        index = bisect_right(self._starts, key) - 1
+        if index < 0:
             return False
-        end = self._ends[place]
+        end = self._ends[index]
         return end is None or (range_end != NO_END and key < end and range_end <= end)

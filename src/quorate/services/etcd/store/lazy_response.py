@@ -1,8 +1,8 @@
-"""What a command is answered with, where that is more than a number or two.
+"""Describes the response to a command so that only the node that replies to the client has to encode it.
 
-Every replica does what a command asks for; one of them answers the client.  So `Store.apply` says what is in the
-answer and no more: versions, which never change, and ranges that are yet to be read, each with the moment that it is
-of.  The node that answers reads and encodes all that, in pieces.
+Every replica applies a command, but only one sends the response. For any response that holds more than a few numbers,
+`Store.apply` therefore returns only a description. It consists of immutable versions, and of ranges that have yet to be
+read, each with the point in the history to read it at. The responding node reads and encodes these in short steps.
 """
 
 from __future__ import annotations
@@ -12,45 +12,45 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from quorate.runtime.steps import Steps, batches
-from quorate.services.etcd.mvcc.costs import PIECE
+from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.key_value import Version
 from quorate.services.etcd.mvcc.keyspace import Keyspace
-from quorate.services.etcd.mvcc.range import answer_key, encode, read_range
-from quorate.services.etcd.mvcc.read_view import View
-from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.mvcc.range import read_range, write_key_response, write_key_values
+from quorate.services.etcd.mvcc.read_view import ReadView
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.fast_encode import bytes_field, bytes_head, integer_field
+from quorate.wire.etcd.fast_encode import bytes_field, bytes_field_prefix, integer_field
 
 RESPONSE_COST: Final = 4
-"""Writing the response to one operation takes as long as reading so many keys (`pieces`)."""
+"""The cost of writing the response to one operation, in the units of `mvcc.costs`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
-    """A put or a deletion was done."""
+class WriteResult:
+    """The result of one put or deletion."""
 
-    number: int
-    """Of its response's field in a ResponseOp, and as it happens of `previous` in that response."""
+    field_number: int
+    """The field number of the response in a ResponseOp. It happens to be that of `prev_kv` or `prev_kvs` too."""
     revision: int
-    """For the response's header, as it is in a transaction."""
-    fields: bytes
-    previous: Sequence[Version]
-    """What was there before, where the client wants to know."""
-    deleted: Sequence[bytes] = ()
-    """Or keys: what these were before the command is yet to be looked up."""
+    """The revision for the header of this response inside a transaction."""
+    encoded_fields: bytes
+    prev_versions: Sequence[Version]
+    """The previous versions of the keys, if the client requested them."""
+    deleted_keys: Sequence[bytes] = ()
+    """As an alternative to `prev_versions`, the deleted keys whose previous versions have yet to be looked up."""
 
 
 @dataclass(frozen=True, slots=True)
-class Puts:
-    """So many puts were done, about which the client wants to know no more."""
+class PlainPutsResult:
+    """The result of consecutive puts without options, which all have the same empty response."""
 
     revision: int
     count: int
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """A key was read."""
+class KeyReadResult:
+    """The result of reading a single key in a transaction."""
 
     revision: int
     request: pb.RangeRequest
@@ -58,104 +58,118 @@ class Found:
 
 
 @dataclass(frozen=True, slots=True)
-class Unread:
-    """A range is to be read, as it was after so many changes of its transaction."""
+class DeferredRange:
+    """A range read in a transaction, to be executed later as of the transaction's first `change_count` changes."""
 
     revision: int
     request: pb.RangeRequest
-    changes: int
+    change_count: int
 
 
 @dataclass(frozen=True, slots=True)
-class Branch:
-    """What a transaction did."""
+class TxnResult:
+    """The result of a transaction: which branch ran, and the result of each operation."""
 
     succeeded: bool
-    steps: list[Step]
+    results: list[OpResult]
 
 
-Step: TypeAlias = Changed | Puts | Found | Unread | Branch
+OpResult: TypeAlias = WriteResult | PlainPutsResult | KeyReadResult | DeferredRange | TxnResult
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
-    """Of one command."""
+class LazyResponse:
+    """All the information needed to encode the response to one command later."""
 
-    revision: int
-    """Before the command."""
-    changes: int
-    """That it made, all in the next revision."""
-    content: Changed | Branch
+    base_revision: int
+    """The store's revision before the command."""
+    change_count: int
+    """The number of changes that the command made, all in revision `base_revision + 1`."""
+    content: WriteResult | TxnResult
     oldest_revision: int | None
-    """That the ranges in it are of; None where there are none."""
+    """The oldest revision that encoding the response will read, which must be pinned. None if it reads none."""
 
 
-def write(keyspace: Keyspace, answer: Answer, parts: Parts) -> Steps[int]:
-    """Append the response's fields but for its header; returns how many bytes they are."""
-    content = answer.content
-    if isinstance(content, Changed):
-        return (yield from _write_changed(keyspace, answer, content, parts))
-    return (yield from _Writer(keyspace, answer, parts).write(content))
+def write_response(keyspace: Keyspace, lazy: LazyResponse, parts: ResponseParts) -> Steps[int]:
+    """Append all fields of the response except the header to `parts`, and return their size in bytes."""
+    content = lazy.content
+    if isinstance(content, WriteResult):
+        return (yield from _encode_write_result(keyspace, lazy, content, parts))
+    return (yield from _TxnResponseWriter(keyspace, lazy, parts).write(content))
 
 
-def _write_changed(keyspace: Keyspace, answer: Answer, step: Changed, parts: Parts) -> Steps[int]:
-    parts.append(step.fields)
-    size_bytes = len(step.fields) + (yield from encode(step.number, step.previous, False, parts))
-    for keys in batches(step.deleted, PIECE):
-        size_bytes += yield from encode(step.number, keyspace.find(keys, answer.revision), False, parts)
-        yield PIECE // 2
+def _encode_write_result(
+    keyspace: Keyspace, lazy: LazyResponse, result: WriteResult, parts: ResponseParts
+) -> Steps[int]:
+    parts.append(result.encoded_fields)
+    size_bytes = len(result.encoded_fields) + (
+        yield from write_key_values(result.field_number, result.prev_versions, False, parts)
+    )
+    for keys in batches(result.deleted_keys, STEP_COST):
+        size_bytes += yield from write_key_values(
+            result.field_number, keyspace.get_many(keys, lazy.base_revision), False, parts
+        )
+        yield STEP_COST // 2
     return size_bytes
 
 
-class _Writer:
-    """Writes a transaction's response."""
+class _TxnResponseWriter:
+    """Encodes the response to a transaction, and executes its deferred range reads."""
 
-    def __init__(self, keyspace: Keyspace, answer: Answer, parts: Parts) -> None:
+    def __init__(self, keyspace: Keyspace, lazy: LazyResponse, parts: ResponseParts) -> None:
         self._keyspace = keyspace
-        self._answer = answer
+        self._lazy = lazy
         self._parts = parts
-        """Joined once, at the end: else every level of nesting would copy those in it."""
-        self._amid = View(keyspace, answer.revision)
-        """Of the last range that was amid the transaction: the next one sees the same changes and more."""
+        """Nested transactions share this list. Otherwise each level of nesting would copy the responses inside it."""
+        self._mid_txn_view = ReadView(keyspace, lazy.base_revision)
+        """Shared by the range reads in the middle of the transaction, since each sees the same changes as the last one,
+        or more.
+        """
 
-    def write(self, branch: Branch) -> Steps[int]:
-        answer, parts = self._answer, self._parts
-        parts.append(integer_field(2, branch.succeeded))
+    def write(self, txn_result: TxnResult) -> Steps[int]:
+        lazy, parts = self._lazy, self._parts
+        parts.append(integer_field(2, txn_result.succeeded))
         total_bytes = len(parts[-1])
-        for step in branch.steps:
-            if isinstance(step, Puts):
-                put = bytes_field(2, bytes_field(1, integer_field(3, step.revision)))
-                parts.append(bytes_field(3, put) * step.count)
+        for result in txn_result.results:
+            if isinstance(result, PlainPutsResult):
+                put_response = bytes_field(2, bytes_field(1, integer_field(3, result.revision)))
+                parts.append(bytes_field(3, put_response) * result.count)
                 total_bytes += len(parts[-1])
                 yield 1
                 continue
-            place = len(parts)
-            parts.append(b"")  # what comes before the body, whose length must be known
-            if isinstance(step, Branch):
-                body_bytes = yield from self.write(step)
-                # The response in a ResponseOp is numbered as the request in a RequestOp.
-                number, header = 4, bytes_field(1, b"")  # etcd leaves the header of a nested transaction empty
+            prefix_index = len(parts)
+            parts.append(b"")  # placeholder for the prefix, which depends on the length of the body
+            if isinstance(result, TxnResult):
+                body_bytes = yield from self.write(result)
+                # A response has the same field number in ResponseOp as its request has in RequestOp.
+                field_number, header = 4, bytes_field(1, b"")  # etcd leaves the header of a nested transaction empty
             else:
-                header = bytes_field(1, integer_field(3, step.revision))
-                if isinstance(step, Changed):
-                    number, body_bytes = step.number, (yield from _write_changed(self._keyspace, answer, step, parts))
-                elif isinstance(step, Found):
-                    number, body_bytes = 1, (yield from answer_key(step.request, step.versions, parts))
+                header = bytes_field(1, integer_field(3, result.revision))
+                if isinstance(result, WriteResult):
+                    field_number, body_bytes = (
+                        result.field_number,
+                        (yield from _encode_write_result(self._keyspace, lazy, result, parts)),
+                    )
+                elif isinstance(result, KeyReadResult):
+                    field_number, body_bytes = (
+                        1,
+                        (yield from write_key_response(result.request, result.versions, parts)),
+                    )
                 else:
-                    number, body_bytes = 1, (yield from self._read(step))
-            response = bytes_head(number, len(header) + body_bytes) + header
-            parts[place] = bytes_head(3, len(response) + body_bytes) + response
-            total_bytes += len(parts[place]) + body_bytes
+                    field_number, body_bytes = 1, (yield from self._read_range(result))
+            response_prefix = bytes_field_prefix(field_number, len(header) + body_bytes) + header
+            parts[prefix_index] = bytes_field_prefix(3, len(response_prefix) + body_bytes) + response_prefix
+            total_bytes += len(parts[prefix_index]) + body_bytes
             yield RESPONSE_COST
         return total_bytes
 
-    def _read(self, step: Unread) -> Steps[int]:
-        answer, revision = self._answer, step.request.revision
+    def _read_range(self, result: DeferredRange) -> Steps[int]:
+        lazy, revision = self._lazy, result.request.revision
         if revision > 0:
-            view = View(self._keyspace, revision)
-        elif step.changes == answer.changes:
-            view = View(self._keyspace, answer.revision + bool(answer.changes))
+            view = ReadView(self._keyspace, revision)
+        elif result.change_count == lazy.change_count:
+            view = ReadView(self._keyspace, lazy.base_revision + bool(lazy.change_count))
         else:
-            view = self._amid
-            yield from view.advance(step.changes)
-        return (yield from read_range(view, step.request, self._parts))
+            view = self._mid_txn_view
+            yield from view.advance(result.change_count)
+        return (yield from read_range(view, result.request, self._parts))

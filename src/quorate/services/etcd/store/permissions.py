@@ -1,6 +1,7 @@
-"""What a user may do: asked when a command is applied, and when this node reads for it.
+"""Checks etcd requests against a user's permissions, both when applying commands and when serving reads.
 
-What each request needs is etcd's (`server/etcdserver/apply_auth.go`, `v3_server.go`).  Errors are raised as Refusal.
+The permissions that each request needs are the same as in etcd (`server/etcdserver/apply_auth.go`, `v3_server.go`). A
+failed check raises `EtcdRequestError`.
 """
 
 from __future__ import annotations
@@ -8,68 +9,73 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from quorate.services.etcd.mvcc.lease_table import Writer
+from quorate.services.etcd.mvcc.lease_table import WritePermission
 from quorate.services.etcd.store import commands as command
-from quorate.services.etcd.store.key_ranges import NO_END, Ranges
+from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-Bars: TypeAlias = Callable[[int, Writer], bool]
-"""`Store.bars`."""
-NOTHING: Final = Ranges(())
-EVERYTHING: Final = Ranges([(b"", NO_END)])
+LeaseKeyCheck: TypeAlias = Callable[[int, WritePermission], bool]
+"""The signature of `Store.has_unwritable_key`."""
+NO_KEYS: Final = KeyRangeSet(())
+ALL_KEYS: Final = KeyRangeSet([(b"", NO_END)])
 
 
-class Rights:
-    """Of one user, as long as nothing is changed about users and roles."""
+class UserPermissions:
+    """The effective permissions of one user, which are valid until the next change to users or roles."""
 
-    __slots__ = ("_reads", "_writes", "key_error", "may_read_key", "may_write", "name", "root_error")
+    __slots__ = ("_readable", "_writable", "key_error", "may_read_key", "may_write", "name", "root_error")
 
     def __init__(
-        self, name: str, reads: Ranges, writes: Ranges, key_error: EtcdError, root_error: EtcdError | None
+        self,
+        name: str,
+        readable: KeyRangeSet,
+        writable: KeyRangeSet,
+        key_error: EtcdError,
+        root_error: EtcdError | None,
     ) -> None:
         self.name: Final = name
-        """Empty for somebody unknown."""
-        self._reads: Final = reads
-        self._writes: Final = writes
-        # Asked for each small request, so these are no methods.
-        self.may_read_key: Final = reads.has
-        self.may_write: Final = writes.has
-        """(key) -> whether it may."""
+        """The user name, or an empty string for an unauthenticated client."""
+        self._readable: Final = readable
+        self._writable: Final = writable
+        # Every small request calls these, so they are bound directly to avoid an extra method call.
+        self.may_read_key: Final = readable.contains
+        self.may_write: Final = writable.contains
+        """Returns whether the user may write a key."""
         self.key_error: Final = key_error
-        """What is said of other keys."""
+        """The error for accessing a key without permission."""
         self.root_error: Final = root_error
-        """Why it may not do what only root may; None where it may."""
+        """The error for an operation that requires the root role, or None if the user has that role."""
 
     def may_read(self, key: bytes, range_end: bytes = b"") -> bool:
-        return self._reads.covers(key, range_end)
+        return self._readable.covers(key, range_end)
 
-    # --- Refusal is raised where it may not ----------------------------------------------------
+    # --- checks that raise EtcdRequestError ------------------------------------------------------------------
 
     def check_root(self) -> None:
         if self.root_error is not None:
-            raise Refusal(self.root_error)
+            raise EtcdRequestError(self.root_error)
 
-    def check_name(self) -> None:
-        """Whoever is known by a name may."""
+    def check_authenticated(self) -> None:
+        """Require an authenticated user, regardless of roles."""
         if not self.name:
-            raise Refusal(EtcdError.NO_USER)
+            raise EtcdRequestError(EtcdError.NO_USER)
 
     def check_read(self, key: bytes, range_end: bytes = b"") -> None:
-        if not self._reads.covers(key, range_end):
-            raise Refusal(self.key_error)
+        if not self._readable.covers(key, range_end):
+            raise EtcdRequestError(self.key_error)
 
     def check_write(self, key: bytes, range_end: bytes = b"") -> None:
-        if not self._writes.covers(key, range_end):
-            raise Refusal(self.key_error)
+        if not self._writable.covers(key, range_end):
+            raise EtcdRequestError(self.key_error)
 
-    def check_lease(self, lease_id: int, bars: Bars) -> None:
-        """To end a lease, to keep it alive or to hang a key on it is to decide about all of its keys."""
-        if self.root_error is not None and bars(lease_id, self):
-            raise Refusal(self.key_error)
+    def check_lease(self, lease_id: int, has_unwritable_key: LeaseKeyCheck) -> None:
+        """Require write access to all keys of a lease. Revoking it, renewing it or attaching a key affects them all."""
+        if self.root_error is not None and has_unwritable_key(lease_id, self):
+            raise EtcdRequestError(self.key_error)
 
-    def check_txn(self, request: pb.TxnRequest, bars: Bars) -> None:
-        """Both ways that it may take, with all that is nested in them."""
+    def check_txn(self, request: pb.TxnRequest, has_unwritable_key: LeaseKeyCheck) -> None:
+        """Check the compares and both branches of a transaction, including nested transactions."""
         for compare in request.compare:
             self.check_read(compare.key, compare.range_end)
         for branch in (request.success, request.failure):
@@ -78,16 +84,16 @@ class Rights:
                 if kind == "request_range":
                     self.check_read(operation.request_range.key, operation.request_range.range_end)
                 elif kind == "request_put":
-                    self._check_put(operation.request_put, bars)
+                    self._check_put(operation.request_put, has_unwritable_key)
                 elif kind == "request_delete_range":
                     self._check_delete(operation.request_delete_range)
                 elif kind == "request_txn":
-                    self.check_txn(operation.request_txn, bars)
+                    self.check_txn(operation.request_txn, has_unwritable_key)
 
-    def _check_put(self, request: pb.PutRequest, bars: Bars) -> None:
+    def _check_put(self, request: pb.PutRequest, has_unwritable_key: LeaseKeyCheck) -> None:
         self.check_write(request.key)
         if request.lease:
-            self.check_lease(request.lease, bars)
+            self.check_lease(request.lease, has_unwritable_key)
         if request.prev_kv:
             self.check_read(request.key)
 
@@ -96,23 +102,23 @@ class Rights:
         if request.prev_kv:
             self.check_read(request.key, request.range_end)
 
-    def check_command(self, entry: bytes, bars: Bars) -> None:
-        """Any command of a client's (`commands`).  Raises DecodeError or struct.error, too."""
+    def check_command(self, entry: bytes, has_unwritable_key: LeaseKeyCheck) -> None:
+        """Check an encoded client command (see `commands`). A malformed one raises DecodeError or `struct.error`."""
         kind = entry[:1]
         if kind == command.PUT:
-            self._check_put(pb.PutRequest.FromString(entry[1:]), bars)
+            self._check_put(pb.PutRequest.FromString(entry[1:]), has_unwritable_key)
         elif kind == command.DELETE_RANGE:
             self._check_delete(pb.DeleteRangeRequest.FromString(entry[1:]))
         elif kind == command.TXN:
-            self.check_txn(pb.TxnRequest.FromString(entry[1:]), bars)
+            self.check_txn(pb.TxnRequest.FromString(entry[1:]), has_unwritable_key)
         elif kind == command.GRANT:
-            self.check_name()
+            self.check_authenticated()
         elif kind == command.REVOKE:
-            self.check_name()
-            self.check_lease(command.REVOKE_BODY.unpack(entry[1:])[0], bars)
+            self.check_authenticated()
+            self.check_lease(command.REVOKE_BODY.unpack(entry[1:])[0], has_unwritable_key)
         else:
             self.check_root()
 
 
-NOBODY: Final = Rights("", NOTHING, NOTHING, EtcdError.NO_USER, EtcdError.NO_USER)
-"""Of calls without a user, where there are users."""
+ANONYMOUS: Final = UserPermissions("", NO_KEYS, NO_KEYS, EtcdError.NO_USER, EtcdError.NO_USER)
+"""The permissions of an unauthenticated client while authentication is enabled."""

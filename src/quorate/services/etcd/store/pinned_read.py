@@ -1,7 +1,7 @@
-"""Answers that are made in pieces, so that heartbeats, writes and other reads come between.
+"""Reads that build their response in short steps, so that heartbeats, writes and other reads can run in between.
 
-What is read is of one revision.  It is pinned as long as the answer is being made: whatever a compaction lets go of,
-the sweep leaves what the revision needs.
+Such a read sees a single revision, and pins it until the response is complete. The compactor keeps the versions of a
+pinned revision even if a compaction has passed it.
 """
 
 from __future__ import annotations
@@ -9,15 +9,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from weakref import WeakSet
 
-from quorate.net.grpc.chunked_message import encode_part, held_bytes_of
+from quorate.net.grpc.chunked_message import encode_part, part_held_bytes
 from quorate.runtime.steps import Steps
-from quorate.services.etcd.mvcc.costs import PIECE
-from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.store.result import Result
 
 
-class Pin:
-    """Holds a revision as long as somebody holds it: steps that are given up, begun or not, let go of it."""
+class RevisionPin:
+    """Prevents the compactor from freeing a revision's versions for as long as this object is referenced.
+
+    Dropping a read therefore releases its pin, whether or not the read has started.
+    """
 
     __slots__ = ("__weakref__", "revision")
 
@@ -25,70 +28,84 @@ class Pin:
         self.revision = revision
 
 
-class Pins:
-    def __init__(self) -> None:
-        self._pins: WeakSet[Pin] = WeakSet()
+class RevisionPins:
+    """Tracks the revisions that are currently pinned, using weak references to the pins."""
 
-    def pin(self, revision: int) -> Pin:
-        pin = Pin(revision)
+    def __init__(self) -> None:
+        self._pins: WeakSet[RevisionPin] = WeakSet()
+
+    def pin(self, revision: int) -> RevisionPin:
+        pin = RevisionPin(revision)
         self._pins.add(pin)
         return pin
 
-    def lowest(self, revision: int) -> int:
-        """Of those pinned and this one."""
+    def min_revision(self, revision: int) -> int:
+        """Return the minimum of `revision` and all pinned revisions."""
         return min([revision, *(pin.revision for pin in self._pins)])
 
 
-class Reading:
-    """An answer under way.  What it costs before its first step is its request."""
+class PinnedRead:
+    """A read that runs incrementally at one revision and collects its response in `parts`.
 
-    __slots__ = ("_begin", "_measured", "_steps", "expected_cost", "held_bytes", "parts", "result", "size_bytes")
+    Before its first step, it holds no memory other than its request.
+    """
 
-    def __init__(self, begin: Callable[[Parts], Steps[Result]], expected_cost: int = 0) -> None:
-        """`expected_cost`: about, where it is known; at least so much."""
-        self._begin = begin
-        """Makes the steps.  They put the fields of the answer into the list, and return a result without a body."""
+    __slots__ = (
+        "_make_steps",
+        "_measured_parts",
+        "_steps",
+        "expected_cost",
+        "held_bytes",
+        "parts",
+        "result",
+        "size_bytes",
+    )
+
+    def __init__(self, make_steps: Callable[[ResponseParts], Steps[Result]], expected_cost: int = 0) -> None:
+        """Create a read that has not started. `expected_cost` is an approximate lower bound, or 0 if unknown."""
+        self._make_steps = make_steps
+        """Creates the generator, which appends the response fields to `parts` and returns a result without a body."""
         self.expected_cost = expected_cost
         self.result: Result | None = None
-        """Once all is read; its body is in `parts`."""
-        self.start_over()
+        """Set when the read is complete. The body is in `parts`."""
+        self.reset()
 
-    def start_over(self) -> None:
-        """Hold nothing until the next step."""
-        self.parts = Parts()
+    def reset(self) -> None:
+        """Discard all progress and release its memory. The next step starts the read again."""
+        self.parts = ResponseParts()
         self._steps: Steps[Result] | None = None
-        self._measured = 0
-        """So many of the parts are in `size_bytes`."""
+        self._measured_parts = 0
+        """The number of parts that are already counted in `size_bytes`."""
         self.size_bytes = 0
         """The encoded size of the parts so far."""
         self.held_bytes = 0
         """The memory that these parts occupy. For a large response it is far less than `size_bytes`."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         return self._steps is not None
 
     def step(self, max_cost: int) -> int:
-        """Go on until about so much is spent; what it cost, at least 1."""
+        """Run the read until it has spent about `max_cost` or is complete. Return the actual cost, at least 1."""
         steps = self._steps
         if steps is None:
-            self._steps = steps = self._begin(self.parts)
+            self._steps = steps = self._make_steps(self.parts)
         cost = 0
         try:
             while cost < max_cost:
                 cost += next(steps)
-        except StopIteration as end:
-            self.result = end.value
-            del self._begin  # which may hold a pin
-            cost += 1 + len(self.parts) - self._measured
-        new = self.parts[self._measured :]
-        self.size_bytes += sum(map(len, new))
-        self.held_bytes += sum(map(held_bytes_of, new))
-        self._measured = len(self.parts)
+        except StopIteration as stop:
+            self.result = stop.value
+            del self._make_steps  # it may hold a pin
+            cost += 1 + len(self.parts) - self._measured_parts
+        new_parts = self.parts[self._measured_parts :]
+        self.size_bytes += sum(map(len, new_parts))
+        self.held_bytes += sum(map(part_held_bytes, new_parts))
+        self._measured_parts = len(self.parts)
         return cost
 
     def finish(self) -> Result:
-        """All that is left, at once; with its body."""
+        """Run the rest of the read without pausing, and return the result with its encoded body."""
         while self.result is None:
-            self.step(PIECE)
+            self.step(STEP_COST)
         return Result(self.result.revision, b"".join(map(encode_part, self.parts)), self.result.error)

@@ -1,24 +1,24 @@
-"""What the store answers: the response without its header, which only a door can write.
+"""The store's result for a command or read: an encoded response without the header, which the frontend adds.
 
-A message's fields may stand in any order on the wire, and the header is field 1 of every response.  So a whole response
-is the header's bytes (`header.HeaderWriter`) followed by `Result.body`.
+Protobuf allows fields in any order, and the header is field 1 of every response. A complete response is therefore the
+encoded header (`response_header.HeaderWriter`) followed by `Result.body`.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from quorate.services.etcd.store.lazy_response import Answer
+from quorate.services.etcd.store.lazy_response import LazyResponse
 from quorate.wire.etcd.errors import EtcdError
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """What came of a command, or of a read."""
+    """The outcome of a command or read: a revision, and either a response body or an error."""
 
     revision: int
-    """For the response's header: the store's revision behind it."""
+    """The store's revision after the request, for the response header."""
     body: bytes
-    """The response's fields, encoded, but for the header; empty with an error."""
+    """The encoded fields of the response except the header. Empty if `error` is set."""
     error: EtcdError | None = None
-    answer: Answer | None = None
-    """If not None there is no body yet: `Store.complete` makes it of this, on the node that answers."""
+    lazy_response: LazyResponse | None = None
+    """If set, the body is not encoded yet. The responding node encodes it with `Store.build_response`."""

@@ -1,10 +1,11 @@
-"""Snapshots of the store: exact, and written in slices while changes go on.
+"""Writes and loads snapshots of the etcd store in chunks, while the store continues to apply commands.
 
-Versions do not change, and while a snapshot is open nothing is swept: so the history up to a revision is all that there
-was at that revision, however much is appended to it meanwhile.  What a sweep had not yet reached is written with it,
-and where the sweep was.  The index, sizes, and what hangs on leases follow from the history.
+Versions are immutable, and the compactor frees none while a snapshot is open. The history up to the snapshot's revision
+therefore stays the same, however much is appended. The snapshot includes the compactor's cursor and any compacted
+versions that it has not freed yet. The loader derives the key index, the sizes and the keys of each lease from the
+history.
 
-A slice is one msgpack array.
+Each chunk is one msgpack array.
 """
 
 from __future__ import annotations
@@ -17,217 +18,239 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 from quorate.runtime import format_version
-from quorate.services.etcd.mvcc.compaction import Sweep
+from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.key_value import Version
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import Lease
-from quorate.services.etcd.mvcc.restore import Replay
-from quorate.services.etcd.mvcc.revision_log import History
+from quorate.services.etcd.mvcc.restore import KeyspaceLoader
+from quorate.services.etcd.mvcc.revision_log import RevisionLog
 from quorate.services.etcd.store.auth_records import Role, User
-from quorate.services.etcd.store.auth_store import Accounts, Switch
+from quorate.services.etcd.store.auth_store import AuthState, AuthStore
 
 FORMAT_VERSION: Final = 1
 
-_VERSIONS_PER_SLICE: Final = 2000
-"""About two milliseconds' work."""
-_DATA_BYTES_PER_SLICE: Final = 128 << 10
-"""A slice ends with the version that passes this."""
-_LEASES_PER_SLICE: Final = 2000
-_RECORDS_PER_SLICE: Final = 500
+_VERSIONS_PER_CHUNK: Final = 2000
+"""About two milliseconds of work."""
+_DATA_BYTES_PER_CHUNK: Final = 128 << 10
+"""A chunk ends after the version that brings its keys and values to this size."""
+_LEASES_PER_CHUNK: Final = 2000
+_RECORDS_PER_CHUNK: Final = 500
 
 Alarm: TypeAlias = tuple[int, int]
-"""(a member's id as clients know it, or 0 for all; kind)"""
+"""An etcd member ID (0 for all members) and an alarm type."""
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
-    """The first slice."""
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
+    """The first chunk of a snapshot, with the store's scalar state and the counts that the loader verifies."""
 
     format_version: int
-    """Stands here in every format."""
+    """Every snapshot format must keep this as its first field."""
     revision: Annotated[int, msgspec.Meta(ge=1)]
     compacted_revision: Annotated[int, msgspec.Meta(ge=-1)]
     time_ms: int
-    lease_generation: _Count
+    lease_epoch: _Count
     size_bytes: _Count
     lease_count: _Count
     version_count: _Count
-    swept_revision: _Count
-    """`Sweep.revision` and `Sweep.kept`."""
-    swept_kept: _Count
-    switch: Switch
-    account_count: _Count
-    """Users and roles."""
+    compactor_revision: _Count
+    """This field and the next hold `Compactor.revision` and `Compactor.kept_count`."""
+    compactor_kept_count: _Count
+    auth_state: AuthState
+    auth_record_count: _Count
+    """The number of users plus the number of roles."""
     alarms: tuple[Alarm, ...]
 
 
-class Leases(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
+class LeaseChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
+    """A snapshot chunk that holds leases."""
+
     leases: list[tuple[int, int, int]]
-    """(id, TTL in seconds, generation)"""
+    """The ID, TTL in seconds and epoch of each lease."""
 
 
-class Versions(msgspec.Struct, frozen=True, array_like=True, tag=3, forbid_unknown_fields=True):
-    """A part of the history, which goes on where the slice before ended."""
+class VersionChunk(msgspec.Struct, frozen=True, array_like=True, tag=3, forbid_unknown_fields=True):
+    """A snapshot chunk that holds the next versions of the history, in order."""
 
     versions: list[Version]
 
 
-class Records(msgspec.Struct, frozen=True, array_like=True, tag=4, forbid_unknown_fields=True):
-    """A part of the users, or of the roles."""
+class AuthChunk(msgspec.Struct, frozen=True, array_like=True, tag=4, forbid_unknown_fields=True):
+    """A snapshot chunk that holds users or roles."""
 
     users: list[User]
     roles: list[Role]
 
 
-_Slice: TypeAlias = Head | Leases | Versions | Records
+_Chunk: TypeAlias = SnapshotHeader | LeaseChunk | VersionChunk | AuthChunk
 
 
 class SnapshotWriter:
-    """The slices of a snapshot of the moment at which this was made.  `close` it unless it is exhausted."""
+    """Iterates over the encoded chunks of a snapshot of the store as it was when the writer was created.
 
-    def __init__(self, head: Head, keyspace: Keyspace, accounts: Accounts, on_closed: Callable[[], None]) -> None:
-        self.versions_per_slice = _VERSIONS_PER_SLICE
-        """Where there is little, fewer make a snapshot of many slices; set it before the first is taken."""
+    The caller must either exhaust the iterator or call `close`.
+    """
+
+    def __init__(
+        self, header: SnapshotHeader, keyspace: Keyspace, auth_store: AuthStore, on_closed: Callable[[], None]
+    ) -> None:
+        self.versions_per_chunk = _VERSIONS_PER_CHUNK
+        """Lower this before the first chunk is read to split even a small store into many chunks."""
         self._on_closed = on_closed
-        self._open = True
-        leases = [(lease.lease_id, lease.ttl_s, lease.generation) for lease in keyspace.leases.values()]
-        self._slices = self._write(
-            head, leases, [*accounts.users.values()], [*accounts.roles.values()], keyspace.history
+        self._is_open = True
+        leases = [(lease.lease_id, lease.ttl_s, lease.epoch) for lease in keyspace.leases.values()]
+        self._chunks = self._write(
+            header, leases, [*auth_store.users.values()], [*auth_store.roles.values()], keyspace.history
         )
 
     def __iter__(self) -> Iterator[bytes]:
         return self
 
     def __next__(self) -> bytes:
-        return next(self._slices)
+        return next(self._chunks)
 
     def close(self) -> None:
-        """Abandon the snapshot."""
-        self._slices = iter(())
-        if self._open:
-            self._open = False
+        """Abandon any remaining chunks and let the compactor resume."""
+        self._chunks = iter(())
+        if self._is_open:
+            self._is_open = False
             self._on_closed()
 
     def _write(
         self,
-        head: Head,
+        header: SnapshotHeader,
         leases: list[tuple[int, int, int]],
         users: list[User],
         roles: list[Role],
-        history: History,
+        history: RevisionLog,
     ) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        yield encode(head)
-        for start in range(0, len(leases), _LEASES_PER_SLICE):
-            yield encode(Leases(leases[start : start + _LEASES_PER_SLICE]))
-        for start in range(0, len(users), _RECORDS_PER_SLICE):
-            yield encode(Records(users[start : start + _RECORDS_PER_SLICE], []))
-        for start in range(0, len(roles), _RECORDS_PER_SLICE):
-            yield encode(Records([], roles[start : start + _RECORDS_PER_SLICE]))
-        gathered: list[Version] = []
+        yield encode(header)
+        for start in range(0, len(leases), _LEASES_PER_CHUNK):
+            yield encode(LeaseChunk(leases[start : start + _LEASES_PER_CHUNK]))
+        for start in range(0, len(users), _RECORDS_PER_CHUNK):
+            yield encode(AuthChunk(users[start : start + _RECORDS_PER_CHUNK], []))
+        for start in range(0, len(roles), _RECORDS_PER_CHUNK):
+            yield encode(AuthChunk([], roles[start : start + _RECORDS_PER_CHUNK]))
+        batch: list[Version] = []
         data_bytes = 0
-        for version in islice(history.since(0), head.version_count):
-            gathered.append(version)
+        for version in islice(history.since(0), header.version_count):
+            batch.append(version)
             data_bytes += len(version.key) + len(version.value)
-            if len(gathered) >= self.versions_per_slice or data_bytes >= _DATA_BYTES_PER_SLICE:
-                yield encode(Versions(gathered))
-                gathered = []
+            if len(batch) >= self.versions_per_chunk or data_bytes >= _DATA_BYTES_PER_CHUNK:
+                yield encode(VersionChunk(batch))
+                batch = []
                 data_bytes = 0
-        if gathered:
-            yield encode(Versions(gathered))
+        if batch:
+            yield encode(VersionChunk(batch))
         self.close()
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
-    """The state that a snapshot held."""
+class LoadedState:
+    """The complete store state that was loaded from a snapshot or an etcd backup."""
 
     revision: int
     compacted_revision: int
     time_ms: int
-    lease_generation: int
+    lease_epoch: int
     keyspace: Keyspace
-    sweep: Sweep
-    switch: Switch
+    compactor: Compactor
+    auth_state: AuthState
     users: list[User]
     roles: list[Role]
     alarms: tuple[Alarm, ...] = ()
 
 
 class SnapshotLoader:
-    """Builds the state from slices; `install` gets it at the end."""
+    """Rebuilds and validates the store's state from snapshot chunks, and then passes it to `install`."""
 
-    def __init__(self, install: Callable[[Loaded], None]) -> None:
+    def __init__(self, install: Callable[[LoadedState], None]) -> None:
         self._install = install
-        self._decode = msgspec.msgpack.Decoder(_Slice).decode
-        self._head: Head | None = None
-        self._replay = Replay(Keyspace(), -1)
+        self._decode = msgspec.msgpack.Decoder(_Chunk).decode
+        self._header: SnapshotHeader | None = None
+        self._keyspace_loader = KeyspaceLoader(Keyspace(), -1)
         self._version_count = 0
         self._users: list[User] = []
         self._roles: list[Role] = []
 
-    def feed(self, slice_: bytes) -> None:
-        """Raises ValueError where the bytes are not a slice of such a snapshot, UnknownFormat."""
-        if self._head is None:
-            format_version.check_item("the snapshot of etcd", slice_, 1, FORMAT_VERSION)
-        try:
-            part = self._decode(slice_)
-        except msgspec.MsgspecError as error:
-            raise ValueError(f"not a slice of a snapshot of the etcd service: {error}") from error
-        if isinstance(part, Head):
-            self._begin(part)
-        elif self._head is None:
-            raise ValueError(f"snapshot: expected the head first, found {type(part).__name__}")
-        elif isinstance(part, Leases):
-            for lease_id, ttl_s, generation in part.leases:
-                if not 1 <= generation <= self._head.lease_generation:
-                    raise ValueError(f"snapshot: lease {lease_id:x} has a generation that was not given: {generation}")
-                self._replay.add_lease(Lease(lease_id, ttl_s, generation))
-        elif isinstance(part, Records):
-            self._users += part.users
-            self._roles += part.roles
-        else:
-            for version in part.versions:
-                self._replay.add(version)
-            self._version_count += len(part.versions)
+    def feed(self, chunk: bytes) -> None:
+        """Load the next chunk.
 
-    def _begin(self, head: Head) -> None:
-        if self._head is not None:
-            raise ValueError(f"snapshot: expected one head, found {head}")
-        if not head.swept_revision <= max(head.compacted_revision, 0) <= head.revision:
-            raise ValueError(f"snapshot: swept, compacted and present revision are out of order: {head}")
-        self._head = head
-        self._replay = Replay(Keyspace(max(head.compacted_revision, 1)), head.compacted_revision)
+        Raises:
+            ValueError: The chunk is malformed or inconsistent with the earlier ones.
+            UnknownFormat: This release cannot read the snapshot's format.
+        """
+        if self._header is None:
+            format_version.check_array_item("the snapshot of etcd", chunk, 1, FORMAT_VERSION)
+        try:
+            decoded = self._decode(chunk)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"cannot decode a chunk of the etcd snapshot: {error}") from error
+        if isinstance(decoded, SnapshotHeader):
+            self._load_header(decoded)
+        elif self._header is None:
+            raise ValueError(f"snapshot: expected the header first, found {type(decoded).__name__}")
+        elif isinstance(decoded, LeaseChunk):
+            for lease_id, ttl_s, epoch in decoded.leases:
+                if not 1 <= epoch <= self._header.lease_epoch:
+                    raise ValueError(f"snapshot: lease {lease_id:x} has epoch {epoch}, which was never assigned")
+                self._keyspace_loader.add_lease(Lease(lease_id, ttl_s, epoch))
+        elif isinstance(decoded, AuthChunk):
+            self._users += decoded.users
+            self._roles += decoded.roles
+        else:
+            for version in decoded.versions:
+                self._keyspace_loader.add(version)
+            self._version_count += len(decoded.versions)
+
+    def _load_header(self, header: SnapshotHeader) -> None:
+        if self._header is not None:
+            raise ValueError(f"snapshot: found a second header: {header}")
+        if not header.compactor_revision <= max(header.compacted_revision, 0) <= header.revision:
+            raise ValueError(f"snapshot: the compactor, compacted and current revisions are out of order: {header}")
+        self._header = header
+        self._keyspace_loader = KeyspaceLoader(Keyspace(max(header.compacted_revision, 1)), header.compacted_revision)
 
     def finish(self) -> None:
-        """Raises ValueError where slices are missing."""
-        head = self._head
-        if head is None:
-            raise ValueError("snapshot: its head is missing")
-        if self._replay.reached() != head.revision:
-            reached = self._replay.reached()
-            raise ValueError(f"snapshot: expected the history up to {head.revision}, found it up to {reached}")
-        keyspace = self._replay.finish()
-        records = len(self._users) + len(self._roles)
-        found = (self._version_count, len(keyspace.leases), keyspace.sizes.total, records)
-        expected = (head.version_count, head.lease_count, head.size_bytes, head.account_count)
-        if found != expected:
-            raise ValueError(f"snapshot: expected {expected} (versions, leases, bytes, users and roles), found {found}")
+        """Verify the loaded state and install it. Raise ValueError if the snapshot is incomplete or inconsistent."""
+        header = self._header
+        if header is None:
+            raise ValueError("snapshot: the header is missing")
+        if self._keyspace_loader.loaded_revision() != header.revision:
+            loaded_revision = self._keyspace_loader.loaded_revision()
+            raise ValueError(
+                f"snapshot: expected history up to revision {header.revision}, but it ends at revision "
+                f"{loaded_revision}"
+            )
+        keyspace = self._keyspace_loader.finish()
+        record_count = len(self._users) + len(self._roles)
+        actual = (self._version_count, len(keyspace.leases), keyspace.sizes.total_bytes, record_count)
+        expected = (header.version_count, header.lease_count, header.size_bytes, header.auth_record_count)
+        if actual != expected:
+            raise ValueError(
+                f"snapshot: expected {expected} (versions, leases, bytes, users and roles), found {actual}"
+            )
         history = keyspace.history
-        if head.swept_kept > history.count_since(head.swept_revision) - history.count_since(head.swept_revision + 1):
-            raise ValueError(f"snapshot: not {head.swept_kept} versions of revision {head.swept_revision} were kept")
-        sweep = Sweep(keyspace, head.swept_revision, head.swept_kept)
+        if header.compactor_kept_count > history.count_since(header.compactor_revision) - history.count_since(
+            header.compactor_revision + 1
+        ):
+            raise ValueError(
+                f"snapshot: expected at least {header.compactor_kept_count} retained versions of revision "
+                f"{header.compactor_revision}"
+            )
+        compactor = Compactor(keyspace, header.compactor_revision, header.compactor_kept_count)
         self._install(
-            Loaded(
-                head.revision,
-                head.compacted_revision,
-                head.time_ms,
-                head.lease_generation,
+            LoadedState(
+                header.revision,
+                header.compacted_revision,
+                header.time_ms,
+                header.lease_epoch,
                 keyspace,
-                sweep,
-                head.switch,
+                compactor,
+                header.auth_state,
                 self._users,
                 self._roles,
-                head.alarms,
+                header.alarms,
             )
         )

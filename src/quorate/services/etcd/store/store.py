@@ -1,9 +1,13 @@
-"""The replicated state of the etcd service: keys with their history, and leases.
+"""The replicated state machine of the etcd service: keys with their history, leases, users and alarms.
 
-Pure and deterministic: `apply` reads nothing but the store, the commands and the time.
+The store is deterministic. `apply` depends only on the current state, the commands and the batch's timestamp.
 
-Commands carry clients' requests as they came, so they are decoded here; the door has checked them.  What fails changes
-nothing, and what changes nothing takes no revision.
+Commands carry client requests in their original encoding. The frontend validates them, and the store decodes them. A
+command that fails changes nothing, and a command that changes no key does not increment the revision.
+
+Long operations run in steps so that they do not block the event loop. A large deletion or compare spans several calls
+of `apply`, a large read returns a `PinnedRead`, and `compact_step` frees compacted versions in the background. Work is
+counted and never timed, so every replica pauses a command at the same points.
 """
 
 from __future__ import annotations
@@ -20,9 +24,9 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from quorate.runtime import format_version
-from quorate.runtime.steps import Steps, finish, sort_keys
-from quorate.services.etcd.mvcc.compaction import Sweep
-from quorate.services.etcd.mvcc.costs import PIECE, SORTING_COST
+from quorate.runtime.steps import Steps, run_to_completion, sort_keys
+from quorate.services.etcd.mvcc.compaction import Compactor
+from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, Version, encode_key_value
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import (
@@ -30,65 +34,75 @@ from quorate.services.etcd.mvcc.lease_table import (
     MIN_TTL_S,
     Lease,
     LeaseChange,
-    Writer,
+    WritePermission,
 )
-from quorate.services.etcd.mvcc.range import expected_cost, read_few, read_range, revision_error
-from quorate.services.etcd.mvcc.read_view import View
-from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.mvcc.range import estimate_range_cost, read_range, read_small_range, revision_error
+from quorate.services.etcd.mvcc.read_view import ReadView
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.store import commands as command
-from quorate.services.etcd.store.auth_store import Accounts
-from quorate.services.etcd.store.export import Export
-from quorate.services.etcd.store.lazy_response import Answer, Changed, write
-from quorate.services.etcd.store.pinned_read import Pin, Pins, Reading
+from quorate.services.etcd.store.auth_store import AuthStore
+from quorate.services.etcd.store.export import StoreExport
+from quorate.services.etcd.store.lazy_response import LazyResponse, WriteResult, write_response
+from quorate.services.etcd.store.pinned_read import PinnedRead, RevisionPin, RevisionPins
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.snapshot import FORMAT_VERSION, Alarm, Head, Loaded, SnapshotLoader, SnapshotWriter
+from quorate.services.etcd.store.snapshot import (
+    FORMAT_VERSION,
+    Alarm,
+    LoadedState,
+    SnapshotHeader,
+    SnapshotLoader,
+    SnapshotWriter,
+)
 from quorate.services.etcd.store.txn import (
-    Cost,
-    Plan,
-    Planner,
-    Run,
+    TxnCost,
+    TxnExecutor,
+    TxnPlan,
+    TxnPlanner,
     compare_in_steps,
     count_keys,
     delete_keys,
-    deleted_keys,
     estimate_cost,
+    estimate_deleted_keys,
     find_error,
     is_read_only,
     put_bytes,
-    sorted_keys_of,
+    sorted_lease_keys,
 )
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.wire.etcd.fast_encode import bytes_field, integer_field, read_two_fields, varint
 
-DELETED_AT_ONCE: Final = 2_000
-"""Keys: about five milliseconds."""
-SETTLED_FOR_ONE: Final = 2
-"""Keys of a large deletion that the index hears of in the time in which a sweep looks at one version."""
-APPLIED_AT_ONCE: Final = 5_000
-"""A call of `apply` ends with the command that passes this: keys deleted, versions compared."""
+DELETE_BATCH_SIZE: Final = 2_000
+"""Keys deleted per step, which takes about five milliseconds."""
+FLUSHED_KEYS_PER_VERSION: Final = 2
+"""Indexing this many lazily deleted keys takes as long as the compactor needs for one version."""
+MAX_APPLY_COST: Final = 5_000
+"""`apply` returns after the command that exceeds this cost. One unit is one key deleted or one version compared."""
 
-APPLIED_BYTES: Final = 64
-"""Of a transaction, that take as long as a key that is deleted."""
+TXN_BYTES_PER_COST_UNIT: Final = 64
+"""Processing this many bytes of a transaction takes as long as deleting one key."""
 OPERATION_COST: Final = 3
-"""An operation of a transaction takes as long as so many keys that are deleted, however small it is."""
-ACCOUNTS_BYTES: Final = 2 << 10
-"""Of all users and roles, for which a change of one counts as a key that is deleted: there may be one large role."""
+"""The minimum cost of one operation in a transaction, however small it is."""
+AUTH_BYTES_PER_COST_UNIT: Final = 2 << 10
+"""An auth change costs one unit per this many bytes of all users and roles, because they may all be in one large
+role.
+"""
 MAX_ALARMS: Final = 100
-"""Members have two each at most, but anybody may name others."""
+"""Each member has at most two alarms, but a request may name any member ID."""
 
-_PART_KEYS: Final = 500
-_PART_BYTES: Final = 1 << 20
-"""Of values, beyond which a part gets no more keys."""
-_ACCOUNTS_PART: Final = bytes(2)
+_CHECKSUM_PART_KEYS: Final = 500
+_CHECKSUM_PART_BYTES: Final = 1 << 20
+"""A checksum part gets no more keys once its values exceed this size."""
+_AUTH_CHECKSUM_PART: Final = bytes(2)
 
 Handler = Callable[[bytes], "Result | Steps[Result]"]
-"""(command) -> result, or steps to it where it takes long.  Raises DecodeError or struct.error before it changes
-anything."""
+"""Applies a command and returns its result, or steps that produce the result if the command is long. For a malformed
+command, it raises DecodeError or `struct.error` before it changes anything.
+"""
 
 
-class Compacted(Exception):
-    """The history that was asked for is gone up to `revision`."""
+class CompactedError(Exception):
+    """Raised when the requested history has been compacted. `revision` is the oldest available revision."""
 
     def __init__(self, revision: int) -> None:
         super().__init__(f"revisions before {revision} were compacted")
@@ -96,43 +110,46 @@ class Compacted(Exception):
 
 
 class Store:
-    """The state machine, and what its doors read of it.
+    """The etcd state machine, which applies replicated commands and serves reads for the frontends.
 
-    A door may read at any time between two calls of `apply`.  Amid a long command it reads what was before it.
+    A frontend may read at any time between two calls of `apply`. While a long command is paused, reads see the state
+    before that command.
     """
 
     format: Final = FORMAT_VERSION
 
     def __init__(self, quota_bytes: int = 2 << 30) -> None:
-        """`quota_bytes`: of this node, for its doors to look at.  What is applied does not depend on it."""
-        self.common_format = format_version.FIRST
+        """Create an empty store. `quota_bytes` is a local setting for the frontends, and does not affect `apply`."""
+        self.cluster_format = format_version.UNVERSIONED
         self.quota_bytes: Final = quota_bytes
         self.revision = 1
-        """Of the last change.  1 is the empty store's."""
+        """The revision of the last change. An empty store has revision 1."""
         self.compacted_revision = -1
-        """Reads before it are refused; -1 where nothing was ever compacted, as in etcd."""
+        """Reads of earlier revisions are rejected. As in etcd, this is -1 before the first compaction."""
         self.time_ms = 0
-        """Of the last batch applied: Unix milliseconds."""
+        """The timestamp of the last applied batch, in Unix milliseconds."""
         self.lease_changes: list[LeaseChange] = []
-        """What the last call of `apply` granted and ended, in its order; empty after a restore (look at `leases`)."""
+        """The leases that the last call of `apply` granted or ended, in order. Empty after a restore, so use `leases`
+        then.
+        """
         self.alarms: tuple[Alarm, ...] = ()
-        """That somebody has raised by hand, in order."""
-        self._takes_puts = True
-        """NOSPACE is not raised."""
+        """The alarms that clients have activated explicitly, sorted."""
+        self._accepts_puts = True
+        """False while a NOSPACE alarm is active."""
         self.is_halted = False
-        """CORRUPT is raised: nothing is done, and doors answer nothing, before that is disarmed."""
-        self._lease_generation = 0
-        """Grants so far."""
-        self.accounts: Final = Accounts()
+        """True while a CORRUPT alarm is active. The store and the frontends reject requests until it is deactivated."""
+        self._lease_epoch = 0
+        """The number of leases granted so far."""
+        self.auth_store: Final = AuthStore()
         self._keyspace = Keyspace()
-        self._sweep = Sweep(self._keyspace)
-        self._pins = Pins()
-        self.deleted_at_once = DELETED_AT_ONCE
-        """A command that deletes more keys takes several calls of `apply`: the same number on every replica."""
-        self._unfinished: Steps[Result] | None = None
-        """Of the command that `apply` has begun."""
-        self._work = 0
-        """Of this call of `apply`, as APPLIED_AT_ONCE counts."""
+        self._compactor = Compactor(self._keyspace)
+        self._pins = RevisionPins()
+        self.delete_batch_size = DELETE_BATCH_SIZE
+        """A command that deletes more keys takes several calls of `apply`. This must be the same on every replica."""
+        self._paused_command: Steps[Result] | None = None
+        """The remaining steps of a long command that `apply` has started."""
+        self._apply_cost = 0
+        """The cost of the current call of `apply`, in the units of `MAX_APPLY_COST`."""
         self._snapshot_open = False
         self.released_bytes = 0
         """Total size of the versions that compactions and installed snapshots have discarded. Not replicated."""
@@ -144,153 +161,158 @@ class Store:
             command.GRANT: self._grant,
             command.REVOKE: self._revoke,
             command.EXPIRE: self._expire,
-            command.ACCOUNTS: self._change_accounts,
-            command.AS: self._as_anybody,
+            command.AUTH: self._apply_auth_change,
+            command.AS_USER: self._apply_ignoring_user,
             command.ALARM: self._alarm,
         }
 
-    # --- the replicated state machine (services.interface.Store) ------------------------------
+    # --- the replicated state machine (the generic `Store` protocol) ----------------------------------------
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        """Apply one batch; a Result for each command, or for the first of them (services.interface.Store).
+        """Apply a batch of commands, or a prefix of it, and return a result for each completed command.
 
-        Never raises for what is in a command.  A long one is begun by a call of its own, so that whoever hears of
-        results meanwhile sees nothing of it.
+        The caller must pass the remaining commands again. Invalid commands produce error results and never raise. A
+        long command starts only in a call that has no other results, so code that handles results never sees it partly
+        applied.
         """
         self.time_ms = time_ms
         self.lease_changes = []
-        self._work = 0
+        self._apply_cost = 0
         handlers = self._handlers
         results: list[Result] = []
-        if self._unfinished is not None:
-            if (result := self._go_on(self._unfinished)) is None:
+        if self._paused_command is not None:
+            if (result := self._advance_command(self._paused_command)) is None:
                 return results
             results.append(result)
             commands = commands[1:]
         if self.is_halted:
-            return results + self._refuse_halted(commands)
+            return results + self._apply_while_halted(commands)
         puts: list[tuple[bytes, bytes]] = []
-        """Key and value of plain puts in a row, which are done together."""
-        accounts = self.accounts
+        """The keys and values of consecutive puts without options, which are applied as one batch."""
+        auth_store = self.auth_store
         for entry in commands:
-            rights = None
-            if accounts.enabled:
-                rights, entry = accounts.open(entry)
+            permissions = None
+            if auth_store.enabled:
+                permissions, entry = auth_store.unwrap_command(entry)
             kind = entry[:1]
             if kind == command.PUT:
-                plain = read_two_fields(entry, 1)
-                if plain is not None and (rights is None or rights.may_write(plain[0])):
-                    puts.append(plain)
+                plain_put = read_two_fields(entry, 1)
+                if plain_put is not None and (permissions is None or permissions.may_write(plain_put[0])):
+                    puts.append(plain_put)
                     continue
             if puts:
-                results += self._put_all(puts)
+                results += self._put_batch(puts)
                 puts = []
             handler = handlers.get(kind)
             if handler is None:
-                results.append(self._refuse(EtcdError.MALFORMED))
+                results.append(self._reject(EtcdError.MALFORMED))
                 continue
             try:
-                if rights is not None:
-                    rights.check_command(entry, self.bars)
+                if permissions is not None:
+                    permissions.check_command(entry, self.has_unwritable_key)
                 outcome = handler(entry)
             except (DecodeError, struct_error):
-                outcome = self._refuse(EtcdError.MALFORMED)
-            except Refusal as refusal:
-                outcome = self._refuse(refusal.error)
+                outcome = self._reject(EtcdError.MALFORMED)
+            except EtcdRequestError as rejection:
+                outcome = self._reject(rejection.error)
             if not isinstance(outcome, Result):
-                if results or (result := self._go_on(outcome)) is None:
+                if results or (result := self._advance_command(outcome)) is None:
                     return results
                 outcome = result
             results.append(outcome)
-            if self._work > APPLIED_AT_ONCE:
+            if self._apply_cost > MAX_APPLY_COST:
                 return results
         if puts:
-            results += self._put_all(puts)
+            results += self._put_batch(puts)
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command has an unknown kind or layout. A protobuf body comes from a client."""
         for entry in commands:
-            if entry[:1] == command.AS:
+            if entry[:1] == command.AS_USER:
                 entry = entry[int.from_bytes(entry[1:3]) :]
             kind = entry[:1]
             if kind not in self._handlers:
                 raise ValueError(f"unknown etcd command {kind!r}")
-            if kind == command.ACCOUNTS and not self.accounts.is_known_change(entry[1:2]):
+            if kind == command.AUTH and not self.auth_store.is_known_change(entry[1:2]):
                 raise ValueError(f"unknown etcd auth command {entry[1:2]!r}")
             if (body := command.FIXED_BODIES.get(kind)) is not None and len(entry) != 1 + body.size:
                 raise ValueError(f"etcd command {kind!r} has {len(entry)} bytes, expected {1 + body.size}")
 
-    def _refuse_halted(self, commands: Sequence[bytes]) -> list[Result]:
-        """Of each up to the first that may end the alarm."""
+    def _apply_while_halted(self, commands: Sequence[bytes]) -> list[Result]:
+        """Reject commands with CORRUPT, up to the first alarm command that is applied, which may end the halt."""
         results: list[Result] = []
-        accounts = self.accounts
+        auth_store = self.auth_store
         for entry in commands:
-            rights, bare = accounts.open(entry) if accounts.enabled or entry[:1] == command.AS else (None, entry)
-            if bare[:1] != command.ALARM:
-                results.append(self._refuse(EtcdError.CORRUPT))
+            permissions, bare_entry = (
+                auth_store.unwrap_command(entry)
+                if auth_store.enabled or entry[:1] == command.AS_USER
+                else (None, entry)
+            )
+            if bare_entry[:1] != command.ALARM:
+                results.append(self._reject(EtcdError.CORRUPT))
                 continue
             try:
-                if rights is not None and accounts.enabled:
-                    rights.check_command(bare, self.bars)
-                return [*results, self._alarm(bare)]
+                if permissions is not None and auth_store.enabled:
+                    permissions.check_command(bare_entry, self.has_unwritable_key)
+                return [*results, self._alarm(bare_entry)]
             except DecodeError:
-                results.append(self._refuse(EtcdError.MALFORMED))
-            except Refusal as refusal:
-                results.append(self._refuse(refusal.error))
+                results.append(self._reject(EtcdError.MALFORMED))
+            except EtcdRequestError as rejection:
+                results.append(self._reject(rejection.error))
         return results
 
-    def _go_on(self, steps: Steps[Result]) -> Result | None:
-        """With a long command; its result, if this was the end of it."""
+    def _advance_command(self, steps: Steps[Result]) -> Result | None:
+        """Run one step of a long command. Return its result if it has finished, or None otherwise."""
         try:
-            self._work += next(steps)
-        except StopIteration as end:
-            self._unfinished = None
-            result: Result = end.value
+            self._apply_cost += next(steps)
+        except StopIteration as stop:
+            self._paused_command = None
+            result: Result = stop.value
             return result
-        self._unfinished = steps
+        self._paused_command = steps
         return None
 
     def snapshot(self) -> SnapshotWriter:
-        """See services.interface.Store.  Nothing is swept until it is closed or exhausted."""
-        assert not self._snapshot_open, "one snapshot at a time"
+        """Start a snapshot of the current state. The compactor pauses until the writer is closed or exhausted."""
+        assert not self._snapshot_open, "a snapshot is already open"
         self._snapshot_open = True
-        head = Head(
+        head = SnapshotHeader(
             FORMAT_VERSION,
             self.revision,
             self.compacted_revision,
             self.time_ms,
-            self._lease_generation,
+            self._lease_epoch,
             self.size_bytes,
             len(self.leases),
             self._keyspace.history.count,
-            self._sweep.revision,
-            self._sweep.kept,
-            self.accounts.switch,
-            len(self.accounts.users) + len(self.accounts.roles),
+            self._compactor.revision,
+            self._compactor.kept_count,
+            self.auth_store.state,
+            len(self.auth_store.users) + len(self.auth_store.roles),
             self.alarms,
         )
-        return SnapshotWriter(head, self._keyspace, self.accounts, self._snapshot_closed)
+        return SnapshotWriter(head, self._keyspace, self.auth_store, self._on_snapshot_closed)
 
-    def _snapshot_closed(self) -> None:
+    def _on_snapshot_closed(self) -> None:
         self._snapshot_open = False
 
     def restore(self) -> SnapshotLoader:
         return SnapshotLoader(self.install)
 
-    def install(self, loaded: Loaded) -> None:
-        """Become what was loaded."""
+    def install(self, state: LoadedState) -> None:
+        """Replace the store's state with `state`."""
         self.released_bytes += self.size_bytes
-        self.revision = loaded.revision
-        self.compacted_revision = loaded.compacted_revision
-        self.time_ms = loaded.time_ms
+        self.revision = state.revision
+        self.compacted_revision = state.compacted_revision
+        self.time_ms = state.time_ms
         self.lease_changes = []
-        self._lease_generation = loaded.lease_generation
-        self._set_alarms(loaded.alarms)
-        self._keyspace = loaded.keyspace
-        self._sweep = loaded.sweep
-        self._unfinished = None
-        self.accounts.load(loaded.switch, loaded.users, loaded.roles)
+        self._lease_epoch = state.lease_epoch
+        self._set_alarms(state.alarms)
+        self._keyspace = state.keyspace
+        self._compactor = state.compactor
+        self._paused_command = None
+        self.auth_store.load(state.auth_state, state.users, state.roles)
 
     def prepare_restore(self, revision_bump: int) -> None:
         """Advance the revision and mark it compacted, as `etcdutl snapshot restore` does.
@@ -298,41 +320,47 @@ class Store:
         Every watch that resumes from an earlier revision is then cancelled as compacted. Keys keep their revisions.
         """
         if revision_bump:
-            finish(self._forget(self.revision))
+            run_to_completion(self._set_compacted_revision(self.revision))
             self.revision = self.compacted_revision = self.revision + revision_bump
             self._keyspace.sizes.skip_to(self.revision)
 
-    def parts(self) -> Iterator[bytes]:
-        """Ranges of the present keys: how many, and the first.  Of no keys: the users and roles."""
+    def checksum_parts(self) -> Iterator[bytes]:
+        """Yield the descriptors of the parts that `checksum` covers.
+
+        Each is a two-byte key count followed by the first key of a range. The last has a count of 0, and stands for the
+        users and roles.
+        """
         start = b""
         while True:
-            versions = self._present(start, _PART_KEYS + 1)
+            versions = self._current_versions(start, _CHECKSUM_PART_KEYS + 1)
             sizes = accumulate(len(version.value) for version in versions)
-            count = next((count for count, size in enumerate(sizes, 1) if size > _PART_BYTES), _PART_KEYS)
+            count = next(
+                (count for count, size in enumerate(sizes, 1) if size > _CHECKSUM_PART_BYTES), _CHECKSUM_PART_KEYS
+            )
             yield count.to_bytes(2) + start
             if count >= len(versions):
-                yield _ACCOUNTS_PART
+                yield _AUTH_CHECKSUM_PART
                 return
             start = versions[count].key
 
     def checksum(self, part: bytes) -> int:
-        """Of a range of keys as they are now, and of counts on which every change leaves its mark."""
-        counts = (
+        """Return a CRC-32 of one part of the current state, combined with counters that reflect every change."""
+        counters = (
             *(self.revision, self.compacted_revision, self.time_ms),
-            *(self._lease_generation, self.size_bytes, self.alarms),
+            *(self._lease_epoch, self.size_bytes, self.alarms),
         )
-        if part == _ACCOUNTS_PART:
-            return crc32(self.accounts.digest() + msgspec.msgpack.encode(counts))
-        return crc32(msgspec.msgpack.encode((counts, self._present(part[2:], int.from_bytes(part[:2])))))
+        if part == _AUTH_CHECKSUM_PART:
+            return crc32(self.auth_store.digest() + msgspec.msgpack.encode(counters))
+        return crc32(msgspec.msgpack.encode((counters, self._current_versions(part[2:], int.from_bytes(part[:2])))))
 
-    def _present(self, start: bytes, limit: int) -> list[Version]:
-        """Of so many keys from this one on."""
-        versions = map(self._keyspace.latest, self._keyspace.live.take(start, None, limit))
+    def _current_versions(self, start: bytes, limit: int) -> list[Version]:
+        """Return the current versions of up to `limit` keys, starting at `start`."""
+        versions = map(self._keyspace.latest, self._keyspace.live_keys.take(start, None, limit))
         return [version for version in versions if version is not None]
 
-    def summary(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         return {
-            "keys": len(self._keyspace.live),
+            "keys": len(self._keyspace.live_keys),
             "versions": self._keyspace.history.count,
             "revision": self.revision,
             "compacted_revision": self.compacted_revision,
@@ -344,320 +372,339 @@ class Store:
 
     @property
     def leases(self) -> Mapping[int, Lease]:
-        """By id."""
+        """The active leases by ID."""
         return self._keyspace.leases
 
     @property
     def size_bytes(self) -> int:
-        """Keys, values and their overhead, with their history, as the quota counts: the same on every replica."""
-        return self._keyspace.sizes.total
+        """The size that counts against the quota, including history and overhead. It is the same on every replica."""
+        return self._keyspace.sizes.total_bytes
 
     @property
     def version_count(self) -> int:
         """The number of versions in the history."""
         return self._keyspace.history.count
 
-    def lacks_space(self, more_bytes: int) -> bool:
-        """Whether the quota has no room for so much more.
+    def exceeds_quota(self, added_bytes: int) -> bool:
+        """Return whether adding `added_bytes` would reach the quota.
 
-        Doors ask before they propose a change: settings may differ, and a log is applied again under later ones.
+        Frontends check this before they propose a write. `apply` cannot check it, because the quota may differ between
+        nodes and may have changed when the log is replayed.
         """
-        return self._keyspace.sizes.total + more_bytes >= self.quota_bytes
+        return self._keyspace.sizes.total_bytes + added_bytes >= self.quota_bytes
 
-    def estimate_cost(self, request: pb.TxnRequest) -> Cost:
-        """See `transactions.estimate_cost`."""
+    def estimate_cost(self, request: pb.TxnRequest) -> TxnCost:
+        """Estimate the cost of applying a transaction now (see `txn.estimate_cost`)."""
         return estimate_cost(self._keyspace, request)
 
-    def has_alarm(self, max_request_bytes: int) -> bool:
-        """etcd's alarm NOSPACE: the quota refuses the largest put that may be asked for."""
+    def is_out_of_space(self, max_request_bytes: int) -> bool:
+        """Return whether to report etcd's NOSPACE alarm, because the largest allowed put would reach the quota."""
         return self.size_bytes + max_request_bytes + VERSION_OVERHEAD_BYTES >= self.quota_bytes
 
     def get(self, key: bytes) -> Result:
-        """As `range` of one key at present and with no options: the fast way for the commonest read."""
+        """Read one key at the current revision with no options. This is the fast path for the most common read."""
         keyspace = self._keyspace
-        version = keyspace.latest(key) if self._unfinished is None else keyspace.at(key, self.revision)
+        version = keyspace.latest(key) if self._paused_command is None else keyspace.get_at(key, self.revision)
         if version is None:
             return Result(self.revision, b"")
         encoded = encode_key_value(version)
         return Result(self.revision, b"\x12%b%b\x20\x01" % (varint(len(encoded)), encoded))
 
     def range(self, request: pb.RangeRequest) -> Result:
-        """The present or an older revision, all of it at once.  COMPACTED, FUTURE_REVISION, or a body."""
-        answer = self.answer_range(request)
-        return answer if isinstance(answer, Result) else answer.finish()
+        """Execute a range request without pausing. The result has a body, or a COMPACTED or FUTURE_REVISION error."""
+        outcome = self.serve_range(request)
+        return outcome if isinstance(outcome, Result) else outcome.finish()
 
-    def answer_range(self, request: pb.RangeRequest) -> Result | Reading:
-        """As `read`, at once where it is of a few keys as they are."""
-        if request.range_end and not request.revision and self._unfinished is None:
-            body = read_few(self._keyspace, request)
+    def serve_range(self, request: pb.RangeRequest) -> Result | PinnedRead:
+        """Return the result directly for a small range at the current revision, or a `PinnedRead` for any other."""
+        if request.range_end and not request.revision and self._paused_command is None:
+            body = read_small_range(self._keyspace, request)
             if body is not None:
                 return Result(self.revision, body)
         return self.read(request)
 
-    def read(self, request: pb.RangeRequest) -> Reading:
-        """As `range`, in pieces: of the moment of the first."""
-        return Reading(partial(self._range, request), expected_cost(self._keyspace, request))
+    def read(self, request: pb.RangeRequest) -> PinnedRead:
+        """Return an incremental range read. Unless the request names a revision, it reads the one at its first step."""
+        return PinnedRead(partial(self._range, request), estimate_range_cost(self._keyspace, request))
 
-    def _range(self, request: pb.RangeRequest, parts: Parts) -> Steps[Result]:
-        present = self.revision
-        error = revision_error(request.revision, present, self.compacted_revision)
+    def _range(self, request: pb.RangeRequest, parts: ResponseParts) -> Steps[Result]:
+        current_revision = self.revision
+        error = revision_error(request.revision, current_revision, self.compacted_revision)
         if error is not None:
-            return self._refuse(error)
-        revision = request.revision if request.revision > 0 else present
-        steps = read_range(View(self._keyspace, revision), request, parts)
+            return self._reject(error)
+        revision = request.revision if request.revision > 0 else current_revision
+        steps = read_range(ReadView(self._keyspace, revision), request, parts)
         cost = next(steps, None)
         if cost is not None:
-            # Most are read without a stop; this one has to hold its revision.
+            # Most reads finish without pausing. This one pauses, so it must pin its revision.
             _pin = self._pins.pin(revision)
             yield cost
             yield from steps
-        return Result(present, b"")
+        return Result(current_revision, b"")
 
-    def txn(self, request: pb.TxnRequest) -> Reading:
-        """A transaction that only reads (`transactions.is_read_only`); needs no consensus but a barrier."""
+    def txn(self, request: pb.TxnRequest) -> PinnedRead:
+        """Return an incremental read for a read-only transaction, which needs a read index but no log entry."""
         assert is_read_only(request)
-        return Reading(partial(self._read_txn, request))
+        return PinnedRead(partial(self._read_txn, request))
 
-    def _read_txn(self, request: pb.TxnRequest, parts: Parts) -> Steps[Result]:
-        while self._unfinished is not None:
-            yield PIECE
-        work = self._work
+    def _read_txn(self, request: pb.TxnRequest, parts: ResponseParts) -> Steps[Result]:
+        while self._paused_command is not None:
+            yield STEP_COST
+        start_cost = self._apply_cost
         result = self._transact(request, may_pause=True)
         if not isinstance(result, Result):
-            yield self._work - work
+            yield self._apply_cost - start_cost
             result = yield from result
-            work = self._work
-        if result.answer is None:
+            start_cost = self._apply_cost
+        if result.lazy_response is None:
             return result
-        pin = self._pin(result.answer)
-        yield self._work - work
-        return (yield from self._write(self._keyspace, result.revision, result.answer, pin, parts))
+        pin = self._pin_for(result.lazy_response)
+        yield self._apply_cost - start_cost
+        return (yield from self._write_response(self._keyspace, result.revision, result.lazy_response, pin, parts))
 
-    def complete(self, result: Result) -> Reading:
-        """Make the body of a result that has an `answer` instead.
+    def build_response(self, result: Result) -> PinnedRead:
+        """Return an incremental read that encodes the body of a result that has a `lazy_response`.
 
-        To be called before anything else is asked of the store, but for results of the same call of `apply`.
+        Call this right after the `apply` that returned the result, before any other use of the store except for the
+        other results of that call. The revisions that the response needs are not pinned until then.
         """
-        assert result.answer is not None
-        pin = self._pin(result.answer)
-        return Reading(partial(self._write, self._keyspace, result.revision, result.answer, pin))
+        assert result.lazy_response is not None
+        pin = self._pin_for(result.lazy_response)
+        return PinnedRead(partial(self._write_response, self._keyspace, result.revision, result.lazy_response, pin))
 
-    def _pin(self, answer: Answer) -> Pin | None:
-        return None if answer.oldest_revision is None else self._pins.pin(answer.oldest_revision)
+    def _pin_for(self, response: LazyResponse) -> RevisionPin | None:
+        return None if response.oldest_revision is None else self._pins.pin(response.oldest_revision)
 
     @staticmethod
-    def _write(keyspace: Keyspace, revision: int, answer: Answer, _pin: Pin | None, parts: Parts) -> Steps[Result]:
-        """Holds the pin until it is done or given up."""
-        yield from write(keyspace, answer, parts)
+    def _write_response(
+        keyspace: Keyspace, revision: int, response: LazyResponse, _pin: RevisionPin | None, parts: ResponseParts
+    ) -> Steps[Result]:
+        """Encode a lazy response. The generator holds `_pin` until it finishes or is dropped."""
+        yield from write_response(keyspace, response, parts)
         return Result(revision, b"")
 
-    def changes(self, from_revision: int) -> Iterator[Version]:
-        """The history from a revision on, by (revision, number within it), up to the present.
+    def changes_since(self, from_revision: int) -> Iterator[Version]:
+        """Iterate over all changes from `from_revision` to the current revision, in order.
 
-        Cheap to begin anywhere.  To go on after a call of `apply` or `sweep`, begin anew.  The compacted revision
-        itself is still whole.  Raises Compacted where `from_revision` is before it: at once, not only when the first is
-        asked for.
+        Starting at any revision is cheap. The iterator is invalid after `apply` or `compact_step`, so call this method
+        again to continue. The changes of the compacted revision itself are still complete.
+
+        Raises:
+            CompactedError: `from_revision` is before the compacted revision. This is raised by the call itself, not on
+                the first iteration.
         """
         if from_revision < self.compacted_revision:
-            raise Compacted(self.compacted_revision)
-        return self._keyspace.remembered(from_revision, self.compacted_revision)
+            raise CompactedError(self.compacted_revision)
+        return self._keyspace.retained_versions(from_revision, self.compacted_revision)
 
-    def some_changes(self, from_revision: int, start: int, count: int) -> list[Version]:
-        """So many of `changes`, from number `start` on.  Raises Compacted."""
+    def changes_slice(self, from_revision: int, start: int, count: int) -> list[Version]:
+        """Return up to `count` items of `changes_since`, from offset `start`. Raise `CompactedError` as it does."""
         if from_revision < self.compacted_revision:
-            raise Compacted(self.compacted_revision)
-        return self._keyspace.history.part(from_revision, start, start + count)
+            raise CompactedError(self.compacted_revision)
+        return self._keyspace.history.read_slice(from_revision, start, start + count)
 
-    def just_applied(self, from_revision: int) -> Iterator[Version]:
-        """As `changes`, right after the `apply` that made these revisions: also what it has compacted itself."""
+    def applied_changes(self, from_revision: int) -> Iterator[Version]:
+        """Iterate over the changes that the last `apply` made, even if the same batch also compacted them."""
         return self._keyspace.history.since(from_revision)
 
-    def at(self, key: bytes, revision: int) -> Version | None:
-        """What a key was at a revision; None where it was not there.  Raises Compacted."""
+    def get_at(self, key: bytes, revision: int) -> Version | None:
+        """Return the version of `key` at `revision`, or None if it did not exist. Raise `CompactedError` if
+        compacted.
+        """
         if revision < self.compacted_revision:
-            raise Compacted(self.compacted_revision)
-        return self._keyspace.at(key, revision)
+            raise CompactedError(self.compacted_revision)
+        return self._keyspace.get_at(key, revision)
 
     def keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """The first of a range, as they are now; amid a long command some of them may be gone."""
-        return self._keyspace.live.take(start, end, limit)
+        """Return the first `limit` live keys of a range. A paused deletion may already have removed some keys."""
+        return self._keyspace.live_keys.take(start, end, limit)
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        return self._keyspace.live.count(start, end)
+        return self._keyspace.live_keys.count(start, end)
 
-    def keys_of(self, lease: Lease) -> Steps[list[bytes]]:
-        """Sorted, and of this moment, whatever is changed before the last step."""
+    def lease_keys(self, lease: Lease) -> Steps[list[bytes]]:
+        """Return the sorted keys of `lease` as of the first step, regardless of later writes."""
         _pin = self._pins.pin(self.revision)
-        return (yield from sort_keys(self._keyspace.keys_of(lease, self.revision), SORTING_COST))
+        return (yield from sort_keys(self._keyspace.lease_keys(lease, self.revision), SORT_CHUNK_COST))
 
-    def bars(self, lease_id: int, writer: Writer) -> bool:
-        """Whether there is such a lease, and it has a key that the writer may not write."""
+    def has_unwritable_key(self, lease_id: int, writer: WritePermission) -> bool:
+        """Return whether the lease exists and has a key that `writer` may not write."""
         lease = self.leases.get(lease_id)
-        return lease is not None and self._keyspace.bars(lease, writer, self.revision)
+        return lease is not None and self._keyspace.has_unwritable_key(lease, writer, self.revision)
 
     def version_before(self, version: Version) -> Version | None:
-        """What the key was at the revision before the version's: `prev_kv` of an event.  None also where compacted."""
+        """Return the `prev_kv` for an event: the key's version one revision earlier, or None if absent or compacted."""
         revision = version.mod_revision - 1
-        return self._keyspace.at(version.key, revision) if revision >= self.compacted_revision else None
+        return self._keyspace.get_at(version.key, revision) if revision >= self.compacted_revision else None
 
-    def export(self) -> Export:
-        """The state as of this call, to be read in pieces."""
-        return Export(self._keyspace, self.accounts, self.revision, self.compacted_revision, self._pins.pin(0))
+    def export(self) -> StoreExport:
+        """Return a view of the whole current state that can be read incrementally."""
+        return StoreExport(self._keyspace, self.auth_store, self.revision, self.compacted_revision, self._pins.pin(0))
 
-    # --- upkeep -------------------------------------------------------------------------------
+    # --- background maintenance -----------------------------------------------------------------------------
 
-    def sweep(self, max_versions: int) -> bool:
-        """Give back memory of what compactions forgot: a step of so many versions.  True while there is more.
+    def compact_step(self, max_versions: int) -> bool:
+        """Free the memory of compacted versions, visiting up to `max_versions`. Return True if work remains.
 
-        Before that the index follows large deletions.  Nobody can tell how far it is with either.  Does nothing (and
-        says False) while a command is half done; forgets nothing while a snapshot is open, nor what answers under way
-        are yet to read.
+        Pending lazy deletions are applied to the index first. The progress of neither task is observable to clients.
+        While a long command is paused, this does nothing and returns False. It frees no versions while a snapshot is
+        open, and none that a read in progress still needs.
         """
-        if self._unfinished is not None:
+        if self._paused_command is not None:
             return False
-        if self._keyspace.settle(SETTLED_FOR_ONE * max_versions):
+        if self._keyspace.flush_lazy_deletes(FLUSHED_KEYS_PER_VERSION * max_versions):
             return True
         if self._snapshot_open:
             return False
-        return self._sweep.step(max_versions, self._pins.lowest(self.compacted_revision))
+        return self._compactor.step(max_versions, self._pins.min_revision(self.compacted_revision))
 
     def digest(self) -> str:
-        """A SHA-256 over the whole state, sweeping aside: equal stores have equal digests.  Slow."""
-        head = (self.revision, self.compacted_revision, self.time_ms, self._lease_generation, self.size_bytes)
-        total = hashlib.sha256(repr((head, self.alarms)).encode())
-        total.update(self.accounts.digest())
+        """Return a SHA-256 digest of the whole state, independent of the compactor's progress. This is slow."""
+        counters = (self.revision, self.compacted_revision, self.time_ms, self._lease_epoch, self.size_bytes)
+        hasher = hashlib.sha256(repr((counters, self.alarms)).encode())
+        hasher.update(self.auth_store.digest())
         for lease_id, lease in sorted(self.leases.items()):
-            keys = sorted(self._keyspace.keys_of(lease, self.revision))
-            total.update(repr((lease_id, lease.ttl_s, lease.generation, keys)).encode())
-        for version in self._keyspace.remembered(0, self.compacted_revision):
-            total.update(repr(version).encode())
-        return total.hexdigest()
+            keys = sorted(self._keyspace.lease_keys(lease, self.revision))
+            hasher.update(repr((lease_id, lease.ttl_s, lease.epoch, keys)).encode())
+        for version in self._keyspace.retained_versions(0, self.compacted_revision):
+            hasher.update(repr(version).encode())
+        return hasher.hexdigest()
 
-    # --- keys ---------------------------------------------------------------------------------
+    # --- key-value commands ---------------------------------------------------------------------------------
 
-    def _refuse(self, error: EtcdError) -> Result:
+    def _reject(self, error: EtcdError) -> Result:
         return Result(self.revision, b"", error)
 
     def _end_revision(self) -> None:
-        """Something was changed: the revision that it belongs to becomes the present."""
+        """Make the revision that was just written the current one."""
         self._keyspace.sizes.end_revision()
         self.revision += 1
 
-    def _put_all(self, puts: Sequence[tuple[bytes, bytes]]) -> list[Result]:
-        """Each is a change of its own.  Most of all commands come this way, and much together."""
-        if not self._takes_puts:
-            return [self._refuse(EtcdError.NO_SPACE)] * len(puts)
-        first = self.revision + 1
-        self._keyspace.put_all(puts, first)
+    def _put_batch(self, puts: Sequence[tuple[bytes, bytes]]) -> list[Result]:
+        """Apply plain puts, each in its own revision. Most commands take this path, in large batches."""
+        if not self._accepts_puts:
+            return [self._reject(EtcdError.NO_SPACE)] * len(puts)
+        first_revision = self.revision + 1
+        self._keyspace.put_batch(puts, first_revision)
         self.revision += len(puts)
-        return [Result(revision, b"") for revision in range(first, self.revision + 1)]
+        return [Result(revision, b"") for revision in range(first_revision, self.revision + 1)]
 
     def _put(self, entry: bytes) -> Result:
-        """One with options, or of an unusual form."""
+        """Apply a put that has options or an encoding that the fast path does not recognize."""
         request = pb.PutRequest.FromString(entry[1:])
         key, value, lease = request.key, request.value, request.lease
         keyspace = self._keyspace
-        if not self._takes_puts:
-            return self._refuse(EtcdError.NO_SPACE)
+        if not self._accepts_puts:
+            return self._reject(EtcdError.NO_SPACE)
         if lease and lease not in keyspace.leases:
-            return self._refuse(EtcdError.LEASE_NOT_FOUND)
-        before = None
+            return self._reject(EtcdError.LEASE_NOT_FOUND)
+        previous = None
         if request.prev_kv or request.ignore_value or request.ignore_lease:
-            before = keyspace.latest(key)
-            if before is None:
+            previous = keyspace.latest(key)
+            if previous is None:
                 if request.ignore_value or request.ignore_lease:
-                    return self._refuse(EtcdError.KEY_NOT_FOUND)
+                    return self._reject(EtcdError.KEY_NOT_FOUND)
             else:
-                value = before.value if request.ignore_value else value
-                lease = before.lease if request.ignore_lease else lease
+                value = previous.value if request.ignore_value else value
+                lease = previous.lease if request.ignore_lease else lease
         keyspace.put(key, value, lease, self.revision + 1)
         self._end_revision()
-        if before is None or not request.prev_kv:
+        if previous is None or not request.prev_kv:
             return Result(self.revision, b"")
-        return self._answer(Answer(self.revision - 1, 1, Changed(2, self.revision, b"", [before]), None))
+        return self._lazy_result(
+            LazyResponse(self.revision - 1, 1, WriteResult(2, self.revision, b"", [previous]), None)
+        )
 
-    def _answer(self, answer: Answer) -> Result:
-        return Result(answer.revision + bool(answer.changes), b"", answer=answer)
+    def _lazy_result(self, response: LazyResponse) -> Result:
+        return Result(response.base_revision + bool(response.change_count), b"", lazy_response=response)
 
     def _delete_range(self, entry: bytes) -> Result | Steps[Result]:
         request = pb.DeleteRangeRequest.FromString(entry[1:])
-        return self._change(self._delete(request), count_keys(self._keyspace, request))
+        return self._run_or_defer(self._delete(request), count_keys(self._keyspace, request))
 
     def _delete(self, request: pb.DeleteRangeRequest) -> Steps[Result]:
-        run = Run(self._keyspace, self.revision, self.deleted_at_once)
-        changed = yield from run.delete(request)
-        if run.changes:
+        executor = TxnExecutor(self._keyspace, self.revision, self.delete_batch_size)
+        write_result = yield from executor.delete(request)
+        if executor.change_count:
             self._end_revision()
-        if not (changed.previous or changed.deleted):
-            return Result(self.revision, changed.fields)
-        return self._answer(run.answer(changed))
+        if not (write_result.prev_versions or write_result.deleted_keys):
+            return Result(self.revision, write_result.encoded_fields)
+        return self._lazy_result(executor.make_response(write_result))
 
-    def _change(self, steps: Steps[Result], deleted_keys: int) -> Result | Steps[Result]:
-        """At once where it deletes few keys."""
-        if deleted_keys > self.deleted_at_once:
+    def _run_or_defer(self, steps: Steps[Result], delete_count: int) -> Result | Steps[Result]:
+        """Run `steps` to completion if they delete few keys. Otherwise return them for `apply` to run incrementally."""
+        if delete_count > self.delete_batch_size:
             return steps
-        self._work += deleted_keys
-        return finish(steps)
+        self._apply_cost += delete_count
+        return run_to_completion(steps)
 
     def _txn(self, entry: bytes) -> Result | Steps[Result]:
         request = pb.TxnRequest.FromString(entry[1:])
-        self._work += len(entry) // APPLIED_BYTES
-        if not self._takes_puts and put_bytes(request):
-            return self._refuse(EtcdError.NO_SPACE)
-        return self._transact(request, may_pause=self.common_format >= 4)
+        self._apply_cost += len(entry) // TXN_BYTES_PER_COST_UNIT
+        if not self._accepts_puts and put_bytes(request):
+            return self._reject(EtcdError.NO_SPACE)
+        return self._transact(request, may_pause=self.cluster_format >= 4)
 
     def _transact(self, request: pb.TxnRequest, *, may_pause: bool) -> Result | Steps[Result]:
-        """`may_pause`: make large compares in steps. Replicas of format 3 refuse them instead."""
-        planner = Planner(self._keyspace)
+        """Evaluate and execute a transaction.
+
+        If `may_pause` is set, large compares run in steps. Otherwise they are rejected, as replicas of format 3 reject
+        them.
+        """
+        planner = TxnPlanner(self._keyspace)
         try:
-            way = planner.plan(request)
-        except Refusal as refusal:
-            if may_pause and refusal.error is EtcdError.TOO_MUCH_TO_COMPARE:
+            plan = planner.plan(request)
+        except EtcdRequestError as rejection:
+            if may_pause and rejection.error is EtcdError.TOO_MUCH_TO_COMPARE:
                 return self._transact_in_steps(request)
-            return self._refuse(refusal.error)
+            return self._reject(rejection.error)
         finally:
-            self._work += planner.compared + OPERATION_COST * planner.operations
-        return self._execute(way, self.revision)
+            self._apply_cost += planner.compare_cost + OPERATION_COST * planner.operations
+        return self._execute(plan, self.revision)
 
     def _transact_in_steps(self, request: pb.TxnRequest) -> Steps[Result]:
-        """Commands are applied between the steps of a read-only transaction, so it keeps to one pinned revision."""
+        """Evaluate a transaction's compares in steps, and then execute it.
+
+        Commands can be applied between the steps of a read-only transaction, so this pins one revision and reads only
+        that.
+        """
         keyspace, revision = self._keyspace, self.revision
         _pin = self._pins.pin(revision)
         try:
-            outcomes = yield from compare_in_steps(View(keyspace, revision), request)
-            way = Planner(keyspace, iter(outcomes)).plan(request)
-        except Refusal as refusal:
-            return self._refuse(refusal.error)
-        # A snapshot may have replaced the state during a read.
-        outcome = self._execute(way, revision) if keyspace is self._keyspace else self._transact_in_steps(request)
+            outcomes = yield from compare_in_steps(ReadView(keyspace, revision), request)
+            plan = TxnPlanner(keyspace, iter(outcomes)).plan(request)
+        except EtcdRequestError as rejection:
+            return self._reject(rejection.error)
+        # If a snapshot replaced the state during a read-only transaction, start again.
+        outcome = self._execute(plan, revision) if keyspace is self._keyspace else self._transact_in_steps(request)
         return outcome if isinstance(outcome, Result) else (yield from outcome)
 
-    def _execute(self, way: Plan, revision: int) -> Result | Steps[Result]:
-        error = find_error(self._keyspace, way, revision, self.compacted_revision)
+    def _execute(self, plan: TxnPlan, revision: int) -> Result | Steps[Result]:
+        error = find_error(self._keyspace, plan, revision, self.compacted_revision)
         if error is not None:
-            return self._refuse(error)
-        return self._change(self._run(way, revision), deleted_keys(self._keyspace, way))
+            return self._reject(error)
+        return self._run_or_defer(self._run_plan(plan, revision), estimate_deleted_keys(self._keyspace, plan))
 
-    def _run(self, way: Plan, revision: int) -> Steps[Result]:
-        run = Run(self._keyspace, revision, self.deleted_at_once)
-        branch = yield from run.run(way)
-        if run.changes:
+    def _run_plan(self, plan: TxnPlan, revision: int) -> Steps[Result]:
+        executor = TxnExecutor(self._keyspace, revision, self.delete_batch_size)
+        txn_result = yield from executor.run(plan)
+        if executor.change_count:
             self._end_revision()
-        return self._answer(run.answer(branch))
+        return self._lazy_result(executor.make_response(txn_result))
 
     def _compact(self, entry: bytes) -> Result | Steps[Result]:
         revision = pb.CompactionRequest.FromString(entry[1:]).revision
         if revision <= self.compacted_revision:
-            return self._refuse(EtcdError.COMPACTED)
+            return self._reject(EtcdError.COMPACTED)
         if revision > self.revision:
-            return self._refuse(EtcdError.FUTURE_REVISION)
-        steps = self._forget(revision)
-        return steps if self._keyspace.is_fading() else finish(steps)
+            return self._reject(EtcdError.FUTURE_REVISION)
+        steps = self._set_compacted_revision(revision)
+        return steps if self._keyspace.has_lazy_deletes() else run_to_completion(steps)
 
-    def _forget(self, revision: int) -> Steps[Result]:
-        # What there is to forget is known when the index has followed.
-        while self._keyspace.settle(self.deleted_at_once):
-            yield self.deleted_at_once
+    def _set_compacted_revision(self, revision: int) -> Steps[Result]:
+        # The reclaimable size is only known once all lazy deletions have been applied to the index.
+        while self._keyspace.flush_lazy_deletes(self.delete_batch_size):
+            yield self.delete_batch_size
         self.compacted_revision = revision
         before_bytes = self.size_bytes
         self._keyspace.sizes.compact(revision)
@@ -666,30 +713,32 @@ class Store:
 
     # --- users and roles ----------------------------------------------------------------------
 
-    def _change_accounts(self, entry: bytes) -> Result:
-        self._work += 1 + self.accounts.held_bytes // ACCOUNTS_BYTES
-        return Result(self.revision, b"", self.accounts.apply(entry[1:]))
+    def _apply_auth_change(self, entry: bytes) -> Result:
+        self._apply_cost += 1 + self.auth_store.total_bytes // AUTH_BYTES_PER_COST_UNIT
+        return Result(self.revision, b"", self.auth_store.apply(entry[1:]))
 
-    def _as_anybody(self, entry: bytes) -> Result | Steps[Result]:
-        """A command that came while there were users, and there are none any more."""
-        _, entry = self.accounts.open(entry)
+    def _apply_ignoring_user(self, entry: bytes) -> Result | Steps[Result]:
+        """Apply a command that has a user prefix because authentication was still enabled when it was proposed."""
+        _, entry = self.auth_store.unwrap_command(entry)
         handler = self._handlers.get(entry[:1])
-        return self._refuse(EtcdError.MALFORMED) if handler is None else handler(entry)
+        return self._reject(EtcdError.MALFORMED) if handler is None else handler(entry)
 
     # --- alarms -------------------------------------------------------------------------------
 
     def _alarm(self, entry: bytes) -> Result:
-        """Answered with the alarm, where there is one now or was one until now."""
+        """Activate or deactivate an alarm. The response contains the alarm if it is now active or was just
+        deactivated.
+        """
         request = pb.AlarmRequest.FromString(entry[1:])
-        # What comes next is another call of `apply`, which looks whether the store is halted.
-        self._work = APPLIED_AT_ONCE + 1
+        # End this call of `apply`, so that the next one checks whether the store is halted.
+        self._apply_cost = MAX_APPLY_COST + 1
         alarm = (request.memberID, request.alarm)
         if request.action == pb.AlarmRequest.ACTIVATE and request.alarm in (pb.NOSPACE, pb.CORRUPT):
             if len(self.alarms) >= MAX_ALARMS:
-                return self._refuse(EtcdError.TOO_MANY_REQUESTS)
+                return self._reject(EtcdError.TOO_MANY_REQUESTS)
             self._set_alarms(tuple(sorted({*self.alarms, alarm})))
         elif request.action == pb.AlarmRequest.DEACTIVATE and alarm in self.alarms:
-            self._set_alarms(tuple(each for each in self.alarms if each != alarm))
+            self._set_alarms(tuple(active for active in self.alarms if active != alarm))
         else:
             return Result(self.revision, b"")
         return Result(self.revision, bytes_field(2, integer_field(1, alarm[0]) + integer_field(2, alarm[1])))
@@ -697,22 +746,22 @@ class Store:
     def _set_alarms(self, alarms: tuple[Alarm, ...]) -> None:
         self.alarms = alarms
         self.is_halted = any(kind == pb.CORRUPT for _, kind in alarms)
-        self._takes_puts = all(kind != pb.NOSPACE for _, kind in alarms)
+        self._accepts_puts = all(kind != pb.NOSPACE for _, kind in alarms)
 
     # --- leases -------------------------------------------------------------------------------
 
     def _grant(self, entry: bytes) -> Result:
         lease_id, ttl_s = command.GRANT_BODY.unpack(entry[1:])
-        if not self._takes_puts:
-            return self._refuse(EtcdError.NO_SPACE)
+        if not self._accepts_puts:
+            return self._reject(EtcdError.NO_SPACE)
         if not lease_id:
-            return self._refuse(EtcdError.LEASE_NOT_FOUND)
+            return self._reject(EtcdError.LEASE_NOT_FOUND)
         if ttl_s > MAX_TTL_S:
-            return self._refuse(EtcdError.LEASE_TTL_TOO_LARGE)
+            return self._reject(EtcdError.LEASE_TTL_TOO_LARGE)
         if lease_id in self.leases:
-            return self._refuse(EtcdError.LEASE_EXISTS)
-        self._lease_generation += 1
-        lease = Lease(lease_id, max(ttl_s, MIN_TTL_S), self._lease_generation)
+            return self._reject(EtcdError.LEASE_EXISTS)
+        self._lease_epoch += 1
+        lease = Lease(lease_id, max(ttl_s, MIN_TTL_S), self._lease_epoch)
         self._keyspace.add_lease(lease)
         self.lease_changes.append(LeaseChange(lease, True))
         return Result(self.revision, integer_field(2, lease_id) + integer_field(3, lease.ttl_s))
@@ -721,23 +770,23 @@ class Store:
         (lease_id,) = command.REVOKE_BODY.unpack(entry[1:])
         lease = self.leases.get(lease_id)
         if lease is None:
-            return self._refuse(EtcdError.LEASE_NOT_FOUND)
+            return self._reject(EtcdError.LEASE_NOT_FOUND)
         return self._end_lease(lease)
 
     def _expire(self, entry: bytes) -> Result | Steps[Result]:
-        lease_id, generation = command.EXPIRE_BODY.unpack(entry[1:])
+        lease_id, epoch = command.EXPIRE_BODY.unpack(entry[1:])
         lease = self.leases.get(lease_id)
-        if lease is None or lease.generation != generation:
+        if lease is None or lease.epoch != epoch:
             return Result(self.revision, b"")
         return self._end_lease(lease)
 
     def _end_lease(self, lease: Lease) -> Result | Steps[Result]:
-        return self._change(self._delete_lease(lease), len(lease.keys))
+        return self._run_or_defer(self._delete_lease(lease), len(lease.keys))
 
     def _delete_lease(self, lease: Lease) -> Steps[Result]:
         keyspace = self._keyspace
-        keys = yield from sorted_keys_of(keyspace, lease, self.revision)
-        yield from delete_keys(keyspace, keys, self.revision + 1, self.deleted_at_once, False)
+        keys = yield from sorted_lease_keys(keyspace, lease, self.revision)
+        yield from delete_keys(keyspace, keys, self.revision + 1, self.delete_batch_size, False)
         if keys:
             self._end_revision()
         keyspace.remove_lease(lease)

@@ -1,8 +1,10 @@
-"""Transactions: compares decide the way, then what is on it is done, all in one revision.
+"""Evaluates etcd transactions: the compares select a branch, whose operations all run in one revision.
 
-All compares, also those of nested transactions, are made before anything is done, and so are the checks that can fail:
-a transaction fails as a whole or not at all.  A read in it sees the writes before it; what it finds is noted or, of a
-range, looked up by the node that answers (`answers`).
+All compares, including those of nested transactions, and all checks that can fail run before the first write. A
+transaction therefore either fails without any effect or runs completely.
+
+A read in a transaction sees the writes that precede it. A single key is looked up immediately. A range read is only
+recorded, and the responding node executes it later (see `lazy_response`).
 """
 
 from __future__ import annotations
@@ -15,39 +17,43 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from quorate.runtime.steps import SORTED_AT_ONCE, Steps, batches, sort_keys
-from quorate.services.etcd.mvcc.costs import SORTING_COST
+from quorate.runtime.steps import SORT_CHUNK_SIZE, Steps, batches, sort_keys
+from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, Version
-from quorate.services.etcd.mvcc.keyspace import LAST_REVISION, Keyspace
+from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.lease_table import Lease
-from quorate.services.etcd.mvcc.range import end_of
-from quorate.services.etcd.mvcc.read_view import View
+from quorate.services.etcd.mvcc.range import parse_range_end
+from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.store import lazy_response
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.wire.etcd.fast_encode import integer_field
 
-MAX_COMPARED: Final = 10_000
-"""Versions that a transaction may compare without a pause, plus one for each KiB of a value: a few milliseconds."""
-MAX_COMPARED_IN_STEPS: Final = 500_000
-"""The same for `compare_in_steps`. The event loop keeps running, but later writes wait for a fraction of a second."""
-COMPARED_PER_STEP: Final = 1_000
+MAX_COMPARE_COST: Final = 10_000
+"""The compare cost that a transaction may spend without a pause, which is a few milliseconds. Each version costs one
+unit, plus one per KiB of value compared.
+"""
+MAX_STEPPED_COMPARE_COST: Final = 500_000
+"""The corresponding limit for `compare_in_steps`. The event loop keeps running, but later writes wait for a fraction of
+a second.
+"""
+COMPARE_COST_PER_STEP: Final = 1_000
 ABSENT: Final = Version(b"", b"", 0, 0, 0, 0)
-"""What a key is compared as where it is not there."""
+"""The version that compares use for a key that does not exist."""
 
-COMPARED_AT_ONCE: Final = 32
+COMPARE_BATCH_SIZE: Final = 32
 ITEM_COST: Final = 4
-"""A compare, a deletion, a put with `prev_kv` or a nested transaction takes as long as comparing so many versions."""
-FREE_VERSIONS: Final = 128
-FREE_OPERATIONS: Final = 32
-"""A transaction up to this `Cost` is not paced (`costly`).  A compare over a range always costs more."""
-_SMALLEST_PUT_BYTES: Final = 4
-"""Of a put without a key, as an operation of a transaction."""
-FADED_FOR_ONE: Final = 5
-"""Keys whose deletion the index hears of later: as many take as long as one that it hears of at once."""
-LIVE_FOR_ONE: Final = 8
-"""To look at so many keys that are sorted takes as long as to sort one."""
-_FIELDS: Final[Mapping[int, str]] = MappingProxyType(
+"""The cost of a compare, a deletion, a put with `prev_kv` or a nested transaction, in compared versions."""
+MAX_UNTHROTTLED_VERSIONS: Final = 128
+MAX_UNTHROTTLED_OPERATIONS: Final = 32
+"""A transaction within both limits is not throttled (`pipeline.txn_throttle`). A range compare always exceeds them."""
+_MIN_PUT_BYTES: Final = 4
+"""The encoded size of the smallest put operation in a transaction, which has an empty key."""
+LAZY_DELETE_SPEEDUP: Final = 5
+"""Deleting this many keys lazily takes as long as deleting one key with an immediate index update."""
+SCANNED_KEYS_PER_SORTED_KEY: Final = 8
+"""Scanning this many already sorted keys takes as long as sorting one key."""
+_COMPARE_FIELDS: Final[Mapping[int, str]] = MappingProxyType(
     {
         pb.Compare.VERSION: "version",
         pb.Compare.CREATE: "create_revision",
@@ -56,8 +62,8 @@ _FIELDS: Final[Mapping[int, str]] = MappingProxyType(
         pb.Compare.LEASE: "lease",
     }
 )
-"""Of a Version and of a Compare."""
-_RESULTS: Final[Mapping[int, Callable[[Any, Any], bool]]] = MappingProxyType(
+"""The attribute for each compare target. It has the same name in `Version` and in `Compare`."""
+_COMPARE_OPERATORS: Final[Mapping[int, Callable[[Any, Any], bool]]] = MappingProxyType(
     {
         pb.Compare.EQUAL: operator.eq,
         pb.Compare.NOT_EQUAL: operator.ne,
@@ -68,29 +74,29 @@ _RESULTS: Final[Mapping[int, Callable[[Any, Any], bool]]] = MappingProxyType(
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """A transaction whose compares were made: the way that it takes."""
+class TxnPlan:
+    """A transaction after its compares were evaluated: the chosen branch and the operations to run."""
 
     succeeded: bool
-    steps: list[Step]
+    ops: list[PlannedOp]
 
     def requests(self) -> Iterator[Request]:
-        """All that is to be done, also by nested transactions, in its order, but for plain puts."""
-        for step in self.steps:
-            if isinstance(step, Plan):
-                yield from step.requests()
-            elif not isinstance(step, list):
-                yield step
+        """Yield all requests in order, including those of nested transactions but excluding plain puts."""
+        for op in self.ops:
+            if isinstance(op, TxnPlan):
+                yield from op.requests()
+            elif not isinstance(op, list):
+                yield op
 
 
 Request: TypeAlias = pb.RangeRequest | pb.PutRequest | pb.DeleteRangeRequest
 PlainPuts: TypeAlias = list[tuple[bytes, bytes]]
-"""Key and value of puts in a row that have no options: nothing can forbid them, and they are done together."""
-Step: TypeAlias = Request | PlainPuts | Plan
+"""The keys and values of consecutive puts without options. They cannot fail, and are applied as one batch."""
+PlannedOp: TypeAlias = Request | PlainPuts | TxnPlan
 
 
 def is_read_only(request: pb.TxnRequest) -> bool:
-    """Only ranges on either way: it needs no consensus."""
+    """Return whether both branches contain only range requests, so that the transaction needs no log entry."""
     return all(
         operation.WhichOneof("request") == "request_range"
         for branch in (request.success, request.failure)
@@ -98,13 +104,13 @@ def is_read_only(request: pb.TxnRequest) -> bool:
     )
 
 
-def most_put_bytes(size_bytes: int) -> int:
-    """`put_bytes` of a transaction that is encoded in so many is no more than this."""
-    return size_bytes + size_bytes // _SMALLEST_PUT_BYTES * VERSION_OVERHEAD_BYTES
+def max_put_bytes(size_bytes: int) -> int:
+    """Return an upper bound on `put_bytes` for a transaction whose encoding has `size_bytes` bytes."""
+    return size_bytes + size_bytes // _MIN_PUT_BYTES * VERSION_OVERHEAD_BYTES
 
 
 def put_bytes(request: pb.TxnRequest) -> int:
-    """What its puts may add, by the quota; of two ways the dearer."""
+    """Return the bytes that the transaction's puts may count against the quota, for the larger branch."""
     return max(map(_branch_bytes, (request.success, request.failure)))
 
 
@@ -120,35 +126,37 @@ def _branch_bytes(operations: Iterable[pb.RequestOp]) -> int:
     return total
 
 
-class Cost(NamedTuple):
-    """An estimate of the work that every replica would do for a transaction.  It counts both branches."""
+class TxnCost(NamedTuple):
+    """An estimate of the work that a transaction causes on every replica, counting both branches."""
 
     operations: int
-    """Compares and nested operations count, too."""
+    """The number of operations, including compares and nested operations."""
     versions: int
-    """Work in compared versions, up to about MAX_COMPARED_IN_STEPS. Other puts, reads and deleted keys do not count."""
+    """The work in compared versions, up to about `MAX_STEPPED_COMPARE_COST`. Puts without `prev_kv`, reads and the
+    number of deleted keys do not count.
+    """
 
     @property
-    def is_rated(self) -> bool:
-        return self.versions > FREE_VERSIONS
+    def is_rate_limited(self) -> bool:
+        return self.versions > MAX_UNTHROTTLED_VERSIONS
 
     @property
-    def is_free(self) -> bool:
-        return self.versions <= FREE_VERSIONS and self.operations <= FREE_OPERATIONS
+    def is_unthrottled(self) -> bool:
+        return self.versions <= MAX_UNTHROTTLED_VERSIONS and self.operations <= MAX_UNTHROTTLED_OPERATIONS
 
 
-def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost:
-    """What the transaction would cost if it were applied now."""
+def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> TxnCost:
+    """Estimate the cost of the transaction if it were applied now."""
     operations = versions = 0
-    left = [request]
-    while left:
-        txn = left.pop()
-        # Slices, because iterating over a field of protobuf ends with a costly IndexError.
+    pending = [request]
+    while pending:
+        txn = pending.pop()
+        # Iterate over slices, because iterating over a protobuf field ends with a costly IndexError.
         for compare in txn.compare[:]:
             operations += 1
             versions += ITEM_COST
-            if compare.range_end and versions < MAX_COMPARED_IN_STEPS:
-                versions += FREE_VERSIONS + _range_cost(keyspace, compare)
+            if compare.range_end and versions < MAX_STEPPED_COMPARE_COST:
+                versions += MAX_UNTHROTTLED_VERSIONS + _range_cost(keyspace, compare)
         for operation in txn.success[:] + txn.failure[:]:
             operations += 1
             kind = operation.WhichOneof("request")
@@ -158,38 +166,45 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost:
                 versions += ITEM_COST * (4 if operation.request_delete_range.range_end else 1)
             elif kind == "request_txn":
                 versions += ITEM_COST
-                left.append(operation.request_txn)
-    return Cost(operations, versions)
+                pending.append(operation.request_txn)
+    return TxnCost(operations, versions)
 
 
 def _range_cost(keyspace: Keyspace, compare: pb.Compare) -> int:
-    end = end_of(compare.range_end)
-    cost = keyspace.live.count(compare.key, end) * (1 + (len(compare.value) >> 10))
-    if cost <= MAX_COMPARED:
+    end = parse_range_end(compare.range_end)
+    cost = keyspace.live_keys.count(compare.key, end) * (1 + (len(compare.value) >> 10))
+    if cost <= MAX_COMPARE_COST:
         return cost
     # A test for an empty range ends at the first key, however large the range is.
-    first = keyspace.find(keyspace.live.take(compare.key, end, 1), LAST_REVISION)
-    return cost if all(map(_condition(compare), first)) else MAX_COMPARED
+    first = keyspace.get_many(keyspace.live_keys.take(compare.key, end, 1), MAX_REVISION)
+    return cost if all(map(_make_predicate(compare), first)) else MAX_COMPARE_COST
 
 
-class Planner:
-    """Makes the compares."""
+class TxnPlanner:
+    """Evaluates a transaction's compares to choose the branch that runs, without changing the keyspace."""
 
     def __init__(self, keyspace: Keyspace, outcomes: Iterator[bool] | None = None) -> None:
-        """`outcomes` are the results of `compare_in_steps`, if the compares have already been made."""
+        """Create a planner. Pass the results of `compare_in_steps` as `outcomes` if it already evaluated the
+        compares.
+        """
         self._keyspace = keyspace
         self._outcomes = outcomes
-        self.compared = 0
-        """As MAX_COMPARED counts."""
+        self.compare_cost = 0
+        """The cost so far, in the units of `MAX_COMPARE_COST`."""
         self.operations = 0
-        """On the way, nested ones too, and all compares."""
+        """The number of compares and operations on the chosen branches, including nested ones."""
 
-    def plan(self, request: pb.TxnRequest) -> Plan:
-        """Raises Refusal: TOO_MUCH_TO_COMPARE; KEY_NOT_FOUND, etcd's word for it, where an operation is empty."""
-        succeeded = all(map(self._holds, request.compare)) if self._outcomes is None else next(self._outcomes)
+    def plan(self, request: pb.TxnRequest) -> TxnPlan:
+        """Evaluate the compares of `request` and return the operations to run.
+
+        Raises:
+            EtcdRequestError: TOO_MUCH_TO_COMPARE if the compares exceed `MAX_COMPARE_COST`, or KEY_NOT_FOUND if an
+                operation is empty (as in etcd).
+        """
+        succeeded = all(map(self._evaluate, request.compare)) if self._outcomes is None else next(self._outcomes)
         branch = request.success if succeeded else request.failure
         self.operations += len(request.compare) + len(branch)
-        steps: list[Step] = []
+        ops: list[PlannedOp] = []
         puts: PlainPuts | None = None
         for operation in branch:
             kind = operation.WhichOneof("request")
@@ -198,117 +213,122 @@ class Planner:
                 if not (put.lease or put.prev_kv or put.ignore_value or put.ignore_lease):
                     if puts is None:
                         puts = []
-                        steps.append(puts)
+                        ops.append(puts)
                     puts.append((put.key, put.value))
                     continue
-                steps.append(put)
+                ops.append(put)
             elif kind == "request_range":
-                steps.append(operation.request_range)
+                ops.append(operation.request_range)
             elif kind == "request_delete_range":
-                steps.append(operation.request_delete_range)
+                ops.append(operation.request_delete_range)
             elif kind == "request_txn":
-                steps.append(self.plan(operation.request_txn))
+                ops.append(self.plan(operation.request_txn))
             else:
-                raise Refusal(EtcdError.KEY_NOT_FOUND)
+                raise EtcdRequestError(EtcdError.KEY_NOT_FOUND)
             puts = None
-        return Plan(succeeded, steps)
+        return TxnPlan(succeeded, ops)
 
-    def _holds(self, compare: pb.Compare) -> bool:
-        """For each key of a range; where there is none, for an absent one, which has no value to compare."""
-        holds = _condition(compare)
-        found = False
+    def _evaluate(self, compare: pb.Compare) -> bool:
+        """Return whether `compare` holds for every key in its range.
+
+        An empty range is compared as one absent key, for which a value compare always fails.
+        """
+        predicate = _make_predicate(compare)
+        has_keys = False
         value_bytes = len(compare.value)
-        for versions in self._versions(compare.key, compare.range_end):
-            self.compared += len(versions)
+        for versions in self._version_batches(compare.key, compare.range_end):
+            self.compare_cost += len(versions)
             if value_bytes:
-                self.compared += sum([min(len(version.value), value_bytes) >> 10 for version in versions])
-            if not all(map(holds, versions)):
+                self.compare_cost += sum([min(len(version.value), value_bytes) >> 10 for version in versions])
+            if not all(map(predicate, versions)):
                 return False
-            if self.compared > MAX_COMPARED:
-                raise Refusal(EtcdError.TOO_MUCH_TO_COMPARE)
-            found = True
-        return found or _holds_if_absent(compare, holds)
+            if self.compare_cost > MAX_COMPARE_COST:
+                raise EtcdRequestError(EtcdError.TOO_MUCH_TO_COMPARE)
+            has_keys = True
+        return has_keys or _evaluate_absent(compare, predicate)
 
-    def _versions(self, key: bytes, range_end: bytes) -> Iterator[list[Version]]:
-        """Of a key (`range_end` empty) or of a range, by key, as far as somebody looks."""
+    def _version_batches(self, key: bytes, range_end: bytes) -> Iterator[list[Version]]:
+        """Lazily yield batches of the current versions of a range in key order, or of one key if `range_end` is
+        empty.
+        """
         keyspace = self._keyspace
         if range_end:
-            for keys in batches(keyspace.live.between(key, end_of(range_end)), COMPARED_AT_ONCE):
-                yield keyspace.find(keys, LAST_REVISION)
+            for keys in batches(keyspace.live_keys.iter_range(key, parse_range_end(range_end)), COMPARE_BATCH_SIZE):
+                yield keyspace.get_many(keys, MAX_REVISION)
         elif (version := keyspace.latest(key)) is not None:
             yield [version]
 
 
-def compare_in_steps(view: View, request: pb.TxnRequest) -> Steps[list[bool]]:
-    """Make compares that are too large for `Planner`, with pauses.
+def compare_in_steps(view: ReadView, request: pb.TxnRequest) -> Steps[list[bool]]:
+    """Evaluate compares that are too expensive for `TxnPlanner`, pausing between steps.
 
     Returns:
-        Whether the compares hold, for the transaction and then each nested one that is reached, depth first.
+        Whether the compares hold, for the transaction and then for each nested one that is reached, depth first.
 
     Raises:
-        Refusal: More than MAX_COMPARED_IN_STEPS versions satisfy the compares.
+        EtcdRequestError: The versions that satisfy the compares cost more than `MAX_STEPPED_COMPARE_COST`.
     """
     outcomes: list[bool] = []
-    budget, pending = MAX_COMPARED_IN_STEPS, [request]
+    budget, pending = MAX_STEPPED_COMPARE_COST, [request]
     while pending:
         txn, succeeded = pending.pop(), True
         for compare in txn.compare:
-            succeeded, cost = yield from _holds_in_steps(view, compare, budget)
+            succeeded, cost = yield from _evaluate_in_steps(view, compare, budget)
             budget -= cost
             if not succeeded:
                 break
         outcomes.append(succeeded)
         branch = txn.success if succeeded else txn.failure
-        pending += reversed([each.request_txn for each in branch if each.HasField("request_txn")])
+        pending += reversed([operation.request_txn for operation in branch if operation.HasField("request_txn")])
     return outcomes
 
 
-def _holds_in_steps(view: View, compare: pb.Compare, budget: int) -> Steps[tuple[bool, int]]:
+def _evaluate_in_steps(view: ReadView, compare: pb.Compare, budget: int) -> Steps[tuple[bool, int]]:
     """Return whether a compare holds, and its cost. Neither depends on how the keys are split into steps."""
-    holds, value_bytes, cost = _condition(compare), len(compare.value), 0
+    predicate, value_bytes, cost = _make_predicate(compare), len(compare.value), 0
     keys: Iterable[bytes] = [compare.key]
     if compare.range_end:
-        keys, _ = yield from view.keys(compare.key, end_of(compare.range_end), None, False)
-    for batch in batches(keys, max(COMPARED_PER_STEP // (1 + (value_bytes >> 10)), 1)):
-        versions = view.find(batch)
-        passed = [*takewhile(holds, versions)]
-        extra = sum([min(len(version.value), value_bytes) >> 10 for version in passed]) if value_bytes else 0
-        cost += len(passed) + extra
+        keys, _ = yield from view.range_keys(compare.key, parse_range_end(compare.range_end), None, False)
+    for batch in batches(keys, max(COMPARE_COST_PER_STEP // (1 + (value_bytes >> 10)), 1)):
+        versions = view.get_many(batch)
+        passed = [*takewhile(predicate, versions)]
+        value_cost = sum([min(len(version.value), value_bytes) >> 10 for version in passed]) if value_bytes else 0
+        cost += len(passed) + value_cost
         if cost > budget:
-            raise Refusal(EtcdError.TOO_MUCH_TO_COMPARE)
-        yield len(batch) + extra
+            raise EtcdRequestError(EtcdError.TOO_MUCH_TO_COMPARE)
+        yield len(batch) + value_cost
         if len(passed) < len(versions):
             return False, cost
-    return cost > 0 or _holds_if_absent(compare, holds), cost
+    return cost > 0 or _evaluate_absent(compare, predicate), cost
 
 
-def _holds_if_absent(compare: pb.Compare, holds: Callable[[Version], bool]) -> bool:
-    return compare.target != pb.Compare.VALUE and holds(ABSENT)
+def _evaluate_absent(compare: pb.Compare, predicate: Callable[[Version], bool]) -> bool:
+    return compare.target != pb.Compare.VALUE and predicate(ABSENT)
 
 
-def _condition(compare: pb.Compare) -> Callable[[Version], bool]:
-    """Whether a version is as the compare says."""
-    holds = _RESULTS.get(compare.result)
-    field = _FIELDS.get(compare.target)
-    if holds is None or field is None:
-        return lambda _: holds is None or holds(0, 0)
-    read = attrgetter(field)
-    # 0 where the compare has a field of another target than the one that it names, as in etcd.
-    wanted = getattr(compare, field)
-    return lambda version: holds(read(version), wanted)
+def _make_predicate(compare: pb.Compare) -> Callable[[Version], bool]:
+    """Return a predicate that tests whether a version satisfies `compare`."""
+    compare_op = _COMPARE_OPERATORS.get(compare.result)
+    field = _COMPARE_FIELDS.get(compare.target)
+    if compare_op is None or field is None:
+        return lambda _: compare_op is None or compare_op(0, 0)
+    get_field = attrgetter(field)
+    # As in etcd, the operand is the default value if the compare sets a field that does not match its target.
+    operand = getattr(compare, field)
+    return lambda version: compare_op(get_field(version), operand)
 
 
-def find_error(keyspace: Keyspace, way: Plan, revision: int, compacted_revision: int) -> EtcdError | None:
-    """Why the transaction cannot be done, seen before anything of it is: puts first, as in etcd."""
-    for request in way.requests():
+def find_error(keyspace: Keyspace, plan: TxnPlan, revision: int, compacted_revision: int) -> EtcdError | None:
+    """Return the error that the plan would fail with, or None. As in etcd, puts are checked before ranges."""
+    for request in plan.requests():
         if isinstance(request, pb.PutRequest):
             if (request.ignore_value or request.ignore_lease) and keyspace.latest(request.key) is None:
                 return EtcdError.KEY_NOT_FOUND
             if request.lease and request.lease not in keyspace.leases:
                 return EtcdError.LEASE_NOT_FOUND
-    for request in way.requests():
+    for request in plan.requests():
         if isinstance(request, pb.RangeRequest) and request.revision:
-            # etcd does not take a negative revision for the present here, as it does elsewhere.
+            # Unlike elsewhere, etcd does not treat a negative revision as the current one here.
             if request.revision > revision:
                 return EtcdError.FUTURE_REVISION
             if request.revision < compacted_revision:
@@ -316,133 +336,140 @@ def find_error(keyspace: Keyspace, way: Plan, revision: int, compacted_revision:
     return None
 
 
-def deleted_keys(keyspace: Keyspace, way: Plan) -> int:
-    """How many it will delete, or more: no range that is deleted twice is counted once."""
-    deletions = (request for request in way.requests() if isinstance(request, pb.DeleteRangeRequest))
+def estimate_deleted_keys(keyspace: Keyspace, plan: TxnPlan) -> int:
+    """Return an upper bound on the keys that the plan deletes. Overlapping ranges are counted twice."""
+    deletions = (request for request in plan.requests() if isinstance(request, pb.DeleteRangeRequest))
     return sum(count_keys(keyspace, request) for request in deletions)
 
 
-class Run:
-    """Does what is on a transaction's way, or a single change."""
+class TxnExecutor:
+    """Executes a planned transaction or a single deletion, writing all changes in one new revision."""
 
-    def __init__(self, keyspace: Keyspace, revision: int, deleted_at_once: int) -> None:
+    def __init__(self, keyspace: Keyspace, revision: int, delete_batch_size: int) -> None:
         self._keyspace = keyspace
-        self._before = revision
-        self._deleted_at_once = deleted_at_once
+        self._base_revision = revision
+        self._delete_batch_size = delete_batch_size
         self._oldest_revision: int | None = None
-        """Of those that ranges are to be read at."""
-        self.changes = 0
-        self._stopped_at = 0
-        """So many changes there were at the last stop."""
+        """The oldest revision that the lazy response will read."""
+        self.change_count = 0
+        self._changes_at_last_pause = 0
+        """The value of `change_count` when the executor last yielded."""
 
     @property
     def revision(self) -> int:
-        """What a read sees: one more than before once something was changed."""
-        return self._before + bool(self.changes)
+        """The revision for response headers, which is the new one as soon as a key has changed."""
+        return self._base_revision + bool(self.change_count)
 
-    def answer(self, content: lazy_response.Changed | lazy_response.Branch) -> lazy_response.Answer:
-        return lazy_response.Answer(self._before, self.changes, content, self._oldest_revision)
+    def make_response(self, content: lazy_response.WriteResult | lazy_response.TxnResult) -> lazy_response.LazyResponse:
+        return lazy_response.LazyResponse(self._base_revision, self.change_count, content, self._oldest_revision)
 
-    def run(self, way: Plan) -> Steps[lazy_response.Branch]:
-        """Stops amid large deletions only."""
-        steps: list[lazy_response.Step] = []
-        for step in way.steps:
-            if isinstance(step, Plan):
-                steps.append((yield from self.run(step)))
-            elif isinstance(step, list):
-                self._keyspace.put_together(step, self._before + 1)
-                self.changes += len(step)
-                steps.append(lazy_response.Puts(self.revision, len(step)))
-            elif isinstance(step, pb.PutRequest):
-                steps.append(self._put(step))
-            elif isinstance(step, pb.DeleteRangeRequest):
-                steps.append((yield from self.delete(step)))
+    def run(self, plan: TxnPlan) -> Steps[lazy_response.TxnResult]:
+        """Execute the operations of `plan` in order. Only large deletions pause."""
+        results: list[lazy_response.OpResult] = []
+        for op in plan.ops:
+            if isinstance(op, TxnPlan):
+                results.append((yield from self.run(op)))
+            elif isinstance(op, list):
+                self._keyspace.put_in_revision(op, self._base_revision + 1)
+                self.change_count += len(op)
+                results.append(lazy_response.PlainPutsResult(self.revision, len(op)))
+            elif isinstance(op, pb.PutRequest):
+                results.append(self._put(op))
+            elif isinstance(op, pb.DeleteRangeRequest):
+                results.append((yield from self.delete(op)))
             else:
-                steps.append(self._read(step))
-        return lazy_response.Branch(way.succeeded, steps)
+                results.append(self._read(op))
+        return lazy_response.TxnResult(plan.succeeded, results)
 
-    def _read(self, request: pb.RangeRequest) -> lazy_response.Found | lazy_response.Unread:
+    def _read(self, request: pb.RangeRequest) -> lazy_response.KeyReadResult | lazy_response.DeferredRange:
         keyspace, revision = self._keyspace, request.revision
         if request.range_end:
-            oldest = revision if revision > 0 else self._before
+            oldest = revision if revision > 0 else self._base_revision
             self._oldest_revision = min(oldest, self._oldest_revision or oldest)
-            return lazy_response.Unread(self.revision, request, self.changes)
-        if revision <= 0 and not self.changes:
-            revision = self._before  # the store may have moved on while a read-only transaction made its compares
-        version = keyspace.at(request.key, revision) if revision > 0 else keyspace.latest(request.key)
-        return lazy_response.Found(self.revision, request, [] if version is None else [version])
+            return lazy_response.DeferredRange(self.revision, request, self.change_count)
+        if revision <= 0 and not self.change_count:
+            # The store may have advanced while a read-only transaction evaluated its compares.
+            revision = self._base_revision
+        version = keyspace.get_at(request.key, revision) if revision > 0 else keyspace.latest(request.key)
+        return lazy_response.KeyReadResult(self.revision, request, [] if version is None else [version])
 
-    def _put(self, request: pb.PutRequest) -> lazy_response.Changed:
+    def _put(self, request: pb.PutRequest) -> lazy_response.WriteResult:
         keyspace, key = self._keyspace, request.key
-        before = keyspace.latest(key)
-        # No door lets a transaction delete a key and put it; if one did, what to keep is what was there at first.
-        kept = before or keyspace.at(key, self._before)
+        current = keyspace.latest(key)
+        # The frontend rejects a transaction that deletes and puts the same key. If one gets here anyway, `ignore_value`
+        # and `ignore_lease` use the version from before the transaction.
+        source = current or keyspace.get_at(key, self._base_revision)
         value, lease = request.value, request.lease
         if request.ignore_value:
-            assert kept is not None
-            value = kept.value
+            assert source is not None
+            value = source.value
         if request.ignore_lease:
-            assert kept is not None
-            lease = kept.lease
-        keyspace.put(key, value, lease, self._before + 1)
-        self.changes += 1
-        previous = [before] if before is not None and request.prev_kv else []
-        return lazy_response.Changed(2, self.revision, b"", previous)
+            assert source is not None
+            lease = source.lease
+        keyspace.put(key, value, lease, self._base_revision + 1)
+        self.change_count += 1
+        prev_versions = [current] if current is not None and request.prev_kv else []
+        return lazy_response.WriteResult(2, self.revision, b"", prev_versions)
 
-    def delete(self, request: pb.DeleteRangeRequest) -> Steps[lazy_response.Changed]:
+    def delete(self, request: pb.DeleteRangeRequest) -> Steps[lazy_response.WriteResult]:
         keyspace = self._keyspace
         if request.range_end:
-            keys = keyspace.live.take(request.key, end_of(request.range_end), len(keyspace.live))
+            keys = keyspace.live_keys.take(request.key, parse_range_end(request.range_end), len(keyspace.live_keys))
         else:
             keys = [] if keyspace.latest(request.key) is None else [request.key]
-        # What this very revision has put is not found by `answers` any more.
-        is_asked_now = request.prev_kv and self.changes > 0
-        deleted = yield from delete_keys(keyspace, keys, self._before + 1, self._deleted_at_once, is_asked_now)
-        self.changes += len(keys)
-        if self.changes - self._stopped_at > self._deleted_at_once:
-            self._stopped_at = self.changes
-            yield self._deleted_at_once
+        # A lazy response looks up previous versions at the base revision, so it would miss this transaction's puts.
+        needs_prev_versions = request.prev_kv and self.change_count > 0
+        deleted = yield from delete_keys(
+            keyspace, keys, self._base_revision + 1, self._delete_batch_size, needs_prev_versions
+        )
+        self.change_count += len(keys)
+        if self.change_count - self._changes_at_last_pause > self._delete_batch_size:
+            self._changes_at_last_pause = self.change_count
+            yield self._delete_batch_size
         fields = integer_field(2, len(keys))
         if not request.prev_kv:
-            return lazy_response.Changed(3, self.revision, fields, [])
+            return lazy_response.WriteResult(3, self.revision, fields, [])
         if deleted is not None:
-            return lazy_response.Changed(3, self.revision, fields, deleted)
-        self._oldest_revision = min(self._before, self._oldest_revision or self._before)
-        return lazy_response.Changed(3, self.revision, fields, [], keys)
+            return lazy_response.WriteResult(3, self.revision, fields, deleted)
+        self._oldest_revision = min(self._base_revision, self._oldest_revision or self._base_revision)
+        return lazy_response.WriteResult(3, self.revision, fields, [], keys)
 
 
 def count_keys(keyspace: Keyspace, request: pb.DeleteRangeRequest) -> int:
-    """How many keys a deletion would delete now."""
-    return keyspace.live.count(request.key, end_of(request.range_end)) if request.range_end else 1
+    """Return the number of keys that a deletion would remove now. A single key always counts as 1."""
+    return keyspace.live_keys.count(request.key, parse_range_end(request.range_end)) if request.range_end else 1
 
 
 def delete_keys(
-    keyspace: Keyspace, keys: list[bytes], revision: int, at_once: int, is_asked: bool
+    keyspace: Keyspace, keys: list[bytes], revision: int, batch_size: int, needs_prev_versions: bool
 ) -> Steps[list[Version] | None]:
-    """Of keys that are there, in their order; what they were.  Of very many that is None, unless it `is_asked`."""
-    if len(keys) <= at_once:
+    """Delete `keys`, which must be sorted and exist, and return their previous versions.
+
+    Unless `needs_prev_versions` is set, a large deletion may be done lazily, and then returns None.
+    """
+    if len(keys) <= batch_size:
         return keyspace.delete(keys, revision)
-    fading = None if is_asked else keyspace.begin_fading(revision)
-    if fading is not None:
-        for some in batches(keys, FADED_FOR_ONE * at_once):
-            keyspace.fade(fading, some)
-            yield at_once
+    lazy_delete = None if needs_prev_versions else keyspace.begin_lazy_delete(revision)
+    if lazy_delete is not None:
+        for batch in batches(keys, LAZY_DELETE_SPEEDUP * batch_size):
+            keyspace.delete_lazily(lazy_delete, batch)
+            yield batch_size
         return None
     deleted: list[Version] = []
-    for some in batches(keys, at_once):
-        deleted += keyspace.delete(some, revision)
-        yield at_once
+    for batch in batches(keys, batch_size):
+        deleted += keyspace.delete(batch, revision)
+        yield batch_size
     return deleted
 
 
-def sorted_keys_of(keyspace: Keyspace, lease: Lease, revision: int) -> Steps[list[bytes]]:
-    """Those that hang on a lease, at the present `revision`."""
+def sorted_lease_keys(keyspace: Keyspace, lease: Lease, revision: int) -> Steps[list[bytes]]:
+    """Return the sorted keys attached to `lease`. `revision` must be the current revision."""
     attached = lease.keys
-    if len(attached) <= SORTED_AT_ONCE or len(keyspace.live) > LIVE_FOR_ONE * len(attached):
-        return (yield from sort_keys(keyspace.keys_of(lease, revision), SORTING_COST))
-    live = keyspace.live.take(b"", None, len(keyspace.live))
+    if len(attached) <= SORT_CHUNK_SIZE or len(keyspace.live_keys) > SCANNED_KEYS_PER_SORTED_KEY * len(attached):
+        return (yield from sort_keys(keyspace.lease_keys(lease, revision), SORT_CHUNK_COST))
+    live_keys = keyspace.live_keys.take(b"", None, len(keyspace.live_keys))
     keys: list[bytes] = []
-    for start in range(0, len(live), SORTED_AT_ONCE):
-        keys += filter(attached.__contains__, live[start : start + SORTED_AT_ONCE])
-        yield SORTED_AT_ONCE // 16
+    for start in range(0, len(live_keys), SORT_CHUNK_SIZE):
+        keys += filter(attached.__contains__, live_keys[start : start + SORT_CHUNK_SIZE])
+        yield SORT_CHUNK_SIZE // 16
     return keys

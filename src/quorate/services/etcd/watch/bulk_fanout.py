@@ -1,8 +1,8 @@
-"""Changes that take many turns to tell: of a huge revision, of large values, or to very many watches.
+"""Delivers changes that are too much for one step: a huge revision, large values or very many watchers.
 
-They are gathered, whole revisions together, and then found for one topic after the other: so nothing is held but what
-the store holds anyway, and the events of one topic.  These are encoded once for all its watches, and not at all where
-no client has room for them.
+Whole revisions are first collected as references, and then matched against one topic after another. Memory use is
+therefore limited to what the store already holds, plus the events of one topic. Those events are encoded once for all
+watchers of the topic, and not at all if no client can accept them.
 """
 
 from __future__ import annotations
@@ -19,43 +19,45 @@ from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import Version
 from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES
-from quorate.services.etcd.store.store import Compacted, Store
+from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.watch.event_batch import Event
-from quorate.services.etcd.watch.range_index import NO_END, SINGLE
+from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.responses import encode_event
-from quorate.services.etcd.watch.sender import Bulletin, DeferredBulletin, Teller, first_response
-from quorate.services.etcd.watch.watcher_group import Group, StreamState, Subject, Topic, Watch
+from quorate.services.etcd.watch.sender import DeferredResponse, EncodedResponse, WatchSender, events_for_first_response
+from quorate.services.etcd.watch.watcher_group import StreamState, Topic, Watcher, WatcherGroup, WatchFilter
 
-GATHERED_STEPS: Final = 4
-"""Changes of further revisions are gathered for so many steps."""
-GATHERED_BYTES: Final = 4 << 20
-"""No further revision is gathered once the keys and values reach this size, so that other groups get their turn."""
-STEP_BYTES: Final = 4 << 20
-"""Copied in a step."""
-ENCODED_BYTES: Final = 32 << 20
+MAX_COLLECT_STEPS: Final = 4
+"""Further revisions are collected until the changes amount to this many steps."""
+MAX_COLLECT_BYTES: Final = 4 << 20
+"""No further revision is collected once the keys and values reach this size, so that other groups are not starved."""
+COPY_STEP_BYTES: Final = 4 << 20
+"""Bytes that one step may copy."""
+MAX_ENCODED_BYTES: Final = 32 << 20
 """The events of a larger revision are only measured here, and are encoded as each client reads them."""
-PART_EVENTS: Final = 250
+MAX_PART_EVENTS: Final = 250
 """The most events in a deferred part: about half a millisecond of encoding."""
-TOPIC_STEPS: Final = 4
+TOPIC_COST: Final = 4
 _mod_revision: Final = attrgetter("mod_revision")
 
 
-class Changes:
-    """Of whole revisions, found by range."""
+class ChangeIndex:
+    """Holds the changes of consecutive whole revisions, and finds those that match a watch filter."""
 
     def __init__(self) -> None:
         self._versions: list[Version] = []
         self._keys: list[bytes] = []
-        """Of `_versions`, or sorted."""
-        self._places: list[int] | None = None
-        """Where each of the sorted keys is in `_versions`; None where these are sorted: what one deletion did is."""
+        """The keys of `_versions`, in the same order until `sort` is called."""
+        self._positions: list[int] | None = None
+        """The index in `_versions` of each sorted key. None if `_versions` is already sorted, as after a single
+        DeleteRange.
+        """
         self._is_sorted = True
 
     def __len__(self) -> int:
         return len(self._versions)
 
     def add(self, versions: list[Version]) -> None:
-        """The next ones."""
+        """Append the next changes, in revision order."""
         if not versions:
             return
         keys = [version.key for version in versions]
@@ -68,82 +70,98 @@ class Changes:
         self._versions += versions
 
     def sort(self) -> None:
-        """Once all are there."""
+        """Build the index. Call this once, after all changes have been added."""
         if not self._is_sorted:
-            self._places = sorted(range(len(self._keys)), key=self._keys.__getitem__)
-            self._keys = [self._keys[place] for place in self._places]
+            self._positions = sorted(range(len(self._keys)), key=self._keys.__getitem__)
+            self._keys = [self._keys[position] for position in self._positions]
 
-    def of(self, subject: Subject) -> list[Version]:
-        """In their order."""
-        first = bisect_left(self._keys, subject.key)
-        if subject.end == SINGLE:
-            stop = bisect_right(self._keys, subject.key, first)
+    def matching(self, watch_filter: WatchFilter) -> list[Version]:
+        """Return the changes that match `watch_filter`, in revision order."""
+        first = bisect_left(self._keys, watch_filter.key)
+        if watch_filter.end == SINGLE_KEY:
+            stop = bisect_right(self._keys, watch_filter.key, first)
         else:
-            stop = len(self._keys) if subject.end == NO_END else bisect_left(self._keys, subject.end, first)
+            stop = len(self._keys) if watch_filter.end == NO_END else bisect_left(self._keys, watch_filter.end, first)
         if first == stop:
             return []
-        if self._places is None:
-            found = self._versions[first:stop]
+        if self._positions is None:
+            in_range = self._versions[first:stop]
         else:
-            found = [self._versions[place] for place in sorted(self._places[first:stop])]
-        if subject.wants_puts and subject.wants_deletes:
-            return found
-        return [version for version in found if (subject.wants_puts if version.version else subject.wants_deletes)]
+            in_range = [self._versions[position] for position in sorted(self._positions[first:stop])]
+        if watch_filter.wants_puts and watch_filter.wants_deletes:
+            return in_range
+        return [
+            version
+            for version in in_range
+            if (watch_filter.wants_puts if version.version else watch_filter.wants_deletes)
+        ]
 
 
-class Masses:
-    """Tells one group at a time, in steps that are as long as those of catching up, or copy some megabytes."""
+class BulkFanout:
+    """Delivers a large set of changes to one watcher group, spread over many event loop iterations.
+
+    Each step does as much work as a normal catch-up step, or copies a few megabytes.
+    """
 
     def __init__(
         self,
         store: Store,
         header: HeaderWriter,
-        teller: Teller,
+        sender: WatchSender,
         options: EtcdOptions,
-        wait: Callable[[Watch, int], None],
-        give_up: Callable[[Watch], None],
+        block: Callable[[Watcher, int], None],
+        cancel_oversized: Callable[[Watcher], None],
     ) -> None:
-        """`wait` as for `Teller`; `give_up` ends a watch whose response is too large for a gRPC message."""
+        """Create the fan-out.
+
+        `block` is the same callback as for `WatchSender`. `cancel_oversized` cancels a watcher whose response is too
+        large for a gRPC message.
+        """
         self._store = store
         self._header = header
-        self._teller = teller
-        self._max_steps = options.watch_step
+        self._sender = sender
+        self._step_budget = options.watch_step
         self._max_rounds = options.watch_rounds
         self._response_bytes = options.watch_response_bytes
-        self._wait = wait
-        self._give_up = give_up
-        self._spent = 0
-        """Steps of this turn."""
+        self._block = block
+        self._cancel_oversized = cancel_oversized
+        self._step_cost = 0
+        """Work done in the current step."""
 
-    def tell(self, group: Group, stop: int) -> Iterator[None]:
-        """Tell a group, which is nobody else's meanwhile, of the next revisions before `stop`: a step each time.
+    def deliver(self, group: WatcherGroup, stop: int) -> Iterator[None]:
+        """Deliver the next revisions before `stop` to `group`, yielding after each step.
 
-        Where a compaction overtakes it at once, it stays where it is.
+        Nothing else may advance the group in the meantime. If its revisions are compacted before they have been
+        collected, its cursor stays unchanged.
         """
-        changes = Changes()
+        changes = ChangeIndex()
         try:
-            next_revision = yield from self._gather(changes, group.cursor, stop)
-        except Compacted:
+            next_revision = yield from self._collect(changes, group.cursor, stop)
+        except CompactedError:
             return
         changes.sort()
         yield
-        self._teller.begin_turn()
+        self._sender.begin_round()
         for topic in [*group.topics.values()]:
-            versions = changes.of(topic.subject)
+            versions = changes.matching(topic.watch_filter)
             if versions:
-                yield from self._tell_topic(group, topic, versions, next_revision - 1)
-            if self._is_spent(TOPIC_STEPS if versions else 1):
+                yield from self._deliver_topic(group, topic, versions, next_revision - 1)
+            if self._charge(TOPIC_COST if versions else 1):
                 yield
-                self._teller.begin_turn()
+                self._sender.begin_round()
         group.cursor = next_revision
 
-    def _gather(self, changes: Changes, start: int, stop: int) -> Generator[None, None, int]:
-        """The revision behind them.  Once there are enough, the last one is still gathered whole.  Raises Compacted."""
-        max_changes = GATHERED_STEPS * self._max_steps
-        versions = self._store.some_changes(start, 0, max_changes)
+    def _collect(self, changes: ChangeIndex, start: int, stop: int) -> Generator[None, None, int]:
+        """Collect changes from revision `start` on, and return the first revision that was not collected.
+
+        The last revision is always collected completely, even if it exceeds the limits. Raises `CompactedError` if the
+        revisions are gone.
+        """
+        max_changes = MAX_COLLECT_STEPS * self._step_budget
+        versions = self._store.changes_slice(start, 0, max_changes)
         if versions:
             sizes = [*accumulate(len(version.key) + len(version.value) for version in versions)]
-            last = min(bisect_left(sizes, GATHERED_BYTES), len(versions) - 1)
+            last = min(bisect_left(sizes, MAX_COLLECT_BYTES), len(versions) - 1)
             if last < len(versions) - 1 or len(versions) == max_changes:
                 stop = min(stop, versions[last].mod_revision + 1)
         while True:
@@ -152,140 +170,151 @@ class Masses:
             if end < max_changes:
                 return stop
             yield
-            versions = self._store.some_changes(start, len(changes), max_changes)
+            versions = self._store.changes_slice(start, len(changes), max_changes)
 
-    def _tell_topic(self, group: Group, topic: Topic, versions: list[Version], revision: int) -> Iterator[None]:
-        """Send these changes to the watches of a topic.  The header of the last response has this revision."""
+    def _deliver_topic(
+        self, group: WatcherGroup, topic: Topic, versions: list[Version], revision: int
+    ) -> Iterator[None]:
+        """Send `versions` to the watchers of `topic`. The header of the last response carries `revision`."""
         cursor = group.cursor
-        while topic.watches:
-            sent = yield from self._tell_response(group, topic, versions, revision, cursor)
+        while topic.watchers:
+            sent = yield from self._deliver_response(group, topic, versions, revision, cursor)
             if sent in (0, len(versions)):
                 return
             versions = versions[sent:]
             cursor = versions[0].mod_revision
 
-    def _tell_response(
-        self, group: Group, topic: Topic, versions: list[Version], revision: int, cursor: int
+    def _deliver_response(
+        self, group: WatcherGroup, topic: Topic, versions: list[Version], revision: int, cursor: int
     ) -> Generator[None, None, int]:
-        """Send one response with the first of these changes, and return how many it holds (0 if no client had room).
+        """Send one response with the leading `versions`, and return how many it holds, or 0 if no client could accept
+        it.
 
-        Clients that read are waited for, but not for long.  The other watches leave the group and resume at `cursor`.
+        Clients that keep reading are waited for, up to a limited number of rounds. The other watchers leave the group
+        and later resume at `cursor`.
         """
-        left: dict[StreamState, list[Watch]] = {}
-        for watch in topic.watches:
-            left.setdefault(watch.stream, []).append(watch)
-        bulletin: Bulletin | DeferredBulletin | None = None
+        remaining: dict[StreamState, list[Watcher]] = {}
+        for watcher in topic.watchers:
+            remaining.setdefault(watcher.stream, []).append(watcher)
+        response: EncodedResponse | DeferredResponse | None = None
         for _ in range(self._max_rounds):
-            ready = [watches for watches in left.values() if self._teller.has_room(watches[-1])]
+            ready = [watchers for watchers in remaining.values() if self._sender.has_capacity(watchers[-1])]
             if not ready:
                 break
-            if bulletin is None:
-                bulletin = yield from self._write(topic.subject, versions, revision)
-                if bulletin.size_bytes > STEP_BYTES:
+            if response is None:
+                response = yield from self._encode_response(topic.watch_filter, versions, revision)
+                if response.size_bytes > COPY_STEP_BYTES:
                     yield
-                self._teller.begin_turn()
-            for watches in ready:
-                yield from self._tell_some(group, watches, bulletin, cursor)
-            left = {stream: watches for stream, watches in left.items() if watches}
-            if not left:
+                self._sender.begin_round()
+            for watchers in ready:
+                yield from self._deliver_to_stream(group, watchers, response, cursor)
+            remaining = {stream: watchers for stream, watchers in remaining.items() if watchers}
+            if not remaining:
                 break
             yield
-            self._teller.begin_turn()
-        for watches in left.values():
-            for watch in watches:
-                if watch.group is group:
-                    self._wait(watch, cursor)
-                if self._is_spent(1):
+            self._sender.begin_round()
+        for watchers in remaining.values():
+            for watcher in watchers:
+                if watcher.group is group:
+                    self._block(watcher, cursor)
+                if self._charge(1):
                     yield
-        return 0 if bulletin is None else bulletin.count
+        return 0 if response is None else response.event_count
 
-    def _tell_some(
-        self, group: Group, watches: list[Watch], bulletin: Bulletin | DeferredBulletin, cursor: int
+    def _deliver_to_stream(
+        self, group: WatcherGroup, watchers: list[Watcher], response: EncodedResponse | DeferredResponse, cursor: int
     ) -> Iterator[None]:
-        """Those of one stream for which there is room."""
-        steps = 1 + bulletin.size_bytes * self._max_steps // STEP_BYTES
-        while watches and self._teller.has_room(watches[-1]):
-            watch = watches.pop()
-            if watch.group is not group:
-                continue  # It has ended meanwhile.
-            if isinstance(bulletin, Bulletin):
-                self._teller.tell(watch, bulletin, cursor)
-            elif watch.may_split or bulletin.size_bytes <= MAX_BODY_BYTES or watch.start > bulletin.revision:
-                self._teller.tell_deferred(watch, bulletin)
+        """Send `response` to the `watchers` of one stream while it has capacity, and remove them from the list."""
+        cost = 1 + response.size_bytes * self._step_budget // COPY_STEP_BYTES
+        while watchers and self._sender.has_capacity(watchers[-1]):
+            watcher = watchers.pop()
+            if watcher.group is not group:
+                continue  # The watcher was cancelled in the meantime.
+            if isinstance(response, EncodedResponse):
+                self._sender.send(watcher, response, cursor)
+            elif (
+                watcher.allows_fragments
+                or response.size_bytes <= MAX_BODY_BYTES
+                or watcher.start_revision > response.revision
+            ):
+                self._sender.send_deferred(watcher, response)
             else:
-                self._give_up(watch)
-            if self._is_spent(steps):
+                self._cancel_oversized(watcher)
+            if self._charge(cost):
                 yield
-                self._teller.begin_turn()
+                self._sender.begin_round()
 
-    def _is_spent(self, steps: int) -> bool:
-        """Whether the turn of the loop should end after this."""
-        self._spent += steps
-        if self._spent < self._max_steps:
+    def _charge(self, cost: int) -> bool:
+        """Add `cost` to the current step, and return whether the step's budget is used up."""
+        self._step_cost += cost
+        if self._step_cost < self._step_budget:
             return False
-        self._spent = 0
+        self._step_cost = 0
         return True
 
-    def _write(
-        self, subject: Subject, versions: list[Version], revision: int
-    ) -> Generator[None, None, Bulletin | DeferredBulletin]:
-        """Encode the first response of these changes."""
+    def _encode_response(
+        self, watch_filter: WatchFilter, versions: list[Version], revision: int
+    ) -> Generator[None, None, EncodedResponse | DeferredResponse]:
+        """Encode the leading `versions` that fit into one response."""
         events: list[Event] = []
         size_bytes = step_bytes = 0
-        for number, version in enumerate(versions, 1):
-            event = encode_event(version, self._previous(subject, version))
+        for processed, version in enumerate(versions, 1):
+            event = encode_event(version, self._prev_kv(watch_filter, version))
             events.append((version.mod_revision, event))
             size_bytes += len(event)
             step_bytes += len(event)
             is_first_revision = version.mod_revision == events[0][0]
-            if is_first_revision and size_bytes > ENCODED_BYTES:
+            if is_first_revision and size_bytes > MAX_ENCODED_BYTES:
                 events.clear()
-                return (yield from self._measure(subject, versions, revision))
+                return (yield from self._build_deferred_response(watch_filter, versions, revision))
             if not is_first_revision and size_bytes > self._response_bytes:
                 break
-            if number % self._max_steps == 0 or step_bytes > STEP_BYTES:
+            if processed % self._step_budget == 0 or step_bytes > COPY_STEP_BYTES:
                 step_bytes = 0
                 yield
-        part = first_response(events, self._response_bytes)
-        return Bulletin(self._header.write(revision if len(part) == len(versions) else part[-1][0]), part)
+        response_events = events_for_first_response(events, self._response_bytes)
+        return EncodedResponse(
+            self._header.write(revision if len(response_events) == len(versions) else response_events[-1][0]),
+            response_events,
+        )
 
-    def _measure(
-        self, subject: Subject, versions: list[Version], revision: int
-    ) -> Generator[None, None, DeferredBulletin]:
-        """Divide the first revision of these changes into parts that hold only references to the stored versions."""
+    def _build_deferred_response(
+        self, watch_filter: WatchFilter, versions: list[Version], revision: int
+    ) -> Generator[None, None, DeferredResponse]:
+        """Split the first revision of `versions` into parts that hold only references to the stored versions."""
         first_revision = versions[0].mod_revision
         count = bisect_right(versions, first_revision, key=_mod_revision)
         parts: list[DeferredPart] = []
         batch: list[Version] = []
-        previous: list[Version | None] = []
+        prev_kvs: list[Version | None] = []
         part_bytes = step_bytes = 0
-        for number, version in enumerate(islice(versions, count), 1):
-            before = self._previous(subject, version)
-            size_bytes = len(encode_event(version, before))
-            if batch and (part_bytes + size_bytes > CHUNK_BYTES or len(batch) == PART_EVENTS):
-                parts.append(_defer(batch, previous, part_bytes))
-                batch, previous, part_bytes = [], [], 0
+        for processed, version in enumerate(islice(versions, count), 1):
+            prev_kv = self._prev_kv(watch_filter, version)
+            size_bytes = len(encode_event(version, prev_kv))
+            if batch and (part_bytes + size_bytes > CHUNK_BYTES or len(batch) == MAX_PART_EVENTS):
+                parts.append(_deferred_part(batch, prev_kvs, part_bytes))
+                batch, prev_kvs, part_bytes = [], [], 0
             batch.append(version)
-            if subject.wants_previous:
-                previous.append(before)
+            if watch_filter.wants_prev_kv:
+                prev_kvs.append(prev_kv)
             part_bytes += size_bytes
             step_bytes += size_bytes
-            if number % self._max_steps == 0 or step_bytes > STEP_BYTES:
+            if processed % self._step_budget == 0 or step_bytes > COPY_STEP_BYTES:
                 step_bytes = 0
                 yield
-        parts.append(_defer(batch, previous, part_bytes))
+        parts.append(_deferred_part(batch, prev_kvs, part_bytes))
         header = self._header.write(revision if count == len(versions) else first_revision)
-        return DeferredBulletin(header, first_revision, parts, count)
+        return DeferredResponse(header, first_revision, parts, count)
 
-    def _previous(self, subject: Subject, version: Version) -> Version | None:
+    def _prev_kv(self, watch_filter: WatchFilter, version: Version) -> Version | None:
         """Return the `prev_kv` of an event."""
-        return self._store.version_before(version) if subject.wants_previous and version.version != 1 else None
+        return self._store.version_before(version) if watch_filter.wants_prev_kv and version.version != 1 else None
 
 
-def _defer(versions: list[Version], previous: list[Version | None], size_bytes: int) -> DeferredPart:
-    encode = partial(_encode_events, tuple(versions), tuple(previous))
-    return DeferredPart(encode, size_bytes, len(versions) + len(previous))
+def _deferred_part(versions: list[Version], prev_kvs: list[Version | None], size_bytes: int) -> DeferredPart:
+    encode = partial(_encode_events, tuple(versions), tuple(prev_kvs))
+    return DeferredPart(encode, size_bytes, len(versions) + len(prev_kvs))
 
 
-def _encode_events(versions: Sequence[Version], previous: Sequence[Version | None]) -> bytes:
-    return b"".join(map(encode_event, versions, previous or repeat(None)))
+def _encode_events(versions: Sequence[Version], prev_kvs: Sequence[Version | None]) -> bytes:
+    return b"".join(map(encode_event, versions, prev_kvs or repeat(None)))

@@ -1,4 +1,4 @@
-"""Events of some revisions, for the topics that they concern, and what it cost to find them."""
+"""Collects the encoded watch events of a few revisions by topic, and tracks the cost of delivering them."""
 
 from __future__ import annotations
 
@@ -10,78 +10,89 @@ from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch.responses import encode_event
 from quorate.services.etcd.watch.watcher_group import Topic
 
-STEP_BYTES: Final = 256 << 10
-"""Of events in a step of catching up."""
-HEAVY_STEPS: Final = 4
-"""A revision that takes more steps than this is told by `masses`."""
-DENSITY: Final = 8
+MAX_STEP_BYTES: Final = 256 << 10
+"""Event bytes per catch-up step."""
+MAX_STEPS_PER_REVISION: Final = 4
+"""A revision that costs more than this many steps is delivered by `bulk_fanout`."""
+HIGH_FANOUT_RATIO: Final = 8
 
 Event: TypeAlias = tuple[int, bytes]
-"""(revision, event as a field of the response)"""
+"""The revision of an event, and the event encoded as a field of a WatchResponse."""
 
 
-class News:
-    __slots__ = ("_bytes_before", "_max_steps", "_steps_before", "by_topic", "changes", "events_bytes", "steps")
+class EventBatch:
+    """The watch events found in one step, grouped by topic, with the cost of finding and sending them."""
 
-    def __init__(self, max_steps: int) -> None:
-        self._max_steps = max_steps
+    __slots__ = (
+        "_bytes_before_revision",
+        "_cost_before_revision",
+        "_step_budget",
+        "by_topic",
+        "change_count",
+        "cost",
+        "events_bytes",
+    )
+
+    def __init__(self, step_budget: int) -> None:
+        self._step_budget = step_budget
         self.by_topic: dict[Topic, list[Event]] = {}
-        """In their order."""
-        self.changes = 0
-        """Looked at."""
-        self.steps = 0
+        """The events of each topic, in revision order."""
+        self.change_count = 0
+        """Number of changes examined."""
+        self.cost = 0
         self.events_bytes = 0
-        """Both count an event once for each watch."""
-        self._steps_before = 0
-        self._bytes_before = 0
+        """Like `cost`, this counts an event once per watcher."""
+        self._cost_before_revision = 0
+        self._bytes_before_revision = 0
 
-    def is_enough(self) -> bool:
-        return self.steps >= self._max_steps or self.events_bytes >= STEP_BYTES
+    def is_full(self) -> bool:
+        return self.cost >= self._step_budget or self.events_bytes >= MAX_STEP_BYTES
 
-    def is_dense(self) -> bool:
-        """Few changes were many events: who tells more of them at once sends fewer responses."""
-        return self.steps >= self._max_steps > DENSITY * self.changes
+    def has_high_fanout(self) -> bool:
+        """Return whether a few changes used up the budget. Delivering more of them together then saves responses."""
+        return self.cost >= self._step_budget > HIGH_FANOUT_RATIO * self.change_count
 
     def begin_revision(self) -> None:
-        self._steps_before = self.steps
-        self._bytes_before = self.events_bytes
+        self._cost_before_revision = self.cost
+        self._bytes_before_revision = self.events_bytes
 
-    def is_heavy(self) -> bool:
-        """The present revision alone takes several steps."""
+    def is_revision_too_large(self) -> bool:
+        """Return whether the current revision alone costs more than `MAX_STEPS_PER_REVISION` steps."""
         return (
-            self.steps - self._steps_before > HEAVY_STEPS * self._max_steps
-            or self.events_bytes - self._bytes_before > HEAVY_STEPS * STEP_BYTES
+            self.cost - self._cost_before_revision > MAX_STEPS_PER_REVISION * self._step_budget
+            or self.events_bytes - self._bytes_before_revision > MAX_STEPS_PER_REVISION * MAX_STEP_BYTES
         )
 
-    def forget(self, revision: int) -> None:
-        """The last one, of which not all was noted."""
+    def discard_revision(self, revision: int) -> None:
+        """Remove the events of the last revision, which was only partly added."""
         for topic, events in [*self.by_topic.items()]:
             while events and events[-1][0] == revision:
                 events.pop()
             if not events:
                 del self.by_topic[topic]
 
-    def take(self) -> dict[Topic, list[Event]]:
-        """The events; more may be noted then, and the cost goes on counting."""
+    def take_events(self) -> dict[Topic, list[Event]]:
+        """Remove and return the events. More can be added afterwards, and the cost keeps accumulating."""
         by_topic, self.by_topic = self.by_topic, {}
         return by_topic
 
-    def note(self, version: Version, topics: Sequence[Topic], store: Store) -> None:
-        self.changes += 1
-        self.steps += 1 + len(topics)
-        plain = with_previous = b""
+    def add(self, version: Version, topics: Sequence[Topic], store: Store) -> None:
+        """Add the event for `version` to each of the `topics` that wants it, encoding each variant only once."""
+        self.change_count += 1
+        self.cost += 1 + len(topics)
+        without_prev_kv = with_prev_kv = b""
         for topic in topics:
-            subject = topic.subject
-            if not (subject.wants_puts if version.version else subject.wants_deletes):
+            watch_filter = topic.watch_filter
+            if not (watch_filter.wants_puts if version.version else watch_filter.wants_deletes):
                 continue
-            if subject.wants_previous and version.version != 1:
-                if not with_previous:
-                    with_previous = encode_event(version, store.version_before(version))
-                event = with_previous
+            if watch_filter.wants_prev_kv and version.version != 1:
+                if not with_prev_kv:
+                    with_prev_kv = encode_event(version, store.version_before(version))
+                event = with_prev_kv
             else:
-                if not plain:
-                    plain = encode_event(version, None)
-                event = plain
+                if not without_prev_kv:
+                    without_prev_kv = encode_event(version, None)
+                event = without_prev_kv
             self.by_topic.setdefault(topic, []).append((version.mod_revision, event))
-            self.steps += len(topic.watches)
-            self.events_bytes += len(event) * len(topic.watches)
+            self.cost += len(topic.watchers)
+            self.events_bytes += len(event) * len(topic.watchers)

@@ -1,27 +1,33 @@
-"""Watches: clients are told of each change of their keys once, in the order of revisions.
+"""Delivers each change to the watchers of its key exactly once, in revision order.
 
-No watch has a queue.  All watches that are up to date are one group; what a batch changed is read from the history
-once, encoded once for all that see it alike, and sent in the same call in which it was applied (`advance`).  A watch
-that starts in the past, or whose client does not read, is in no such group: it has a revision, its *cursor*, from which
-on it is yet to be told, and catches up from the history a piece at a time (`laggards`).  So who does not read costs
-what lies in its call's buffer (`telling`), and a number.
+Watchers have no event queues. All synced watchers form one group. After a batch is applied, its changes are read from
+the history once, encoded once per topic, and sent within the same call (`on_applied`). A watcher that starts in the
+past, or whose client is not reading, is unsynced. It has a cursor, the next revision to deliver, and catches up from
+the history in steps (`unsynced_groups`). A slow client therefore costs only its call's send buffer (`sender`) and one
+integer per watcher.
 
-Exact, because a cursor is all there is to know: the history from a revision on is the same however often it is read,
-and on every replica, also on one that a snapshot brought up to date.  Only a compaction takes away from it, of what is
-before its revision; a watch that has yet to be told of that is canceled.
+A cursor is sufficient, because the history from a given revision is the same every time it is read and on every
+replica, even one that was restored from a snapshot. Only compaction removes history, and a watcher that still needs
+compacted revisions is cancelled.
 
-Whatever clients ask for, a turn of the loop does a bounded part of it.  A batch that is too much to be told at once
-leaves the whole group behind, which then catches up as any other; and what is too much for a step of that is told in
-many (`masses`).  Watches that end by the thousand, with their connection or by a compaction, do so in steps as well.
+The work per event loop iteration is bounded, whatever clients request. If a batch is too large to deliver immediately,
+the whole synced group becomes unsynced and catches up like any other. Changes that are too large even for a catch-up
+step go through `bulk_fanout`. When a disconnect or a compaction ends thousands of watchers, they are also removed in
+steps.
 
-Any `send` can close streams before it returns, its own or another: a node that holds too much unsent data closes its
-slowest connection.  So a loop that sends must check again that each watch or stream still exists.
+Any `send` can close streams before it returns, its own or another, because a node that holds too much unsent data
+closes its slowest connection. A loop that sends must therefore recheck that each watcher or stream still exists.
 
-Where etcd 3.4 and this differ: a request for progress is answered only when all watches of the stream were told of all
-up to the revision in the answer (as etcd 3.6 does; 3.4 answers at once, and a client that trusts it misses what its
-lagging watches were not told yet).  Several requests that wait, or came in one turn of the loop, are one answer: it
-says all that they asked.  A watch that compaction ended is forgotten, and its id is free.  Of one batch, a watch gets
-one response with all revisions, under the header of the last, unless that exceeds `watch_response_bytes`.
+Differences from etcd 3.4:
+
+- A progress request gets its response only when all watchers of the stream have received everything up to the revision
+  in it, as in etcd 3.6. etcd 3.4 responds immediately, so a client that trusts the response misses the events of its
+  unsynced watchers.
+- Progress requests that are waiting, or that arrive in the same iteration, share one response, which satisfies them
+  all.
+- A watcher that is cancelled by compaction is removed, and its ID can be reused.
+- A watcher receives all revisions of a batch in one response, under the header of the last, unless that would exceed
+  `watch_response_bytes`.
 """
 
 from __future__ import annotations
@@ -34,535 +40,572 @@ from typing import Final
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.services.etcd.auth.authenticator import Callers
+from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch import responses, sender
-from quorate.services.etcd.watch.bulk_fanout import Masses
-from quorate.services.etcd.watch.event_batch import News
-from quorate.services.etcd.watch.memory_quota import STREAM_BYTES, Memory
-from quorate.services.etcd.watch.sender import Bulletin, Teller, first_response
+from quorate.services.etcd.watch.bulk_fanout import BulkFanout
+from quorate.services.etcd.watch.event_batch import EventBatch
+from quorate.services.etcd.watch.memory_quota import STREAM_OVERHEAD_BYTES, WatchMemoryQuota
+from quorate.services.etcd.watch.sender import EncodedResponse, WatchSender, events_for_first_response
 from quorate.services.etcd.watch.stream import WatchStream
-from quorate.services.etcd.watch.unsynced_groups import Laggards, common_start
-from quorate.services.etcd.watch.watcher_group import Group, StreamState, Subject, Watch
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.services.etcd.watch.unsynced_groups import UnsyncedGroups, aligned_start
+from quorate.services.etcd.watch.watcher_group import StreamState, Watcher, WatcherGroup, WatchFilter
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
-"""etcd splits a response that is larger than a request may be, and this."""
-STEPS_AT_ONCE: Final = 4
-"""A batch is told at once where it has as many changes and responses as so many steps of catching up, or fewer."""
-BYTES_AT_ONCE: Final = 32 << 20
-TOO_LARGE: Final = "etcdserver: the events of one revision exceed the 4 GiB limit of gRPC; watch with fragment=true"
+"""etcd fragments a response that exceeds the maximum request size by more than this."""
+MAX_INLINE_STEPS: Final = 4
+"""An applied batch is delivered immediately if its changes and responses amount to at most this many catch-up steps."""
+MAX_INLINE_BYTES: Final = 32 << 20
+TOO_LARGE_MESSAGE: Final = (
+    "etcdserver: the events of one revision exceed the 4 GiB limit of gRPC; watch with fragment=true"
+)
 
 
-class Watching:
-    """All watches of one door."""
+class WatchManager:
+    """Manages all watchers of one node: sends new events to the synced ones, and catches up the unsynced ones."""
 
-    def __init__(self, store: Store, header: HeaderWriter, callers: Callers, options: EtcdOptions) -> None:
+    def __init__(self, store: Store, header: HeaderWriter, authenticator: Authenticator, options: EtcdOptions) -> None:
         self._store = store
-        self._callers = callers
-        self._accounts = store.accounts
-        self._judged = store.accounts.changes
-        """Watches have the right to what they see, as of these changes of users and roles."""
+        self._authenticator = authenticator
+        self._auth_store = store.auth_store
+        self._checked_auth_changes = store.auth_store.change_count
+        """The auth store's change count when the watchers' permissions were last checked."""
         self._header = header
         self._progress_interval_ms = options.watch_progress_interval_ms
-        self._max_steps = options.watch_step
+        self._step_budget = options.watch_step
         self._step_delay_s = options.watch_step_delay_ms / 1000
         self._response_bytes = options.watch_response_bytes
         self._unsent = UnsentResponses(store)
         fragment_bytes = options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
-        self._teller = Teller(fragment_bytes, options.watch_turn_bytes, self._unsent, self._wait)
-        self._masses = Masses(store, header, self._teller, options, self._wait, self._give_up)
-        self._memory = Memory()
-        self._synced = Group(store.revision + 1)
-        self._laggards = Laggards()
+        self._sender = WatchSender(fragment_bytes, options.watch_turn_bytes, self._unsent, self._block)
+        self._bulk_fanout = BulkFanout(store, header, self._sender, options, self._block, self._cancel_oversized)
+        self._quota = WatchMemoryQuota()
+        self._synced = WatcherGroup(store.revision + 1)
+        self._unsynced = UnsyncedGroups()
         self._streams: dict[StreamState, None] = {}
-        self._count = 0
+        self._watcher_count = 0
         self._compacted_revision = store.compacted_revision
         self._now_ms = 0
-        self._progress: dict[Watch, int] = {}
-        """Watches that want to be told of progress, and when; the earliest first."""
+        self._progress_due_ms: dict[Watcher, int] = {}
+        """The watchers that want periodic progress notifications, with the time of the next one, earliest first."""
         self._awaiting_progress: dict[StreamState, None] = {}
-        """Streams whose clients asked for progress and were not answered yet."""
-        self._just_asked: dict[StreamState, None] = {}
-        """Those of them that asked in this turn of the loop; at its end they are looked at."""
+        """Streams with a progress request that has no response yet."""
+        self._new_progress_requests: dict[StreamState, None] = {}
+        """Streams that requested progress in this event loop iteration. They are checked when it ends."""
 
-        # What goes on in later turns of the loop.
-        self._step_is_due = False
-        self._mass: tuple[Group, Iterator[None]] | None = None
-        """A group that `_masses` is telling."""
+        # Work that continues in later event loop iterations.
+        self._step_scheduled = False
+        self._active_fanout: tuple[WatcherGroup, Iterator[None]] | None = None
+        """The group that `_bulk_fanout` is serving, and the generator that performs its steps."""
         self._resuming: dict[StreamState, None] = {}
-        """Streams whose clients have read, and that have watches waiting."""
-        self._overtaken: deque[Group] = deque()
-        """By a compaction."""
-        self._ended: dict[StreamState, None] = {}
-        """Streams that are over, with watches that are yet to be forgotten."""
-        self._room_to_forget = options.watch_step
-        """Watches, in this turn."""
+        """Streams that have become writable and have blocked watchers."""
+        self._compacted_groups: deque[WatcherGroup] = deque()
+        """Groups whose cursor has been compacted."""
+        self._closed_streams: dict[StreamState, None] = {}
+        """Closed streams whose watchers have yet to be removed."""
+        self._cleanup_budget = options.watch_step
+        """How many more watchers of closed streams may be removed in this iteration."""
 
     def open(self, call: Call) -> WatchStream:
-        """`quorate.net.grpc.api.Streaming.open`."""
-        stream = WatchStream(self, call, self._memory.account(call.peer))
-        if self._memory.take(stream.account, STREAM_BYTES):
+        """Return the handler of a new Watch call. This is the method's `quorate.net.grpc.api.Streaming.open`."""
+        stream = WatchStream(self, call, self._quota.usage_of(call.peer))
+        if self._quota.reserve(stream.usage, STREAM_OVERHEAD_BYTES):
             self._streams[stream] = None
         else:
             call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
         return stream
 
-    def count(self) -> int:
-        return self._count
+    def watcher_count(self) -> int:
+        return self._watcher_count
 
-    def some(self, limit: int) -> list[Watch]:
-        """For people to see."""
-        return [*islice(chain.from_iterable(stream.watches.values() for stream in self._streams), limit)]
+    def list_watchers(self, limit: int) -> list[Watcher]:
+        """Return up to `limit` watchers, for display in the console."""
+        return [*islice(chain.from_iterable(stream.watchers.values() for stream in self._streams), limit)]
 
-    # --- what the door says ---
+    # --- events from the frontend -------------
 
-    def advance(self) -> None:
-        """The store has applied a batch.  In the same call, so that nobody reads a change before it was told here."""
-        if self._judged != self._accounts.changes:
-            self._judge()
+    def on_applied(self) -> None:
+        """Send the changes of the batch that was just applied to the synced watchers.
+
+        This must run in the same call as the apply, so that no read on this node sees a change before its event is
+        sent.
+        """
+        if self._checked_auth_changes != self._auth_store.change_count:
+            self._recheck_permissions()
         synced = self._synced
-        first, synced.cursor = synced.cursor, self._store.revision + 1
-        if first < synced.cursor and not synced.is_empty():
-            news = self._news_of(synced, first)
-            if news is None:
-                self._synced = Group(synced.cursor)
-                synced.cursor = first
-                self._fall_behind(synced)
+        first_revision, synced.cursor = synced.cursor, self._store.revision + 1
+        if first_revision < synced.cursor and not synced.is_empty():
+            batch = self._collect_applied(synced, first_revision)
+            if batch is None:
+                self._synced = WatcherGroup(synced.cursor)
+                synced.cursor = first_revision
+                self._mark_unsynced(synced)
             else:
-                self._tell(news, first, None)
-        self._look_for_compaction()
+                self._send_batch(batch, first_revision, None)
+        self._check_compaction()
 
-    def _news_of(self, group: Group, first: int) -> News | None:
-        """From this revision on; None where they are too much to be told at once."""
-        news = News(self._max_steps)
-        finds = [part.index.find for part in group.parts()]
-        room = most = STEPS_AT_ONCE * self._max_steps
-        for version in self._store.just_applied(first):
+    def _collect_applied(self, group: WatcherGroup, first_revision: int) -> EventBatch | None:
+        """Return the events for `group` from `first_revision` on, or None if they are too many to send immediately."""
+        batch = EventBatch(self._step_budget)
+        lookups = [subgroup.index.find for subgroup in group.subgroups()]
+        budget = max_cost = MAX_INLINE_STEPS * self._step_budget
+        for version in self._store.applied_changes(first_revision):
             if version.mod_revision >= group.cursor:
-                break  # Of a command that is half done.
-            room -= 1
-            for find in finds:
+                break  # This change belongs to a command that is only partly applied.
+            budget -= 1
+            for find in lookups:
                 topics = find(version.key)
                 if topics:
-                    room -= len(topics)
-                    news.note(version, topics, self._store)
-            if room < 0:
+                    budget -= len(topics)
+                    batch.add(version, topics, self._store)
+            if budget < 0:
                 return None
-        is_much = news.events_bytes > BYTES_AT_ONCE or sum(len(topic.watches) for topic in news.by_topic) > most
-        return None if is_much else news
+        is_too_large = (
+            batch.events_bytes > MAX_INLINE_BYTES or sum(len(topic.watchers) for topic in batch.by_topic) > max_cost
+        )
+        return None if is_too_large else batch
 
-    def restored(self) -> None:
-        """The store is a later one: the same history and more, of which all watches are yet to be told."""
-        self._judge()
-        behind, self._synced = self._synced, Group(self._store.revision + 1)
-        if behind.cursor == self._synced.cursor:
-            self._synced = behind
-        elif not behind.is_empty():
-            self._fall_behind(behind)
-        self._look_for_compaction()
+    def on_restored(self) -> None:
+        """Let all watchers catch up after a snapshot has replaced the store with a later state of the same history."""
+        self._recheck_permissions()
+        previous, self._synced = self._synced, WatcherGroup(self._store.revision + 1)
+        if previous.cursor == self._synced.cursor:
+            self._synced = previous
+        elif not previous.is_empty():
+            self._mark_unsynced(previous)
+        self._check_compaction()
 
     def tick(self, now_ms: int) -> None:
-        """Called about every 50 ms: tells idle watches of progress, so many at a time."""
+        """Send one batch of due progress notifications to idle watchers. Called about every 50 ms."""
         self._now_ms = now_ms
         self._unsent.abort_outdated()
-        for watch, due_ms in list(islice(self._progress.items(), self._max_steps)):
+        for watcher, due_ms in list(islice(self._progress_due_ms.items(), self._step_budget)):
             if due_ms > now_ms:
                 break
-            if self._progress.pop(watch, None) is None:
+            if self._progress_due_ms.pop(watcher, None) is None:
                 continue  # An earlier notification closed its stream.
-            self._progress[watch] = now_ms + self._progress_interval_ms
-            self._notify_progress(watch)
+            self._progress_due_ms[watcher] = now_ms + self._progress_interval_ms
+            self._notify_progress(watcher)
 
-    # --- what streams say ---
+    # --- requests from streams -------------
 
     def create(
-        self, stream: StreamState, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
+        self,
+        stream: StreamState,
+        watch_id: int,
+        watch_filter: WatchFilter,
+        start_revision: int,
+        allows_fragments: bool,
+        wants_progress: bool,
     ) -> None:
-        """`start` 0 is from now on; a negative one is as good as compacted where nothing was, as in etcd."""
+        """Create a watcher and acknowledge it to the client.
+
+        A `start_revision` of 0 means the next revision. As in etcd, a negative one counts as compacted, even if nothing
+        has been compacted.
+        """
         store = self._store
         if self._synced.is_empty():
             self._synced.cursor = store.revision + 1
-        watch = Watch(stream, watch_id, subject, start or self._synced.cursor, may_split, wants_progress)
-        if not self._memory.take(stream.account, watch.held_bytes):
-            self.refuse(stream, EtcdError.TOO_MANY_REQUESTS.message)
+        watcher = Watcher(
+            stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments, wants_progress
+        )
+        if not self._quota.reserve(stream.usage, watcher.charged_bytes):
+            self.reject(stream, EtcdError.TOO_MANY_REQUESTS.message)
             return
-        stream.call.send(responses.created(self._header.write(store.revision), watch.id_field))
-        if stream not in self._streams:  # The send closed it.
-            self._memory.give_back(stream.account, watch.held_bytes)
+        stream.call.send(responses.encode_created(self._header.write(store.revision), watcher.id_field))
+        if stream not in self._streams:  # The send closed the stream.
+            self._quota.release(stream.usage, watcher.charged_bytes)
             return
-        if watch.start < store.compacted_revision:
-            self._memory.give_back(stream.account, watch.held_bytes)
-            self._tell_compacted(watch)
+        if watcher.start_revision < store.compacted_revision:
+            self._quota.release(stream.usage, watcher.charged_bytes)
+            self._send_compacted(watcher)
             return
         if wants_progress:
-            self._progress[watch] = self._now_ms + self._progress_interval_ms
-        stream.watches[watch_id] = watch
-        self._count += 1
-        if watch.start >= self._synced.cursor:
-            self._synced.add(watch)
+            self._progress_due_ms[watcher] = self._now_ms + self._progress_interval_ms
+        stream.watchers[watch_id] = watcher
+        self._watcher_count += 1
+        if watcher.start_revision >= self._synced.cursor:
+            self._synced.add(watcher)
         else:
-            self._go_on(watch, max(common_start(watch.start, self._synced.cursor), store.compacted_revision))
+            self._attach(
+                watcher, max(aligned_start(watcher.start_revision, self._synced.cursor), store.compacted_revision)
+            )
 
-    def why_denied(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
-        """None where its client may watch these keys."""
+    def denial_reason(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
+        """Return why the stream's client may not watch this key range, or None if it may."""
         try:
-            limits = self._callers.limits(stream.call)
-            if limits is not None:
-                limits.check_read(key, end)
-                stream.user = limits.name
-        except Refusal as refusal:
-            return refusal.error.reason
+            permissions = self._authenticator.permissions_if_enabled(stream.call)
+            if permissions is not None:
+                permissions.check_read(key, end)
+                stream.user = permissions.name
+        except EtcdRequestError as rejection:
+            return rejection.error.reason
         return None
 
-    def _judge(self) -> None:
-        """Rights have changed, and no watch outlives its right: before it is told of anything else, it ends.
+    def _recheck_permissions(self) -> None:
+        """Cancel the watchers that have lost their read permission, before they receive any further event.
 
-        Where users were switched on and nobody knows whose a stream is, the whole call ends: clients that can log in
-        open it again as somebody, and miss nothing.
+        If authentication was just enabled and a stream has no known user, the whole call ends. A client that has
+        credentials then reopens it as a user, and misses no events.
         """
-        self._judged = self._accounts.changes
-        if not self._accounts.enabled:
+        self._checked_auth_changes = self._auth_store.change_count
+        if not self._auth_store.enabled:
             return
-        for stream in [stream for stream in self._streams if stream.watches]:
+        for stream in [stream for stream in self._streams if stream.watchers]:
             try:
                 if not stream.user:
-                    stream.user = self._callers.rights(stream.call).name
+                    stream.user = self._authenticator.permissions(stream.call).name
                     if not stream.user:
-                        raise Refusal(EtcdError.NO_USER)
-            except Refusal as refusal:
-                stream.call.fail(Code.UNAVAILABLE, refusal.error.message)
+                        raise EtcdRequestError(EtcdError.NO_USER)
+            except EtcdRequestError as rejection:
+                stream.call.fail(Code.UNAVAILABLE, rejection.error.message)
                 continue
-            rights = self._accounts.rights(stream.user, self._accounts.revision)
-            for watch in [*stream.watches.values()]:
-                if watch.watch_id in stream.watches and not rights.may_read(watch.subject.key, watch.subject.end):
-                    self._end(watch, rights.key_error.reason)
+            permissions = self._auth_store.permissions_for(stream.user, self._auth_store.revision)
+            for watcher in [*stream.watchers.values()]:
+                if watcher.watch_id in stream.watchers and not permissions.may_read(
+                    watcher.watch_filter.key, watcher.watch_filter.end
+                ):
+                    self._cancel_with_reason(watcher, permissions.key_error.reason)
 
-    def refuse(self, stream: StreamState, reason: str) -> None:
-        stream.call.send(responses.refused(self._header.write(self._store.revision), reason))
+    def reject(self, stream: StreamState, reason: str) -> None:
+        stream.call.send(responses.encode_rejected(self._header.write(self._store.revision), reason))
 
-    def cancel(self, watch: Watch) -> None:
-        self._remove(watch)
-        stream = watch.stream
-        stream.call.send(responses.canceled(self._header.write(self._store.revision), watch.watch_id))
-        self.answer_progress(stream)
+    def cancel(self, watcher: Watcher) -> None:
+        self._remove(watcher)
+        stream = watcher.stream
+        stream.call.send(responses.encode_canceled(self._header.write(self._store.revision), watcher.watch_id))
+        self._send_progress_if_synced(stream)
 
     def close(self, stream: StreamState) -> None:
         if self._streams.pop(stream, self) is self:
-            return  # It was refused.
+            return  # The stream was rejected when it was opened.
         self._awaiting_progress.pop(stream, None)
-        self._just_asked.pop(stream, None)
+        self._new_progress_requests.pop(stream, None)
         self._resuming.pop(stream, None)
-        self._ended[stream] = None
-        self._forget_ended()
+        self._closed_streams[stream] = None
+        self._clean_up_closed_streams()
 
     def resume(self, stream: StreamState) -> None:
-        """The client has read what was sent.  Its watches go on."""
-        if stream.waiting:
+        """Resume the blocked watchers of `stream`, now that its client has read the earlier responses."""
+        if stream.blocked:
             self._resuming[stream] = None
-            self._schedule()
-        self.answer_progress(stream)
+            self._schedule_step()
+        self._send_progress_if_synced(stream)
 
     def request_progress(self, stream: StreamState) -> None:
-        """However many come in one turn of the loop, they cost one answer."""
+        """Handle a progress request. All requests in one event loop iteration share a response."""
         self._awaiting_progress[stream] = None
-        if not self._just_asked:
-            asyncio.get_running_loop().call_soon(self._answer_just_asked)
-        self._just_asked[stream] = None
+        if not self._new_progress_requests:
+            asyncio.get_running_loop().call_soon(self._flush_progress_requests)
+        self._new_progress_requests[stream] = None
 
-    def _answer_just_asked(self) -> None:
-        asked, self._just_asked = self._just_asked, {}
-        for stream in asked:
-            self.answer_progress(stream)
+    def _flush_progress_requests(self) -> None:
+        streams, self._new_progress_requests = self._new_progress_requests, {}
+        for stream in streams:
+            self._send_progress_if_synced(stream)
 
-    def answer_progress(self, stream: StreamState) -> None:
-        """If it was asked for, and all watches of the stream are up to date."""
+    def _send_progress_if_synced(self, stream: StreamState) -> None:
+        """Respond to a pending progress request if the stream is writable and all its watchers are synced."""
         if stream not in self._awaiting_progress or stream.call.unsent_bytes() > sender.LOW_WATER_BYTES:
             return
         if self._synced.has_all_of(stream):
             del self._awaiting_progress[stream]
             header = self._header.write(self._synced.cursor - 1)
-            stream.call.send(responses.progress(header, responses.NO_WATCH_ID))
+            stream.call.send(responses.encode_progress(header, responses.NO_WATCH_ID))
 
-    # --- places in the history ---
+    # --- moving watchers between groups -------------
 
-    def _go_on(self, watch: Watch, cursor: int) -> None:
+    def _attach(self, watcher: Watcher, cursor: int) -> None:
+        """Add `watcher` to the synced group, or to the unsynced group at `cursor`."""
         if cursor >= self._synced.cursor:
-            self._synced.add(watch)
+            self._synced.add(watcher)
         else:
-            self._laggards.add(watch, cursor)
-            self._schedule()
+            self._unsynced.add(watcher, cursor)
+            self._schedule_step()
 
-    def _fall_behind(self, group: Group) -> None:
-        self._laggards.put(group)
-        self._schedule()
+    def _mark_unsynced(self, group: WatcherGroup) -> None:
+        self._unsynced.enqueue(group)
+        self._schedule_step()
 
-    def _wait(self, watch: Watch, cursor: int) -> None:
-        """Until its client has read; it was told of all before `cursor`."""
-        stream = watch.stream
-        if stream in self._ended:
+    def _block(self, watcher: Watcher, cursor: int) -> None:
+        """Block `watcher` until its client reads. It has received all revisions before `cursor`."""
+        stream = watcher.stream
+        if stream in self._closed_streams:
             return
-        assert watch.group is not None
-        watch.group.remove(watch)
-        # Asking for it is what the call answers with `writable`.
+        assert watcher.group is not None
+        watcher.group.remove(watcher)
+        # Calling `unsent_bytes` also asks the call to invoke `on_writable` when the buffer has drained.
         if stream.call.unsent_bytes() > sender.LOW_WATER_BYTES:
-            stream.waiting[watch] = cursor
+            stream.blocked[watcher] = cursor
         else:
-            self._go_on(watch, cursor)
+            self._attach(watcher, cursor)
 
-    def _remove(self, watch: Watch) -> None:
-        self._leave(watch)
-        self._forget(watch)
+    def _remove(self, watcher: Watcher) -> None:
+        self._detach(watcher)
+        self._unregister(watcher)
 
-    def _is_behind(self, watch: Watch) -> bool:
-        """On its way to what is up to date."""
-        return watch.group is not None and watch.group not in self._synced.parts()
+    def _is_unsynced(self, watcher: Watcher) -> bool:
+        """Return whether `watcher` is in a group that is catching up. A blocked watcher is in no group."""
+        return watcher.group is not None and watcher.group not in self._synced.subgroups()
 
-    def _leave(self, watch: Watch) -> None:
-        group = watch.group
+    def _detach(self, watcher: Watcher) -> None:
+        group = watcher.group
         if group is None:
-            del watch.stream.waiting[watch]
+            del watcher.stream.blocked[watcher]
         else:
-            group.remove(watch)
-            self._laggards.drop_if_empty(group)
+            group.remove(watcher)
+            self._unsynced.drop_if_empty(group)
 
-    def _forget(self, watch: Watch) -> None:
-        """One that is nowhere in the history any more."""
-        stream = watch.stream
-        del stream.watches[watch.watch_id]
-        self._count -= 1
-        self._progress.pop(watch, None)
-        self._memory.give_back(stream.account, watch.held_bytes)
+    def _unregister(self, watcher: Watcher) -> None:
+        """Remove a watcher that has already been detached, and release its memory quota."""
+        stream = watcher.stream
+        del stream.watchers[watcher.watch_id]
+        self._watcher_count -= 1
+        self._progress_due_ms.pop(watcher, None)
+        self._quota.release(stream.usage, watcher.charged_bytes)
 
-    def _give_up(self, watch: Watch) -> None:
-        """Its next response would be too large."""
-        self._end(watch, TOO_LARGE)
+    def _cancel_oversized(self, watcher: Watcher) -> None:
+        """Cancel a watcher whose next response would exceed the gRPC message limit."""
+        self._cancel_with_reason(watcher, TOO_LARGE_MESSAGE)
 
-    def _end(self, watch: Watch, reason: str) -> None:
-        self._remove(watch)
+    def _cancel_with_reason(self, watcher: Watcher, reason: str) -> None:
+        self._remove(watcher)
         header = self._header.write(self._store.revision)
-        watch.stream.call.send(responses.given_up(header, watch.watch_id, reason))
-        self.answer_progress(watch.stream)
+        watcher.stream.call.send(responses.encode_aborted(header, watcher.watch_id, reason))
+        self._send_progress_if_synced(watcher.stream)
 
     # --- compactions ---
 
-    def _look_for_compaction(self) -> None:
-        """One took away from the history that watches are yet to read.  Those that wait for their clients hear of it
-        when they go on."""
+    def _check_compaction(self) -> None:
+        """After a compaction, cancel the unsynced watchers that still needed the removed revisions.
+
+        Blocked watchers are checked when they resume.
+        """
         compacted_revision = self._store.compacted_revision
         if compacted_revision != self._compacted_revision:
             self._compacted_revision = compacted_revision
-            self._overtaken += self._laggards.take_before(compacted_revision)
-            self._cancel_overtaken()
+            self._compacted_groups += self._unsynced.pop_before(compacted_revision)
+            self._cancel_compacted()
 
-    def _overtake(self, group: Group) -> None:
-        """Start to cancel the watches of a group whose cursor has been compacted."""
-        self._overtaken.append(group)
-        self._schedule()
+    def _mark_compacted(self, group: WatcherGroup) -> None:
+        """Start cancelling the watchers of a group whose cursor has been compacted."""
+        self._compacted_groups.append(group)
+        self._schedule_step()
 
-    def _cancel_overtaken(self) -> None:
-        """As many as one turn may take."""
-        room = self._max_steps
-        while self._overtaken and room > 0:
-            watches = self._overtaken[0].some(room)
-            room -= len(watches) + 1
-            for watch in watches:
-                if watch.group is not None:  # What was sent to another may have ended its call.
-                    watch.group.remove(watch)
-                    self._go_on_or_end(watch, watch.start)
-            if self._overtaken[0].is_empty():
-                self._overtaken.popleft()
-        if self._overtaken:
-            self._schedule()
+    def _cancel_compacted(self) -> None:
+        """Process one step's worth of watchers from the compacted groups."""
+        budget = self._step_budget
+        while self._compacted_groups and budget > 0:
+            watchers = self._compacted_groups[0].peek(budget)
+            budget -= len(watchers) + 1
+            for watcher in watchers:
+                if watcher.group is not None:  # A send to another watcher may have closed this one's stream.
+                    watcher.group.remove(watcher)
+                    self._attach_or_cancel(watcher, watcher.start_revision)
+            if self._compacted_groups[0].is_empty():
+                self._compacted_groups.popleft()
+        if self._compacted_groups:
+            self._schedule_step()
 
-    def _go_on_or_end(self, watch: Watch, cursor: int) -> None:
-        """One that is nowhere in the history.  It ends where a compaction took some of what it should be told."""
-        cursor = max(cursor, watch.start)
+    def _attach_or_cancel(self, watcher: Watcher, cursor: int) -> None:
+        """Attach a detached watcher at `cursor`, or cancel it if revisions that it needs have been compacted."""
+        cursor = max(cursor, watcher.start_revision)
         if cursor >= self._compacted_revision:
-            self._go_on(watch, cursor)
+            self._attach(watcher, cursor)
         else:
-            self._forget(watch)
-            self._tell_compacted(watch)
-        self.answer_progress(watch.stream)
+            self._unregister(watcher)
+            self._send_compacted(watcher)
+        self._send_progress_if_synced(watcher.stream)
 
-    def _tell_compacted(self, watch: Watch) -> None:
-        # Under a header without a revision, as in etcd.
+    def _send_compacted(self, watcher: Watcher) -> None:
+        # As in etcd, the header of this response has no revision.
         compacted_revision = self._store.compacted_revision
-        watch.stream.call.send(responses.compacted(self._header.write(0), watch.watch_id, compacted_revision))
+        watcher.stream.call.send(
+            responses.encode_compacted(self._header.write(0), watcher.watch_id, compacted_revision)
+        )
 
     # --- events ---
 
-    def _tell(self, news: News, cursor: int, header_revision: int | None) -> None:
-        """Send what was noted to all whom it concerns; whose client does not read stays at `cursor`."""
-        self._teller.begin_turn()
-        tell = self._teller.tell
-        may_need_splitting = news.events_bytes > self._response_bytes
-        for topic, events in news.take().items():
+    def _send_batch(self, batch: EventBatch, cursor: int, header_revision: int | None) -> None:
+        """Send the events of `batch` to the watchers of their topics, blocking those whose client is not reading.
+
+        `cursor` is the revision at which the batch starts.
+        """
+        self._sender.begin_round()
+        send = self._sender.send
+        may_need_splitting = batch.events_bytes > self._response_bytes
+        for topic, events in batch.take_events().items():
             resume_at = cursor
-            while topic.watches:
-                part = first_response(events, self._response_bytes) if may_need_splitting else events
-                is_last = len(part) == len(events)
-                revision = header_revision if header_revision and is_last else part[-1][0]
-                bulletin = Bulletin(self._header.write(revision), part)
-                for watch in [*topic.watches]:
-                    if watch.group is not None:  # As above.
-                        tell(watch, bulletin, resume_at)
+            while topic.watchers:
+                response_events = (
+                    events_for_first_response(events, self._response_bytes) if may_need_splitting else events
+                )
+                is_last = len(response_events) == len(events)
+                revision = header_revision if header_revision and is_last else response_events[-1][0]
+                response = EncodedResponse(self._header.write(revision), response_events)
+                for watcher in [*topic.watchers]:
+                    if watcher.group is not None:  # A send to another watcher may have closed this one's stream.
+                        send(watcher, response, resume_at)
                 if is_last:
                     break
-                del events[: len(part)]
+                del events[: len(response_events)]
                 resume_at = events[0][0]
 
-    # --- steps ---
+    # --- background steps -------------
 
-    def _schedule(self) -> None:
-        if not self._step_is_due:
-            self._step_is_due = True
+    def _schedule_step(self) -> None:
+        if not self._step_scheduled:
+            self._step_scheduled = True
             if self._step_delay_s:
                 asyncio.get_running_loop().call_later(self._step_delay_s, self._step)
             else:
                 asyncio.get_running_loop().call_soon(self._step)
 
     def _step(self) -> None:
-        """A bounded part of each kind of work, once a turn of the loop, so that others' requests come between."""
-        self._step_is_due = False
-        self._room_to_forget = self._max_steps
-        if self._ended:
-            self._forget_ended()
-        if self._overtaken:
-            self._cancel_overtaken()
-        if self._resuming:
-            self._resume_some()
-        if self._synced.joining:
-            self._synced.gather(self._max_steps)
-        if self._laggards.has_turns():
-            self._catch_up(self._laggards.take())
-        if self._mass is not None:
-            self._tell_mass(*self._mass)
-        if self._laggards.has_turns() or self._mass is not None or self._resuming or self._synced.joining:
-            self._schedule()
-
-    def _forget_ended(self) -> None:
-        """As many watches of calls that are over as there is room for."""
-        for stream in list(islice(self._ended, max(0, self._room_to_forget))):
-            watches = list(islice(stream.watches.values(), max(0, self._room_to_forget)))
-            self._room_to_forget -= len(watches) + 1
-            for watch in watches:
-                self._remove(watch)
-            if not stream.watches:
-                del self._ended[stream]
-                self._memory.give_back(stream.account, STREAM_BYTES)
-        self._schedule()
-
-    def _resume_some(self) -> None:
-        """If there is room for one response only, the others have to wait again.
-
-        So no more of a stream go on until the last one that did has caught up, or waits again.
+        """Do a bounded amount of each kind of pending work, once per event loop iteration, so that other requests can
+        run.
         """
-        room = self._max_steps
-        for stream in list(islice(self._resuming, room)):
-            if stream.resumed is not None and self._is_behind(stream.resumed):
+        self._step_scheduled = False
+        self._cleanup_budget = self._step_budget
+        if self._closed_streams:
+            self._clean_up_closed_streams()
+        if self._compacted_groups:
+            self._cancel_compacted()
+        if self._resuming:
+            self._resume_blocked()
+        if self._synced.merging:
+            self._synced.continue_merge(self._step_budget)
+        if self._unsynced.has_runnable():
+            self._catch_up(self._unsynced.pop_next())
+        if self._active_fanout is not None:
+            self._step_fanout(*self._active_fanout)
+        if self._unsynced.has_runnable() or self._active_fanout is not None or self._resuming or self._synced.merging:
+            self._schedule_step()
+
+    def _clean_up_closed_streams(self) -> None:
+        """Remove watchers of closed streams, within this iteration's cleanup budget."""
+        for stream in list(islice(self._closed_streams, max(0, self._cleanup_budget))):
+            watchers = list(islice(stream.watchers.values(), max(0, self._cleanup_budget)))
+            self._cleanup_budget -= len(watchers) + 1
+            for watcher in watchers:
+                self._remove(watcher)
+            if not stream.watchers:
+                del self._closed_streams[stream]
+                self._quota.release(stream.usage, STREAM_OVERHEAD_BYTES)
+        self._schedule_step()
+
+    def _resume_blocked(self) -> None:
+        """Resume a batch of the blocked watchers of writable streams.
+
+        If a stream has capacity for only one response, its other watchers would just block again. Further watchers of a
+        stream therefore resume only after the last resumed one has caught up or blocked again.
+        """
+        budget = self._step_budget
+        for stream in list(islice(self._resuming, budget)):
+            if stream.last_resumed is not None and self._is_unsynced(stream.last_resumed):
                 continue
-            stream.resumed = None
-            # With more unsent it will be `writable`, because that was asked.
-            if stream.waiting and stream.call.unsent_bytes() <= sender.LOW_WATER_BYTES:
-                watches = list(islice(stream.waiting, room))
-                room -= len(watches)
-                for watch in watches:
-                    if watch in stream.waiting:
-                        self._go_on_or_end(watch, stream.waiting.pop(watch))
-                        stream.resumed = watch
-                if stream.waiting:
+            stream.last_resumed = None
+            # If more is unsent, the call will invoke `on_writable` again, because `unsent_bytes` was called.
+            if stream.blocked and stream.call.unsent_bytes() <= sender.LOW_WATER_BYTES:
+                watchers = list(islice(stream.blocked, budget))
+                budget -= len(watchers)
+                for watcher in watchers:
+                    if watcher in stream.blocked:
+                        self._attach_or_cancel(watcher, stream.blocked.pop(watcher))
+                        stream.last_resumed = watcher
+                if stream.blocked:
                     continue
             self._resuming.pop(stream, None)
 
-    def _catch_up(self, group: Group) -> None:
-        """The group whose turn it is."""
+    def _catch_up(self, group: WatcherGroup) -> None:
+        """Advance an unsynced group by one step."""
         if group.cursor < self._store.compacted_revision:
-            # `_look_for_compaction` sees only the groups that are queued at that moment.  The watches of a fan-out that
+            # `_check_compaction` sees only the groups that are queued at that moment. The watchers of a fan-out that
             # was in progress are queued later, at their old cursor.
-            self._overtake(group)
+            self._mark_compacted(group)
             return
-        if group.joining:
-            group.gather(self._max_steps)
-            self._laggards.put(group)
+        if group.merging:
+            group.continue_merge(self._step_budget)
+            self._unsynced.enqueue(group)
             return
-        news = News(self._max_steps)
+        batch = EventBatch(self._step_budget)
         while True:
             start = group.cursor
-            group.cursor = self._read_on(group, news)
-            if group.cursor == start or (self._mass is None and news.is_dense()):
+            group.cursor = self._read_history(group, batch)
+            if group.cursor == start or (self._active_fanout is None and batch.has_high_fanout()):
                 group.cursor = start
-                self._begin_mass(group)
+                self._start_fanout(group)
                 return
-            self._tell(news, start, group.cursor - 1)
-            if not group.count or group.cursor == self._synced.cursor or news.is_enough():
+            self._send_batch(batch, start, group.cursor - 1)
+            if not group.count or group.cursor == self._synced.cursor or batch.is_full():
                 break
-            group = self._laggards.join(group)
-            if group.joining:
+            group = self._unsynced.merge_existing(group)
+            if group.merging:
                 break
-        self._arrive(group)
+        self._requeue(group)
 
-    def _read_on(self, group: Group, news: News) -> int:
-        """Note what comes next for a group; from where on it goes on then.
+    def _read_history(self, group: WatcherGroup, batch: EventBatch) -> int:
+        """Add the next events for `group` to `batch`, and return the group's new cursor.
 
-        A revision is never parted.  Where the next one alone is too much for a step, that is where it was.
+        A revision is never split. If the next revision alone is too large for a step, the cursor stays unchanged.
         """
-        stop = self._laggards.next_cursor(group.cursor, self._synced.cursor)
+        stop = self._unsynced.next_cursor(group.cursor, self._synced.cursor)
         find = group.index.find
         revision = group.cursor
-        news.begin_revision()
-        for version in self._store.changes(group.cursor):
+        batch.begin_revision()
+        for version in self._store.changes_since(group.cursor):
             if version.mod_revision != revision:
                 revision = version.mod_revision
                 if revision >= stop:
                     break
-                if news.is_enough():
+                if batch.is_full():
                     return revision
-                news.begin_revision()
-            news.note(version, find(version.key), self._store)
-            if news.is_heavy():
-                news.forget(revision)
+                batch.begin_revision()
+            batch.add(version, find(version.key), self._store)
+            if batch.is_revision_too_large():
+                batch.discard_revision(revision)
                 return revision
         return stop
 
-    def _arrive(self, group: Group) -> None:
-        """Somewhere behind where it was."""
+    def _requeue(self, group: WatcherGroup) -> None:
+        """Merge a group that has advanced into the synced group, or queue it again if it is still behind."""
         if group.is_empty():
             return
         if group.cursor < self._synced.cursor:
-            self._laggards.put(group)
+            self._unsynced.enqueue(group)
             return
-        waiting = [stream for stream in group.streams if stream in self._awaiting_progress]
-        self._synced = self._synced.join(group)
-        for stream in waiting:
-            self.answer_progress(stream)
+        awaiting_progress = [stream for stream in group.streams if stream in self._awaiting_progress]
+        self._synced = self._synced.merge(group)
+        for stream in awaiting_progress:
+            self._send_progress_if_synced(stream)
 
-    # --- what takes many turns ---
+    # --- bulk fan-out -------------
 
-    def _begin_mass(self, group: Group) -> None:
-        if self._mass is None:
-            self._mass = group, self._masses.tell(group, self._synced.cursor)
+    def _start_fanout(self, group: WatcherGroup) -> None:
+        if self._active_fanout is None:
+            self._active_fanout = group, self._bulk_fanout.deliver(group, self._synced.cursor)
         else:
-            self._laggards.park(group)
+            self._unsynced.park(group)
 
-    def _tell_mass(self, group: Group, steps: Iterator[None]) -> None:
+    def _step_fanout(self, group: WatcherGroup, steps: Iterator[None]) -> None:
         if next(steps, self) is self:
-            self._mass = None
-            self._laggards.unpark()
+            self._active_fanout = None
+            self._unsynced.unpark()
             if group.cursor < self._compacted_revision:
-                self._overtake(group)
+                self._mark_compacted(group)
             else:
-                self._arrive(group)
+                self._requeue(group)
 
     # --- progress ---
 
-    def _notify_progress(self, watch: Watch) -> None:
-        """If it was told of nothing since the last time."""
-        call = watch.stream.call
-        is_up_to_date = watch.group is not None and not self._is_behind(watch)
-        if not watch.was_told and is_up_to_date and call.unsent_bytes() <= sender.LOW_WATER_BYTES:
-            call.send(responses.progress(self._header.write(self._synced.cursor - 1), watch.watch_id))
-        watch.was_told = False
+    def _notify_progress(self, watcher: Watcher) -> None:
+        """Send a periodic progress notification if `watcher` is synced and has had no event since the last check."""
+        call = watcher.stream.call
+        is_synced = watcher.group is not None and not self._is_unsynced(watcher)
+        if not watcher.has_recent_event and is_synced and call.unsent_bytes() <= sender.LOW_WATER_BYTES:
+            call.send(responses.encode_progress(self._header.write(self._synced.cursor - 1), watcher.watch_id))
+        watcher.has_recent_event = False

@@ -1,51 +1,53 @@
-"""What watches and their calls hold: bounded for each connection, and for all of the node."""
+"""Limits the memory that watchers and their streams may hold, per connection and per node."""
 
 from __future__ import annotations
 
 from typing import Final
 
-NODE_BYTES: Final = 256 << 20
-CONNECTION_BYTES: Final = 64 << 20
-"""Some 60,000 watches."""
-STREAM_BYTES: Final = 2 << 10
-"""Charged for a call of Watch."""
-WATCH_BYTES: Final = 1 << 10
-"""Charged for a watch, beside its range."""
+MAX_NODE_BYTES: Final = 256 << 20
+MAX_CONNECTION_BYTES: Final = 64 << 20
+"""Enough for about 60,000 watchers."""
+STREAM_OVERHEAD_BYTES: Final = 2 << 10
+"""Charged for each Watch call."""
+WATCHER_OVERHEAD_BYTES: Final = 1 << 10
+"""Charged for each watcher, in addition to the size of its key range."""
 
 
-class Account:
-    """Of one connection."""
+class ConnectionUsage:
+    """The memory charged to the watchers and watch streams of one connection."""
 
-    __slots__ = ("held_bytes", "peer")
+    __slots__ = ("peer", "used_bytes")
 
     def __init__(self, peer: str) -> None:
         self.peer: Final = peer
-        self.held_bytes = 0
+        self.used_bytes = 0
 
 
-class Memory:
-    __slots__ = ("_accounts", "_held_bytes")
+class WatchMemoryQuota:
+    """Enforces the per-connection and per-node memory limits for watchers."""
+
+    __slots__ = ("_by_peer", "_used_bytes")
 
     def __init__(self) -> None:
-        self._accounts: dict[str, Account] = {}
-        """By the client's address; of those that hold something."""
-        self._held_bytes = 0
+        self._by_peer: dict[str, ConnectionUsage] = {}
+        """The connections that have memory reserved, by client address."""
+        self._used_bytes = 0
 
-    def account(self, peer: str) -> Account:
-        return self._accounts.get(peer) or Account(peer)
+    def usage_of(self, peer: str) -> ConnectionUsage:
+        return self._by_peer.get(peer) or ConnectionUsage(peer)
 
-    def take(self, account: Account, size_bytes: int) -> bool:
-        """False where that would be too much: then it is not taken."""
-        if account.held_bytes + size_bytes > CONNECTION_BYTES or self._held_bytes + size_bytes > NODE_BYTES:
+    def reserve(self, usage: ConnectionUsage, size_bytes: int) -> bool:
+        """Reserve `size_bytes` and return True, or return False if that would exceed a limit."""
+        if usage.used_bytes + size_bytes > MAX_CONNECTION_BYTES or self._used_bytes + size_bytes > MAX_NODE_BYTES:
             return False
-        if not account.held_bytes:
-            self._accounts[account.peer] = account
-        account.held_bytes += size_bytes
-        self._held_bytes += size_bytes
+        if not usage.used_bytes:
+            self._by_peer[usage.peer] = usage
+        usage.used_bytes += size_bytes
+        self._used_bytes += size_bytes
         return True
 
-    def give_back(self, account: Account, size_bytes: int) -> None:
-        account.held_bytes -= size_bytes
-        self._held_bytes -= size_bytes
-        if not account.held_bytes:
-            del self._accounts[account.peer]
+    def release(self, usage: ConnectionUsage, size_bytes: int) -> None:
+        usage.used_bytes -= size_bytes
+        self._used_bytes -= size_bytes
+        if not usage.used_bytes:
+            del self._by_peer[usage.peer]

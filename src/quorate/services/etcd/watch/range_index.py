@@ -1,14 +1,13 @@
-"""Finds all ranges that contain a key.
+"""An index that finds all watched ranges that contain a given key.
 
-Almost every watch is of one key or of all keys with a prefix, so these are found by dictionaries: a key itself, and
-each of its prefixes of a length that some watch has.  That costs one look-up for each such length (a handful, whatever
-the number of watches), where an interval tree would cost its depth, and this one needs no balancing.  Lengths are
-clients' to choose, so those that are looked at are at most MAX_LENGTHS, and none is above MAX_PREFIX_BYTES; prefixes of
-other lengths are ranges as any other.
+Almost every watch is on a single key or a prefix, so these are stored in dictionaries. A lookup tries the key itself,
+and its prefix of each length that some watch uses. There are only a handful of such lengths however many watches there
+are, and unlike an interval tree, the index needs no rebalancing. Clients choose the lengths, so the index keeps at most
+`MAX_PREFIX_LENGTHS` of them, and none above `MAX_PREFIX_BYTES`. Other prefixes are treated as general ranges.
 
-Other ranges are kept in order of their starts, in blocks that know their latest end: a block is looked into only where
-it starts at or before the key and ends behind it.  For n ranges that are about n / 64 steps and what is found, and
-to add or remove one moves no more than a block.
+General ranges are sorted by start and stored in blocks that record their largest end. A lookup scans a block only if it
+starts at or before the key and ends after it. For n ranges, that takes about n / 64 steps plus the matches. Adding or
+removing a range moves at most one block's entries.
 """
 
 from __future__ import annotations
@@ -19,187 +18,189 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
-SINGLE: Final = b""
-"""As the end of a range: the key itself and no other."""
+SINGLE_KEY: Final = b""
+"""As a range end, selects only the key itself."""
 NO_END: Final = b"\0"
-"""As the end of a range: the key and all behind it."""
-MAX_LENGTHS: Final = 64
+"""As a range end, selects the key and all keys after it."""
+MAX_PREFIX_LENGTHS: Final = 64
 MAX_PREFIX_BYTES: Final = 1024
-"""Every look-up copies and hashes as much of the key."""
-_MAX_BLOCK: Final = 128
+"""Every lookup copies and hashes up to this much of the key for each length."""
+_MAX_BLOCK_SIZE: Final = 128
 
 _Bounds: TypeAlias = tuple[bytes, bytes]
-"""First key, and the key behind the last one: empty where there is none."""
+"""The first key and the exclusive end, which is empty if the range is unbounded."""
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key behind all that start with `prefix`; NO_END where there is none."""
+    """Return the first key after all keys that start with `prefix`, or `NO_END` if there is none."""
     trimmed = prefix.rstrip(b"\xff")
     return trimmed[:-1] + bytes((trimmed[-1] + 1,)) if trimmed else NO_END
 
 
 def _prefix_of(key: bytes, end: bytes) -> bytes | None:
-    """The prefix whose keys the range is; None where it is none's."""
+    """Return the prefix that selects exactly this range, or None if the range is not a prefix range."""
     if key == b"\0" and end == NO_END:
-        return b""  # The empty key is none, so these are all.
+        return b""  # The empty key is not valid, so this range covers all keys.
     return key if end == prefix_end(key) else None
 
 
 class RangeIndex(Generic[T]):
-    """Things by the range of keys that they are about; several may be about the same one."""
+    """Maps key ranges to items, and finds the items whose range contains a key. Items may share a range."""
 
-    __slots__ = ("_by_key", "_by_prefix", "_lengths", "_others", "has_ranges")
+    __slots__ = ("_by_key", "_by_prefix", "_intervals", "_prefix_lengths", "has_ranges")
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, list[T]] = {}
         self._by_prefix: dict[bytes, list[T]] = {}
-        """A prefix that is here is not in `_others`, nor the other way round."""
-        self._lengths: dict[int, int] = {}
-        """Length of a prefix -> how many of that length there are."""
-        self._others: _OtherRanges[T] = _OtherRanges()
+        """A prefix is stored either here or in `_intervals`, never in both."""
+        self._prefix_lengths: dict[int, int] = {}
+        """The number of prefixes in `_by_prefix` that have each length."""
+        self._intervals: _IntervalList[T] = _IntervalList()
         self.has_ranges = False
 
-    def add(self, key: bytes, end: bytes, thing: T) -> None:
-        if end == SINGLE:
-            self._by_key.setdefault(key, []).append(thing)
+    def add(self, key: bytes, end: bytes, item: T) -> None:
+        if end == SINGLE_KEY:
+            self._by_key.setdefault(key, []).append(item)
             return
         self.has_ranges = True
         prefix = _prefix_of(key, end)
-        if prefix is None or not self._is_looked_up(prefix):
-            self._others.add((key, _bound(end)), thing)
+        if prefix is None or not self._can_index_prefix(prefix):
+            self._intervals.add((key, _upper_bound(end)), item)
             return
         if prefix not in self._by_prefix:
             self._by_prefix[prefix] = []
-            self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
-        self._by_prefix[prefix].append(thing)
+            self._prefix_lengths[len(prefix)] = self._prefix_lengths.get(len(prefix), 0) + 1
+        self._by_prefix[prefix].append(item)
 
-    def remove(self, key: bytes, end: bytes, thing: T) -> None:
-        """One that is there."""
-        if end == SINGLE:
-            if _take(self._by_key, key, thing):
+    def remove(self, key: bytes, end: bytes, item: T) -> None:
+        """Remove `item`, which must have been added with the same range."""
+        if end == SINGLE_KEY:
+            if _remove_item(self._by_key, key, item):
                 del self._by_key[key]
             return
         prefix = _prefix_of(key, end)
         if prefix is None or prefix not in self._by_prefix:
-            self._others.remove((key, _bound(end)), thing)
-        elif _take(self._by_prefix, prefix, thing):
+            self._intervals.remove((key, _upper_bound(end)), item)
+        elif _remove_item(self._by_prefix, prefix, item):
             del self._by_prefix[prefix]
-            self._lengths[len(prefix)] -= 1
-            if not self._lengths[len(prefix)]:
-                del self._lengths[len(prefix)]
-        self.has_ranges = bool(self._by_prefix) or not self._others.is_empty()
+            self._prefix_lengths[len(prefix)] -= 1
+            if not self._prefix_lengths[len(prefix)]:
+                del self._prefix_lengths[len(prefix)]
+        self.has_ranges = bool(self._by_prefix) or not self._intervals.is_empty()
 
-    def _is_looked_up(self, prefix: bytes) -> bool:
-        """Whether it belongs to `_by_prefix`."""
+    def _can_index_prefix(self, prefix: bytes) -> bool:
+        """Return whether `prefix` belongs in `_by_prefix`."""
         if not prefix:
-            return True  # Always, because its bounds do not begin with it.
-        if len(prefix) > MAX_PREFIX_BYTES or (prefix, _bound(prefix_end(prefix))) in self._others:
+            return True  # The empty prefix is always indexed here, because its range starts at a different key.
+        if len(prefix) > MAX_PREFIX_BYTES or (prefix, _upper_bound(prefix_end(prefix))) in self._intervals:
             return False
-        return len(prefix) in self._lengths or len(self._lengths) < MAX_LENGTHS
+        return len(prefix) in self._prefix_lengths or len(self._prefix_lengths) < MAX_PREFIX_LENGTHS
 
     def find(self, key: bytes) -> Sequence[T]:
-        """All whose range contains the key."""
-        found = self._by_key.get(key, ())
+        """Return all items whose range contains `key`."""
+        exact = self._by_key.get(key, ())
         if not self.has_ranges:
-            return found
-        many = [*found]
-        for length in self._lengths:
+            return exact
+        matches = [*exact]
+        for length in self._prefix_lengths:
             if length <= len(key):
-                many += self._by_prefix.get(key[:length], ())
-        self._others.find(key, many)
-        return many
+                matches += self._by_prefix.get(key[:length], ())
+        self._intervals.find(key, matches)
+        return matches
 
 
-def _bound(end: bytes) -> bytes:
+def _upper_bound(end: bytes) -> bytes:
     return b"" if end == NO_END else end
 
 
-def _take(table: dict[bytes, list[T]], place: bytes, thing: T) -> bool:
-    """Whether nothing is left at the place."""
-    things = table[place]
-    things.remove(thing)
-    return not things
+def _remove_item(table: dict[bytes, list[T]], key: bytes, item: T) -> bool:
+    """Remove `item` from the list at `key`, and return whether that list is now empty."""
+    items = table[key]
+    items.remove(item)
+    return not items
 
 
 class _Block:
-    __slots__ = ("bounds", "latest_end")
+    """A run of consecutive ranges in an `_IntervalList`, with the largest end among them."""
+
+    __slots__ = ("bounds", "max_end")
 
     def __init__(self, bounds: list[_Bounds]) -> None:
         self.bounds = bounds
-        """In their order, never empty."""
-        self.latest_end = b""
-        self.look_for_latest_end()
+        """Sorted, and never empty."""
+        self.max_end = b""
+        self.recompute_max_end()
 
-    def look_for_latest_end(self) -> None:
+    def recompute_max_end(self) -> None:
         ends = [end for _, end in self.bounds]
-        self.latest_end = b"" if b"" in ends else max(ends)
+        self.max_end = b"" if b"" in ends else max(ends)
 
 
-def _first(block: _Block) -> _Bounds:
+def _first_bounds(block: _Block) -> _Bounds:
     return block.bounds[0]
 
 
-class _OtherRanges(Generic[T]):
-    """Ranges that are neither one key nor a prefix of a length that is looked at."""
+class _IntervalList(Generic[T]):
+    """Stores general key ranges in sorted blocks, and finds those that contain a key."""
 
-    __slots__ = ("_blocks", "_things")
+    __slots__ = ("_blocks", "_items")
 
     def __init__(self) -> None:
         self._blocks: list[_Block] = []
-        """In the order of their first bounds."""
-        self._things: dict[_Bounds, list[T]] = {}
+        """Sorted by their first range."""
+        self._items: dict[_Bounds, list[T]] = {}
 
     def is_empty(self) -> bool:
-        return not self._things
+        return not self._items
 
     def __contains__(self, bounds: _Bounds) -> bool:
-        return bounds in self._things
+        return bounds in self._items
 
-    def add(self, bounds: _Bounds, thing: T) -> None:
-        things = self._things.get(bounds)
-        if things is not None:
-            things.append(thing)
+    def add(self, bounds: _Bounds, item: T) -> None:
+        items = self._items.get(bounds)
+        if items is not None:
+            items.append(item)
             return
-        self._things[bounds] = [thing]
+        self._items[bounds] = [item]
         if not self._blocks:
             self._blocks.append(_Block([bounds]))
             return
-        place = self._place(bounds)
-        block = self._blocks[place]
+        block_index = self._find_block(bounds)
+        block = self._blocks[block_index]
         block.bounds.insert(bisect_left(block.bounds, bounds), bounds)
-        if len(block.bounds) > _MAX_BLOCK:
+        if len(block.bounds) > _MAX_BLOCK_SIZE:
             half = len(block.bounds) // 2
-            self._blocks.insert(place + 1, _Block(block.bounds[half:]))
+            self._blocks.insert(block_index + 1, _Block(block.bounds[half:]))
             del block.bounds[half:]
-            block.look_for_latest_end()
-        elif block.latest_end and (not bounds[1] or bounds[1] > block.latest_end):
-            block.latest_end = bounds[1]
+            block.recompute_max_end()
+        elif block.max_end and (not bounds[1] or bounds[1] > block.max_end):
+            block.max_end = bounds[1]
 
-    def remove(self, bounds: _Bounds, thing: T) -> None:
-        self._things[bounds].remove(thing)
-        if self._things[bounds]:
+    def remove(self, bounds: _Bounds, item: T) -> None:
+        self._items[bounds].remove(item)
+        if self._items[bounds]:
             return
-        del self._things[bounds]
-        place = self._place(bounds)
-        block = self._blocks[place]
+        del self._items[bounds]
+        block_index = self._find_block(bounds)
+        block = self._blocks[block_index]
         del block.bounds[bisect_left(block.bounds, bounds)]
         if not block.bounds:
-            del self._blocks[place]
-        elif bounds[1] == block.latest_end:
-            block.look_for_latest_end()
+            del self._blocks[block_index]
+        elif bounds[1] == block.max_end:
+            block.recompute_max_end()
 
-    def _place(self, bounds: _Bounds) -> int:
-        """The block where these bounds are, or should be."""
-        return max(0, bisect_right(self._blocks, bounds, key=_first) - 1)
+    def _find_block(self, bounds: _Bounds) -> int:
+        """Return the index of the block that contains `bounds`, or that it should be inserted into."""
+        return max(0, bisect_right(self._blocks, bounds, key=_first_bounds) - 1)
 
-    def find(self, key: bytes, found: list[T]) -> None:
+    def find(self, key: bytes, matches: list[T]) -> None:
         for block in self._blocks:
             if block.bounds[0][0] > key:
                 return
-            if block.latest_end and block.latest_end <= key:
+            if block.max_end and block.max_end <= key:
                 continue
             for start, end in block.bounds:
                 if start > key:
                     return
                 if not end or key < end:
-                    found += self._things[start, end]
+                    matches += self._items[start, end]

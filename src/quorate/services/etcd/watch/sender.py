@@ -1,7 +1,7 @@
-"""Sends watches their events, as far as their clients read.
+"""Sends events to watchers, with flow control per stream.
 
-A call with more than LOW_WATER_BYTES unsent is sent no events; one with less gets at most
-`EtcdOptions.watch_turn_bytes` more in a turn, and one response.
+Sending happens in rounds. A stream with more than `LOW_WATER_BYTES` unsent at the start of a round gets no events in
+it. Any other stream gets at most `EtcdOptions.watch_turn_bytes`, plus one response.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from quorate.net.grpc.chunked_message import ChunkedMessage, DeferredPart, Part
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.watch import responses
 from quorate.services.etcd.watch.event_batch import Event
-from quorate.services.etcd.watch.watcher_group import Watch
+from quorate.services.etcd.watch.watcher_group import Watcher
 
 LOW_WATER_BYTES: Final = ServerOptions().low_water_bytes
-LARGE_BYTES: Final = 1 << 20
-"""A larger response is sent in parts, so that the server does not count it as output that ignores backpressure."""
+MAX_UNCHUNKED_BYTES: Final = 1 << 20
+"""A larger response is sent in chunks, so that the server does not count it as output that ignores backpressure."""
 _revision: Final = itemgetter(0)
 
 
-def first_response(events: Sequence[Event], max_bytes: int) -> Sequence[Event]:
+def events_for_first_response(events: Sequence[Event], max_bytes: int) -> Sequence[Event]:
     """Return the leading events that belong in one response: whole revisions, up to `max_bytes`.
 
     A revision is never split, so one that exceeds the limit gets a response of its own.
@@ -33,126 +33,136 @@ def first_response(events: Sequence[Event], max_bytes: int) -> Sequence[Event]:
     for index, size_bytes in enumerate(accumulate(len(event) for _, event in events)):
         if size_bytes > max_bytes:
             revision = events[index][0]
-            count = bisect_left(events, revision, key=_revision) or bisect_right(events, revision, key=_revision)
-            return events[:count]
+            event_count = bisect_left(events, revision, key=_revision) or bisect_right(events, revision, key=_revision)
+            return events[:event_count]
     return events
 
 
-class Bulletin:
-    """What the watches of a topic are sent.  No event up to the header's revision may follow: etcd's `grpc-proxy` would
-    drop it."""
+class EncodedResponse:
+    """A watch response that is encoded once and sent to all watchers of a topic.
 
-    __slots__ = ("count", "encoded", "events", "first_revision", "header", "response", "size_bytes")
+    No later response may contain an event at or before the header's revision, because etcd's `grpc-proxy` would drop
+    it.
+    """
+
+    __slots__ = ("data", "encoded_events", "event_count", "events", "first_revision", "header", "size_bytes")
 
     def __init__(self, header: bytes, events: Sequence[Event]) -> None:
-        """At least one event."""
+        """Encode a response. `events` must not be empty."""
         self.header = header
         self.events = events
         self.first_revision = events[0][0]
-        self.encoded = [event for _, event in events]
-        self.response = b"".join((header, *self.encoded))
-        self.count = len(events)
-        self.size_bytes = len(self.response)
+        self.encoded_events = [event for _, event in events]
+        self.data = b"".join((header, *self.encoded_events))
+        self.event_count = len(events)
+        self.size_bytes = len(self.data)
 
 
-class DeferredBulletin:
-    """The events of one large revision. Each watch encodes them as its client reads."""
+class DeferredResponse:
+    """A watch response for one very large revision, whose events are encoded only as each client reads them."""
 
-    __slots__ = ("count", "header", "parts", "revision", "size_bytes")
+    __slots__ = ("event_count", "header", "parts", "revision", "size_bytes")
 
-    def __init__(self, header: bytes, revision: int, parts: Sequence[DeferredPart], count: int) -> None:
+    def __init__(self, header: bytes, revision: int, parts: Sequence[DeferredPart], event_count: int) -> None:
         self.header = header
         self.revision = revision
         self.parts = parts
-        self.count = count
-        """The number of events."""
+        self.event_count = event_count
         self.size_bytes = len(header) + sum(map(len, parts))
 
 
-class Teller:
+class WatchSender:
+    """Sends responses to watchers within a byte budget per stream, and blocks watchers whose client is not reading."""
+
     def __init__(
-        self, max_response_bytes: int, turn_bytes: int, unsent: UnsentResponses, wait: Callable[[Watch, int], None]
+        self, max_response_bytes: int, round_bytes: int, unsent: UnsentResponses, block: Callable[[Watcher, int], None]
     ) -> None:
-        """`wait(watch, revision)`: it has to be told of all from there on later, because its client does not read."""
+        """Create a sender. It calls `block(watcher, revision)` when a watcher has to resume from `revision` later."""
         self._max_response_bytes = max_response_bytes
-        self._turn_bytes = turn_bytes
+        self._round_bytes = round_bytes
         self._unsent = unsent
-        self._wait = wait
-        self._turn = 0
+        self._block = block
+        self._round = 0
 
-    def begin_turn(self) -> None:
-        """What was sent since the last one may be on its way."""
-        self._turn += 1
+    def begin_round(self) -> None:
+        """Start a new round with fresh budgets, because earlier output may have been written to the sockets by now."""
+        self._round += 1
 
-    def has_room(self, watch: Watch) -> bool:
-        """Asked before a response is made: what cannot be sent is not copied for each watch."""
-        stream = watch.stream
-        if stream.turn != self._turn:
-            stream.turn = self._turn
-            stream.room = self._turn_bytes if stream.call.unsent_bytes() <= LOW_WATER_BYTES else 0
-        return stream.room > 0
+    def has_capacity(self, watcher: Watcher) -> bool:
+        """Return whether the watcher's stream has budget left. Checking first avoids copying a response that cannot be
+        sent.
+        """
+        stream = watcher.stream
+        if stream.send_round != self._round:
+            stream.send_round = self._round
+            stream.budget_bytes = self._round_bytes if stream.call.unsent_bytes() <= LOW_WATER_BYTES else 0
+        return stream.budget_bytes > 0
 
-    def tell(self, watch: Watch, bulletin: Bulletin, cursor: int) -> None:
-        """Or have it wait: then it was told of all before `cursor`."""
-        stream = watch.stream
-        if watch.start > bulletin.first_revision:
-            self._tell_later_part(watch, bulletin, cursor)
-        elif stream.room <= 0 if stream.turn == self._turn else not self.has_room(watch):
-            self._wait(watch, cursor)
-        elif watch.may_split:
-            self._send_split(watch, bulletin.header, bulletin.encoded)
-        elif len(bulletin.response) > LARGE_BYTES:
-            self._send_in_parts(watch, (bulletin.response, watch.id_field))
+    def send(self, watcher: Watcher, response: EncodedResponse, cursor: int) -> None:
+        """Send `response` to `watcher`, or block the watcher at `cursor` if its stream has no budget left."""
+        stream = watcher.stream
+        if watcher.start_revision > response.first_revision:
+            self._send_from_start_revision(watcher, response, cursor)
+        elif stream.budget_bytes <= 0 if stream.send_round == self._round else not self.has_capacity(watcher):
+            self._block(watcher, cursor)
+        elif watcher.allows_fragments:
+            self._send_fragmented(watcher, response.header, response.encoded_events)
+        elif len(response.data) > MAX_UNCHUNKED_BYTES:
+            self._send_chunked(watcher, (response.data, watcher.id_field))
         else:
-            # The hot path: what `_send` does.
-            response = bulletin.response + watch.id_field
-            watch.was_told = True
-            stream.room -= len(response)
-            stream.call.send(response)
+            # This is `_send_bytes`, inlined because it is the hot path.
+            data = response.data + watcher.id_field
+            watcher.has_recent_event = True
+            stream.budget_bytes -= len(data)
+            stream.call.send(data)
 
-    def _tell_later_part(self, watch: Watch, bulletin: Bulletin, cursor: int) -> None:
-        """To a watch that starts in the future."""
-        encoded = [event for revision, event in bulletin.events if revision >= watch.start]
-        if not encoded:
+    def _send_from_start_revision(self, watcher: Watcher, response: EncodedResponse, cursor: int) -> None:
+        """Send only the events from the watcher's start revision on, for a watcher that was created with a future
+        one.
+        """
+        encoded_events = [event for revision, event in response.events if revision >= watcher.start_revision]
+        if not encoded_events:
             return
-        if not self.has_room(watch):
-            self._wait(watch, cursor)
-        elif watch.may_split:
-            self._send_split(watch, bulletin.header, encoded)
+        if not self.has_capacity(watcher):
+            self._block(watcher, cursor)
+        elif watcher.allows_fragments:
+            self._send_fragmented(watcher, response.header, encoded_events)
         else:
-            self._send(watch, b"".join((bulletin.header, watch.id_field, *encoded)))
+            self._send_bytes(watcher, b"".join((response.header, watcher.id_field, *encoded_events)))
 
-    def tell_deferred(self, watch: Watch, bulletin: DeferredBulletin) -> None:
-        """Send a large revision to a watch that has room for it."""
-        if watch.start > bulletin.revision:
+    def send_deferred(self, watcher: Watcher, response: DeferredResponse) -> None:
+        """Send a large revision to a watcher whose stream has capacity."""
+        if watcher.start_revision > response.revision:
             return
-        head = bulletin.header + watch.id_field
-        if watch.may_split:
-            for fragment in responses.fragments(head, bulletin.parts, self._max_response_bytes):
-                self._send_in_parts(watch, fragment)
+        header_and_id = response.header + watcher.id_field
+        if watcher.allows_fragments:
+            for fragment in responses.split_into_fragments(header_and_id, response.parts, self._max_response_bytes):
+                self._send_chunked(watcher, fragment)
         else:
-            self._send_in_parts(watch, (head, *bulletin.parts))
+            self._send_chunked(watcher, (header_and_id, *response.parts))
 
-    def _send_split(self, watch: Watch, header: bytes, events: list[bytes]) -> None:
-        """All or nothing: a client whose watch starts anew after a fragment would see it twice."""
-        fragments = responses.fragments(header + watch.id_field, events, self._max_response_bytes)
+    def _send_fragmented(self, watcher: Watcher, header: bytes, events: list[bytes]) -> None:
+        """Send all fragments together. A client that restarted its watch after only some would see their events
+        twice.
+        """
+        fragments = responses.split_into_fragments(header + watcher.id_field, events, self._max_response_bytes)
         if len(fragments) == 1:
-            self._send(watch, b"".join(fragments[0]))
+            self._send_bytes(watcher, b"".join(fragments[0]))
             return
         for fragment in fragments:
-            self._send_in_parts(watch, (b"".join(fragment),))
+            self._send_chunked(watcher, (b"".join(fragment),))
 
-    def _send(self, watch: Watch, response: bytes) -> None:
-        if len(response) > LARGE_BYTES:
-            self._send_in_parts(watch, (response,))
+    def _send_bytes(self, watcher: Watcher, data: bytes) -> None:
+        if len(data) > MAX_UNCHUNKED_BYTES:
+            self._send_chunked(watcher, (data,))
             return
-        watch.was_told = True
-        watch.stream.room -= len(response)
-        watch.stream.call.send(response)
+        watcher.has_recent_event = True
+        watcher.stream.budget_bytes -= len(data)
+        watcher.stream.call.send(data)
 
-    def _send_in_parts(self, watch: Watch, parts: Sequence[Part]) -> None:
+    def _send_chunked(self, watcher: Watcher, parts: Sequence[Part]) -> None:
         message = ChunkedMessage(parts)
         self._unsent.add(message)
-        watch.was_told = True
-        watch.stream.room -= message.size_bytes
-        watch.stream.call.send_in_parts(message)
+        watcher.has_recent_event = True
+        watcher.stream.budget_bytes -= message.size_bytes
+        watcher.stream.call.send_chunked(message)

@@ -1,6 +1,6 @@
-"""One call of Watch: many watches of one client.  `quorate.net.grpc.api.StreamHandler`.
+"""Handles the requests of one Watch call, which can carry many watchers of one client.
 
-Source of what is answered: etcd 3.4's `etcdserver/api/v3rpc/watch.go` and `mvcc/watcher.go`.
+The responses follow `etcdserver/api/v3rpc/watch.go` and `mvcc/watcher.go` in etcd 3.4.
 """
 
 from __future__ import annotations
@@ -11,31 +11,37 @@ from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.services.etcd.watch.memory_quota import Account
-from quorate.services.etcd.watch.range_index import NO_END, SINGLE
-from quorate.services.etcd.watch.watcher_group import StreamState, Subject, Watch
+from quorate.services.etcd.watch.memory_quota import ConnectionUsage
+from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
+from quorate.services.etcd.watch.watcher_group import StreamState, Watcher, WatchFilter
 from quorate.wire.etcd import etcd_pb2 as pb
 
 RANGE_IS_EMPTY: Final = "mvcc: watcher range is empty"
 _NOPUT: Final = pb.WatchCreateRequest.NOPUT
 _NODELETE: Final = pb.WatchCreateRequest.NODELETE
-ID_IS_TAKEN: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+DUPLICATE_WATCH_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
 class WatchRequestHandler(Protocol):
-    """Receives the decoded requests and the flow-control events of watch streams.  `Watching` implements it."""
+    """Receives the decoded requests and flow-control events of watch streams. `WatchManager` implements it."""
 
-    def why_denied(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
+    def denial_reason(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
         """Return why the stream's client may not watch this key range, or None if it may."""
         ...
 
     def create(
-        self, stream: StreamState, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
+        self,
+        stream: StreamState,
+        watch_id: int,
+        watch_filter: WatchFilter,
+        start_revision: int,
+        allows_fragments: bool,
+        wants_progress: bool,
     ) -> None: ...
 
-    def refuse(self, stream: StreamState, reason: str) -> None: ...
+    def reject(self, stream: StreamState, reason: str) -> None: ...
 
-    def cancel(self, watch: Watch) -> None: ...
+    def cancel(self, watcher: Watcher) -> None: ...
 
     def request_progress(self, stream: StreamState) -> None: ...
 
@@ -45,73 +51,73 @@ class WatchRequestHandler(Protocol):
 
 
 class WatchStream(StreamState):
-    """Decodes and validates the requests of one Watch call, and assigns watch ids."""
+    """Decodes and validates the requests of one Watch call, and assigns watch IDs."""
 
-    __slots__ = ("_next_id", "_watching")
+    __slots__ = ("_manager", "_next_id")
 
-    def __init__(self, watching: WatchRequestHandler, call: Call, account: Account) -> None:
-        super().__init__(call, account)
-        self._watching = watching
+    def __init__(self, manager: WatchRequestHandler, call: Call, usage: ConnectionUsage) -> None:
+        super().__init__(call, usage)
+        self._manager = manager
         self._next_id = 0
 
     # --- quorate.net.grpc.api.StreamHandler ---
 
-    def message(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         try:
             request = pb.WatchRequest.FromString(message)
         except DecodeError as error:
             self.call.fail(Code.INTERNAL, f"grpc: failed to unmarshal the received message {error}")
             return
-        kind = request.WhichOneof("request_union")
-        if kind == "create_request":
+        request_type = request.WhichOneof("request_union")
+        if request_type == "create_request":
             self._create(request.create_request)
-        elif kind == "cancel_request":
+        elif request_type == "cancel_request":
             self._cancel(request.cancel_request.watch_id)
-        elif kind == "progress_request":
-            self._watching.request_progress(self)
-        # etcd passes over what it does not know.
+        elif request_type == "progress_request":
+            self._manager.request_progress(self)
+        # Like etcd, ignore unknown request types.
 
-    def half_closed(self) -> None:
-        """Nothing: who has no more requests may still want the events."""
+    def on_half_close(self) -> None:
+        """Keep the stream open, because a client that has no more requests may still want its events."""
 
-    def writable(self) -> None:
-        self._watching.resume(self)
+    def on_writable(self) -> None:
+        self._manager.resume(self)
 
-    def closed(self) -> None:
-        self._watching.close(self)
+    def on_close(self) -> None:
+        self._manager.close(self)
 
     # --- requests ---
 
     def _create(self, request: pb.WatchCreateRequest) -> None:
         key = request.key or b"\0"
-        end = request.range_end or SINGLE
-        denied = self._watching.why_denied(self, key, end)
-        if denied is not None:
-            self._watching.refuse(self, denied)
+        end = request.range_end or SINGLE_KEY
+        reason = self._manager.denial_reason(self, key, end)
+        if reason is not None:
+            self._manager.reject(self, reason)
             return
-        if end not in (SINGLE, NO_END) and key >= end:
-            self._watching.refuse(self, RANGE_IS_EMPTY)
+        if end not in (SINGLE_KEY, NO_END) and key >= end:
+            self._manager.reject(self, RANGE_IS_EMPTY)
             return
         watch_id = request.watch_id
         if watch_id == 0:
-            watch_id = self._draw_id()
-        elif watch_id in self.watches:
-            self._watching.refuse(self, ID_IS_TAKEN)
+            watch_id = self._allocate_id()
+        elif watch_id in self.watchers:
+            self._manager.reject(self, DUPLICATE_WATCH_ID)
             return
         filters = request.filters
         wants_puts, wants_deletes = (_NOPUT not in filters, _NODELETE not in filters) if filters else (True, True)
-        subject = Subject(key, end, request.prev_kv, wants_puts, wants_deletes)
-        self._watching.create(
-            self, watch_id, subject, request.start_revision, request.fragment, request.progress_notify
+        watch_filter = WatchFilter(key, end, request.prev_kv, wants_puts, wants_deletes)
+        self._manager.create(
+            self, watch_id, watch_filter, request.start_revision, request.fragment, request.progress_notify
         )
 
-    def _draw_id(self) -> int:
-        while self._next_id in self.watches:
+    def _allocate_id(self) -> int:
+        while self._next_id in self.watchers:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
     def _cancel(self, watch_id: int) -> None:
-        watch = self.watches.get(watch_id)
-        if watch is not None:
-            self._watching.cancel(watch)
+        watcher = self.watchers.get(watch_id)
+        if watcher is not None:
+            self._manager.cancel(watcher)

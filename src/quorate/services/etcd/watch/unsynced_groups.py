@@ -1,4 +1,4 @@
-"""The groups that are behind, and whose turn it is to catch up."""
+"""Schedules the watcher groups that are behind the current revision, which etcd calls unsynced."""
 
 from __future__ import annotations
 
@@ -6,105 +6,108 @@ from bisect import bisect_left, insort
 from collections import OrderedDict
 from typing import Final
 
-from quorate.services.etcd.watch.watcher_group import Group, Watch
+from quorate.services.etcd.watch.watcher_group import Watcher, WatcherGroup
 
-_KEPT_BITS: Final = 3
+_PRECISION_BITS: Final = 3
 
 
-def common_start(revision: int, present: int) -> int:
-    """Where a watch that wants all from a past revision on begins to read: a little before, where others begin too.
+def aligned_start(revision: int, synced_cursor: int) -> int:
+    """Round a past start revision down, so that watchers with similar start revisions share a group.
 
-    Its way gets at most a quarter longer, and however many watches begin at places of their own, these are few.
+    The watcher has at most a quarter more history to read, and any number of start revisions map to only a few cursors.
     """
-    bits = (present - revision).bit_length() - _KEPT_BITS
+    bits = (synced_cursor - revision).bit_length() - _PRECISION_BITS
     return revision >> bits << bits if bits > 0 else revision
 
 
-class Laggards:
-    """They take turns; the next one reads a bounded piece of the history for all its watches together.
+class UnsyncedGroups:
+    """A round-robin queue of the watcher groups that are catching up, ordered also by cursor.
 
-    Where it comes to the place of another, they become one and go on together.  So none waits for another's long way,
-    and however many watches start wherever in the history, it is read a few times for all of them: what a round of
-    turns leaves apart meets by twos in the next, so it is no more often than the logarithm of the number of pieces.
+    In each step, one group reads a bounded part of the history for all its watchers. When it reaches the cursor of
+    another group, the two merge. No group waits for another to finish a long catch-up, and the history is read only a
+    few times, wherever the watchers start. Groups that are still separate after one round merge in pairs in the next,
+    so the number of passes is at most logarithmic in the number of steps.
     """
 
-    __slots__ = ("_cursors", "_groups", "_parked", "_turns")
+    __slots__ = ("_cursors", "_groups", "_parked", "_run_queue")
 
     def __init__(self) -> None:
-        self._groups: dict[int, Group] = {}
-        """By cursor."""
+        self._groups: dict[int, WatcherGroup] = {}
+        """The groups by cursor."""
         self._cursors: list[int] = []
-        """In their order."""
-        self._turns: OrderedDict[Group, None] = OrderedDict()
-        """The next one first.  No dict: that would look for its first item behind all that were taken from there."""
-        self._parked: dict[Group, None] = {}
-        """Those that have no turn now."""
+        """The keys of `_groups`, sorted."""
+        self._run_queue: OrderedDict[WatcherGroup, None] = OrderedDict()
+        """The next group comes first. A plain dict would be slow, because finding its first item scans past all removed
+        ones.
+        """
+        self._parked: dict[WatcherGroup, None] = {}
+        """Groups that are not in the run queue until `unpark` is called."""
 
-    def has_turns(self) -> bool:
-        return bool(self._turns)
+    def has_runnable(self) -> bool:
+        return bool(self._run_queue)
 
-    def add(self, watch: Watch, cursor: int) -> None:
+    def add(self, watcher: Watcher, cursor: int) -> None:
         group = self._groups.get(cursor)
         if group is None:
-            group = Group(cursor)
-            group.add(watch)
-            self._place(group)
-            self._turns[group] = None
+            group = WatcherGroup(cursor)
+            group.add(watcher)
+            self._insert(group)
+            self._run_queue[group] = None
         else:
-            group.add(watch)
+            group.add(watcher)
 
-    def put(self, group: Group) -> None:
-        """A group that had its turn, or has fallen behind: at the end of the line, with the one that is there."""
-        group = self.join(group)
-        self._place(group)
-        self._turns[group] = None
+    def enqueue(self, group: WatcherGroup) -> None:
+        """Put `group` at the end of the run queue, merged with any group that has the same cursor."""
+        group = self.merge_existing(group)
+        self._insert(group)
+        self._run_queue[group] = None
 
-    def park(self, group: Group) -> None:
-        """As `put`, but it has no turn until `unpark`."""
-        group = self.join(group)
-        self._place(group)
+    def park(self, group: WatcherGroup) -> None:
+        """Add `group` like `enqueue`, but do not run it until `unpark` is called."""
+        group = self.merge_existing(group)
+        self._insert(group)
         self._parked[group] = None
 
     def unpark(self) -> None:
-        self._turns.update(self._parked)
+        self._run_queue.update(self._parked)
         self._parked.clear()
 
-    def join(self, group: Group) -> Group:
-        """A group of none of these with the one of these that is where it is, if there is one; it is none of them."""
-        there = self._groups.get(group.cursor)
-        if there is None:
+    def merge_existing(self, group: WatcherGroup) -> WatcherGroup:
+        """Merge `group`, which is not queued, with the queued group at its cursor, if any. The result is not queued."""
+        existing = self._groups.get(group.cursor)
+        if existing is None:
             return group
-        self._remove(there)
-        return there.join(group)
+        self._remove(existing)
+        return existing.merge(group)
 
-    def _place(self, group: Group) -> None:
+    def _insert(self, group: WatcherGroup) -> None:
         self._groups[group.cursor] = group
         insort(self._cursors, group.cursor)
 
-    def take(self) -> Group:
-        """The group whose turn it is, which is none of these any more."""
-        group = next(iter(self._turns))
+    def pop_next(self) -> WatcherGroup:
+        """Remove and return the next group in the run queue."""
+        group = next(iter(self._run_queue))
         self._remove(group)
         return group
 
-    def take_before(self, cursor: int) -> list[Group]:
-        """All groups with an earlier cursor, which are none of these any more."""
-        groups = [self._groups[early] for early in self._cursors[: bisect_left(self._cursors, cursor)]]
+    def pop_before(self, cursor: int) -> list[WatcherGroup]:
+        """Remove and return all groups whose cursor is less than `cursor`."""
+        groups = [self._groups[group_cursor] for group_cursor in self._cursors[: bisect_left(self._cursors, cursor)]]
         for group in groups:
             self._remove(group)
         return groups
 
-    def next_cursor(self, cursor: int, otherwise: int) -> int:
-        """The cursor of the next group behind this one, where there is one."""
-        place = bisect_left(self._cursors, cursor + 1)
-        return self._cursors[place] if place < len(self._cursors) else otherwise
+    def next_cursor(self, cursor: int, default: int) -> int:
+        """Return the smallest cursor greater than `cursor`, or `default` if there is none."""
+        index = bisect_left(self._cursors, cursor + 1)
+        return self._cursors[index] if index < len(self._cursors) else default
 
-    def drop_if_empty(self, group: Group) -> None:
+    def drop_if_empty(self, group: WatcherGroup) -> None:
         if group.is_empty() and self._groups.get(group.cursor) is group:
             self._remove(group)
 
-    def _remove(self, group: Group) -> None:
+    def _remove(self, group: WatcherGroup) -> None:
         del self._groups[group.cursor]
         del self._cursors[bisect_left(self._cursors, group.cursor)]
         if self._parked.pop(group, self) is self:
-            del self._turns[group]
+            del self._run_queue[group]

@@ -1,11 +1,12 @@
-"""Watches in groups, each of which has one place in the history.
+"""Watchers, and the groups in which they share a position in the revision history.
 
-A *topic* is what watches can have in common: range, filters, whether they want what was before.  Watches of a topic
-see the same events as the same bytes.  A *group* holds the watches that were told of the same revisions, by topic: one
-group is up to date, the others are behind it, each somewhere else.
+A group holds the watchers that have received the same revisions. One group is synced, and each of the others is behind
+it at a different cursor. Within a group, watchers with the same filter (key range, event types and `prev_kv`) form a
+topic. They see the same events, so they share the encoded bytes.
 
-Two groups that come to the same place become one.  The watches of the smaller one move, so a watch moves seldom however
-many groups meet; where they are many they move in pieces, and the smaller group is a *part* of the larger meanwhile.
+Two groups that reach the same cursor merge. The watchers of the smaller group move, so a watcher rarely moves however
+many merges there are. Large groups move in batches, and the smaller group is a subgroup of the larger one until it is
+empty.
 """
 
 from __future__ import annotations
@@ -15,162 +16,168 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from quorate.net.grpc.api import Call
-from quorate.services.etcd.watch.memory_quota import WATCH_BYTES, Account
+from quorate.services.etcd.watch.memory_quota import WATCHER_OVERHEAD_BYTES, ConnectionUsage
 from quorate.services.etcd.watch.range_index import RangeIndex
 from quorate.services.etcd.watch.responses import watch_id_field
 
-MOVED_AT_ONCE: Final = 2_000
-"""Watches that go from one group to another: some milliseconds."""
+MERGE_BATCH_SIZE: Final = 2_000
+"""Watchers that are moved between groups in one batch, which takes a few milliseconds."""
 
 
-class Subject(NamedTuple):
-    """What a topic is about."""
+class WatchFilter(NamedTuple):
+    """Selects the events that a watcher receives: the key range, the event types, and whether to include `prev_kv`."""
 
     key: bytes
     end: bytes
-    """As in `index`."""
-    wants_previous: bool
+    """The exclusive end of the range, or `SINGLE_KEY` or `NO_END` (see `range_index`)."""
+    wants_prev_kv: bool
     wants_puts: bool
     wants_deletes: bool
 
 
 class StreamState:
-    """The watches of one Watch call, and the call's flow-control state."""
+    """The watchers of one Watch call, and the call's flow-control state."""
 
-    __slots__ = ("account", "call", "resumed", "room", "turn", "user", "waiting", "watches")
+    __slots__ = ("blocked", "budget_bytes", "call", "last_resumed", "send_round", "usage", "user", "watchers")
 
-    def __init__(self, call: Call, account: Account) -> None:
+    def __init__(self, call: Call, usage: ConnectionUsage) -> None:
         self.call: Final = call
-        self.account: Final = account
-        """Of its connection."""
-        self.watches: dict[int, Watch] = {}
-        self.waiting: dict[Watch, int] = {}
-        """Watches that go on when the client has read what was sent -> the revision from which on."""
-        self.resumed: Watch | None = None
-        """The last of those that went on."""
-        self.turn = 0
-        self.room = 0
-        """Bytes that may still be sent in turn `turn` of `Teller`."""
+        self.usage: Final = usage
+        """The memory usage of the call's connection."""
+        self.watchers: dict[int, Watcher] = {}
+        self.blocked: dict[Watcher, int] = {}
+        """The watchers that wait for the client to read, each with the revision at which it will resume."""
+        self.last_resumed: Watcher | None = None
+        """The blocked watcher that was resumed most recently."""
+        self.send_round = 0
+        self.budget_bytes = 0
+        """Bytes that `WatchSender` may still send in round `send_round`."""
         self.user = ""
-        """Whose it is.  Empty: it has no watches, or there were no users when they were created."""
+        """The stream's user. Empty if it has no watchers, or if authentication was off when they were created."""
 
 
-class Watch:
-    """What one client's watch is, and where it is in the history."""
+class Watcher:
+    """One watch created by a client: its filter, its options and the group that it currently belongs to."""
 
     __slots__ = (
+        "allows_fragments",
+        "charged_bytes",
         "group",
-        "held_bytes",
+        "has_recent_event",
         "id_field",
-        "may_split",
-        "start",
+        "start_revision",
         "stream",
-        "subject",
         "wants_progress",
-        "was_told",
+        "watch_filter",
         "watch_id",
     )
 
     def __init__(
-        self, stream: StreamState, watch_id: int, subject: Subject, start: int, may_split: bool, wants_progress: bool
+        self,
+        stream: StreamState,
+        watch_id: int,
+        watch_filter: WatchFilter,
+        start_revision: int,
+        allows_fragments: bool,
+        wants_progress: bool,
     ) -> None:
         self.stream: Final = stream
         self.watch_id: Final = watch_id
         self.id_field: Final = watch_id_field(watch_id)
-        self.subject: Final = subject
-        self.held_bytes: Final = WATCH_BYTES + len(subject.key) + len(subject.end)
-        self.start: Final = start
-        """It is not told of earlier revisions."""
-        self.may_split: Final = may_split
+        self.watch_filter: Final = watch_filter
+        self.charged_bytes: Final = WATCHER_OVERHEAD_BYTES + len(watch_filter.key) + len(watch_filter.end)
+        self.start_revision: Final = start_revision
+        """Events of earlier revisions are not sent."""
+        self.allows_fragments: Final = allows_fragments
         self.wants_progress: Final = wants_progress
-        self.was_told = False
-        """Of an event since the last time for progress."""
-        self.group: Group | None = None
-        """None while it waits for its client to read, and when it is over."""
+        self.has_recent_event = False
+        """Whether an event was sent since a progress notification was last due."""
+        self.group: WatcherGroup | None = None
+        """None while the watcher is blocked, and after it has been cancelled."""
 
 
 class Topic:
-    """The watches of a group that are about one subject."""
+    """The watchers in one group that have the same filter, and so receive identical events."""
 
-    __slots__ = ("subject", "watches")
+    __slots__ = ("watch_filter", "watchers")
 
-    def __init__(self, subject: Subject) -> None:
-        self.subject: Final = subject
-        self.watches: dict[Watch, None] = {}
+    def __init__(self, watch_filter: WatchFilter) -> None:
+        self.watch_filter: Final = watch_filter
+        self.watchers: dict[Watcher, None] = {}
 
 
-class Group:
-    """Watches that were told of all before revision `cursor`, and of nothing from there on."""
+class WatcherGroup:
+    """A set of watchers that have received all revisions before `cursor`, indexed by key range."""
 
-    __slots__ = ("count", "cursor", "index", "joining", "streams", "topics")
+    __slots__ = ("count", "cursor", "index", "merging", "streams", "topics")
 
     def __init__(self, cursor: int) -> None:
         self.cursor = cursor
         self.count = 0
-        """Those of `joining` apart."""
+        """Number of watchers, excluding those in `merging`."""
         self.streams: dict[StreamState, int] = {}
-        """How many of a stream's watches are in it, so that nobody has to look at each whether all are."""
-        self.topics: dict[Subject, Topic] = {}
+        """Number of watchers per stream, which lets `has_all_of` avoid checking each watcher."""
+        self.topics: dict[WatchFilter, Topic] = {}
         self.index: RangeIndex[Topic] = RangeIndex()
-        self.joining: list[Group] = []
-        """Groups at the same place, whose watches are yet to move here."""
+        self.merging: list[WatcherGroup] = []
+        """Groups with the same cursor whose watchers have yet to be moved into this one."""
 
-    def add(self, watch: Watch) -> None:
-        subject = watch.subject
-        topic = self.topics.get(subject)
+    def add(self, watcher: Watcher) -> None:
+        watch_filter = watcher.watch_filter
+        topic = self.topics.get(watch_filter)
         if topic is None:
-            topic = self.topics[subject] = Topic(subject)
-            self.index.add(subject.key, subject.end, topic)
-        topic.watches[watch] = None
-        watch.group = self
+            topic = self.topics[watch_filter] = Topic(watch_filter)
+            self.index.add(watch_filter.key, watch_filter.end, topic)
+        topic.watchers[watcher] = None
+        watcher.group = self
         self.count += 1
-        self.streams[watch.stream] = self.streams.get(watch.stream, 0) + 1
+        self.streams[watcher.stream] = self.streams.get(watcher.stream, 0) + 1
 
-    def remove(self, watch: Watch) -> None:
-        """One that is in it."""
-        subject = watch.subject
-        topic = self.topics[subject]
-        del topic.watches[watch]
-        watch.group = None
+    def remove(self, watcher: Watcher) -> None:
+        """Remove `watcher`, which must be in this group."""
+        watch_filter = watcher.watch_filter
+        topic = self.topics[watch_filter]
+        del topic.watchers[watcher]
+        watcher.group = None
         self.count -= 1
-        self.streams[watch.stream] -= 1
-        if not self.streams[watch.stream]:
-            del self.streams[watch.stream]
-        if not topic.watches:
-            del self.topics[subject]
-            self.index.remove(subject.key, subject.end, topic)
+        self.streams[watcher.stream] -= 1
+        if not self.streams[watcher.stream]:
+            del self.streams[watcher.stream]
+        if not topic.watchers:
+            del self.topics[watch_filter]
+            self.index.remove(watch_filter.key, watch_filter.end, topic)
 
-    def parts(self) -> Sequence[Group]:
-        """The group itself, and those that join it."""
-        return (self, *self.joining)
+    def subgroups(self) -> Sequence[WatcherGroup]:
+        """Return this group and the groups that are being merged into it."""
+        return (self, *self.merging)
 
     def is_empty(self) -> bool:
-        return not self.count and not any(part.count for part in self.joining)
+        return not self.count and not any(subgroup.count for subgroup in self.merging)
 
     def has_all_of(self, stream: StreamState) -> bool:
-        return sum(part.streams.get(stream, 0) for part in self.parts()) == len(stream.watches)
+        return sum(subgroup.streams.get(stream, 0) for subgroup in self.subgroups()) == len(stream.watchers)
 
-    def some(self, max_watches: int) -> list[Watch]:
-        """None only where it is empty."""
-        self.gather(max_watches)
-        return list(islice(chain.from_iterable(topic.watches for topic in self.topics.values()), max_watches))
+    def peek(self, limit: int) -> list[Watcher]:
+        """Return up to `limit` watchers without removing them. The list is empty only if the group is."""
+        self.continue_merge(limit)
+        return list(islice(chain.from_iterable(topic.watchers for topic in self.topics.values()), limit))
 
-    def join(self, other: Group) -> Group:
-        """Both in one, at the place of both."""
+    def merge(self, other: WatcherGroup) -> WatcherGroup:
+        """Merge two groups that have the same cursor, and return the larger one, which absorbs the other."""
         large, small = (self, other) if self.count >= other.count else (other, self)
-        large.joining += small.parts()
-        small.joining = []
-        large.gather(MOVED_AT_ONCE)
+        large.merging += small.subgroups()
+        small.merging = []
+        large.continue_merge(MERGE_BATCH_SIZE)
         return large
 
-    def gather(self, max_watches: int) -> None:
-        """Move about so many watches of those that join here."""
-        while self.joining and max_watches > 0:
-            part = self.joining[-1]
-            watches = part.some(max_watches)
-            for watch in watches:
-                part.remove(watch)
-                self.add(watch)
-            max_watches -= len(watches) + 1
-            if not part.count:
-                self.joining.pop()
+    def continue_merge(self, limit: int) -> None:
+        """Move about `limit` watchers from the merging groups into this one."""
+        while self.merging and limit > 0:
+            subgroup = self.merging[-1]
+            watchers = subgroup.peek(limit)
+            for watcher in watchers:
+                subgroup.remove(watcher)
+                self.add(watcher)
+            limit -= len(watchers) + 1
+            if not subgroup.count:
+                self.merging.pop()

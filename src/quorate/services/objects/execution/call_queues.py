@@ -1,18 +1,19 @@
-"""Calls at the leader: those of one object stand in a line.
+"""Queues method calls per object on the leader, and executes and commits them in batches.
 
-The first ones run together, one on what the other left.  Their common result is one commit, and while that is under way
-those that come gather for the next one.  Nobody is answered before the commit is applied here.
+The calls at the front of a queue run as one batch, each on the state that the previous call produced. Their combined
+effect is one commit. While that commit is in flight, new calls accumulate for the next batch. No caller gets a response
+before the commit has been applied on this node.
 
-A batch must be equivalent to running its calls one at a time.  The worker therefore ends it early at a call that would
-observe the commit of the earlier ones (`Runner._run_batch`), and the rest of the calls start the next batch.
+A batch must be equivalent to running its calls one at a time. The worker therefore ends it early at a call that would
+observe the commit of the earlier ones (`Executor._run_batch`), and the rest of the calls start the next batch.
 
-Where no call of a batch changed anything there is nothing to commit.  But somebody else may lead by now, and the state
-may be old: the answers are true only if a read barrier passes, and the object is unchanged then.
+If no call in a batch changes anything, there is nothing to commit. However, another node may have become the leader, so
+the state may be stale. The results are returned only if a read index succeeds and the object is still unchanged.
 
-A transaction that others got in the way of stands in the lines of its objects too (`Turn`).
+A transaction that has had a conflict also waits in the queues of its objects (`TransactionLock`).
 
-Commits are submitted for this leadership alone (`Group.submit`).  So when another leader is ready, none of them can
-take effect any more, and whoever asked may ask there.
+Commits are submitted for the current term only (`Group.submit`). Once another leader is ready, none of them can take
+effect any more, so callers can safely retry with the new leader.
 """
 
 from __future__ import annotations
@@ -26,521 +27,588 @@ from typing import Final
 import msgspec
 
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.objects.model.deferred_calls import MAX_LATER
-from quorate.objects.protocol.messages import Call, Called, CallsDone, ObjectName
-from quorate.services.api import Group, Refused
+from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
+from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
+from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
-    Outcome,
-    may_pass,
+    RequestResult,
+    is_retryable,
+    outcome_unknown,
     over_quota,
-    reused,
-    told_again,
+    replay_cached_result,
+    request_id_reused,
     too_large,
     too_old,
     unavailable,
-    unknown,
 )
-from quorate.services.objects.execution.speculative_state import Ahead
-from quorate.services.objects.execution.write_throttle import Submissions
-from quorate.services.objects.store.commands import Commit, Task, Told, gist, object_key, object_of
-from quorate.services.objects.store.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, NotTaken, Result, Store, Why
-from quorate.services.objects.workers.client import Works
+from quorate.services.objects.execution.speculative_state import SpeculativeState
+from quorate.services.objects.execution.write_throttle import WriteThrottle
+from quorate.services.objects.store.commands import (
+    CachedResult,
+    Commit,
+    Task,
+    object_key,
+    parse_object_key,
+    request_fingerprint,
+)
+from quorate.services.objects.store.store import (
+    MAX_COMMIT_BYTES,
+    MAX_STATE_BYTES,
+    Aborted,
+    AbortReason,
+    ApplyResult,
+    Store,
+)
+from quorate.services.objects.workers.client import WorkerClient
 
-MAX_CALLS: Final = 256
-"""That run together, but no more ..."""
-BATCH_S: Final = 0.01
-"""... than take so long: others wait for their process meanwhile."""
-FIRST_CALLS: Final = 16
-"""While nobody knows how long calls of a class take."""
+MAX_BATCH_SIZE: Final = 256
+"""The maximum number of calls in one batch."""
+TARGET_BATCH_DURATION_S: Final = 0.01
+"""Batch sizes adapt to stay below this duration, because a batch blocks the worker process for other objects."""
+INITIAL_BATCH_SIZE: Final = 16
+"""The batch size for a class whose calls have not been timed yet."""
 MAX_ARGUMENT_BYTES: Final = 1 << 18
-"""A batch ends with the call that passes this."""
-MAX_EARLY: Final = 10_000
-LONGEST_TURN_MS: Final = 2_000
+"""A batch ends with the call that brings its arguments to this size."""
+MAX_EARLY_CALLS: Final = 10_000
+MAX_LOCK_HOLD_MS: Final = 2_000
 
 
-class Asked:
-    """A call, and who waits for it."""
+class QueuedCall:
+    """A request that is pending on the leader, together with the callers that wait for its result."""
 
-    __slots__ = ("again", "answer_key", "call", "others", "target", "task", "tell", "until_ms", "who")
+    __slots__ = (
+        "call",
+        "caller",
+        "deadline_ms",
+        "is_retry",
+        "on_result",
+        "other_callers",
+        "result_key",
+        "target",
+        "task_id",
+    )
 
     def __init__(
         self,
         target: ObjectName,
         call: Call,
-        answer_key: bytes,
-        until_ms: int,
-        who: object,
-        tell: Callable[[Outcome], None],
-        task: bytes = b"",
-        again: bool = False,
+        result_key: bytes,
+        deadline_ms: int,
+        caller: object,
+        on_result: Callable[[RequestResult], None],
+        task_id: bytes = b"",
+        is_retry: bool = False,
     ) -> None:
-        """`answer_key`: see `commands`; empty where a `task` is carried out, which is there once itself.
+        """Create a pending call.
 
-        `who` asks, so that one who asks again is told once; and how to `tell` them.
+        `result_key` is empty for a scheduled task, which is deduplicated by its `task_id` instead. `caller` identifies
+        the sender, so that a sender that retries gets only one response.
         """
-        self.again = again
-        """An earlier note about it may still be on its way.  So its answer is kept, also a refusal."""
+        self.is_retry = is_retry
+        """Whether an earlier attempt may still be in flight. If so, the result is cached even if the call fails or
+        changes nothing.
+        """
         self.target = target
         self.call = call
-        self.answer_key = answer_key
-        self.until_ms = until_ms
-        self.who = who
-        self.tell = tell
-        self.others: dict[object, Callable[[Outcome], None]] | None = None
-        """Who asks for the same."""
-        self.task = task
+        self.result_key = result_key
+        self.deadline_ms = deadline_ms
+        self.caller = caller
+        self.on_result = on_result
+        self.other_callers: dict[object, Callable[[RequestResult], None]] | None = None
+        """The callbacks of other callers that sent the same request."""
+        self.task_id = task_id
 
-    def join(self, other: Asked) -> None:
-        """Somebody asks for the same request while this one waits."""
+    def join(self, other: QueuedCall) -> None:
+        """Merge a duplicate into this pending request, or reject it if it uses the same id for a different call."""
         if (other.target, other.call) != (self.target, self.call):
-            other.told(reused())
+            other.respond(request_id_reused())
             return
-        if other.who == self.who:
-            self.tell = other.tell
+        if other.caller == self.caller:
+            self.on_result = other.on_result
         else:
-            self.others = {**(self.others or {}), other.who: other.tell}
-        self.again = self.again or other.again
+            self.other_callers = {**(self.other_callers or {}), other.caller: other.on_result}
+        self.is_retry = self.is_retry or other.is_retry
 
-    def told(self, outcome: Outcome) -> None:
-        """Tell everybody."""
-        self.tell(outcome)
-        if self.others is not None:
-            for tell in self.others.values():
-                tell(outcome)
+    def respond(self, result: RequestResult) -> None:
+        """Send the result to all waiting callers."""
+        self.on_result(result)
+        if self.other_callers is not None:
+            for on_result in self.other_callers.values():
+                on_result(result)
 
 
-class Turn:
-    """Some objects for one transaction, as far as calls and other transactions in the lines go.
+class TransactionLock:
+    """An advisory lock that reserves objects for one transaction by holding up their call queues.
 
-    Nobody is kept from writing, and nothing is right only because of it: it saves running in vain.  Whoever wants
-    several objects gets them in one order, so two never wait for each other.
+    The lock only avoids wasted executions. Correctness does not depend on it, and it does not stop commits that bypass
+    the queues. Objects are always acquired in sorted order, so two locks cannot deadlock.
     """
 
-    __slots__ = ("_held", "_lines", "_wanted", "is_over", "ready", "until_ms")
+    __slots__ = ("_call_queues", "_held_queues", "_remaining", "deadline_ms", "is_released", "ready")
 
-    def __init__(self, lines: Lines, targets: Iterable[ObjectName]) -> None:
+    def __init__(self, call_queues: CallQueues, targets: Iterable[ObjectName]) -> None:
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """It is the transaction's turn; or there will be none, and it may run all the same."""
-        self.until_ms: int | None = None
-        """When it has to let go.  None: it has nothing yet."""
-        self.is_over = False
-        self._lines = lines
-        self._wanted = sorted(targets, reverse=True)
-        self._held: list[_Line] = []
+        """Completes when all objects are acquired or the lock is released. The transaction may run in either case."""
+        self.deadline_ms: int | None = None
+        """The time at which the lock expires, or None until the first object is acquired."""
+        self.is_released = False
+        self._call_queues = call_queues
+        self._remaining = sorted(targets, reverse=True)
+        self._held_queues: list[_ObjectQueue] = []
 
-    def go_on(self) -> None:
-        if self._wanted:
-            self._lines.stand(self, self._wanted.pop())
+    def acquire_next(self) -> None:
+        if self._remaining:
+            self._call_queues.enqueue_lock(self, self._remaining.pop())
         elif not self.ready.done():
             self.ready.set_result(None)
 
-    def granted(self, line: _Line, until_ms: int) -> None:
-        self.until_ms = self.until_ms or until_ms
-        self._held.append(line)
-        self.go_on()
+    def on_granted(self, queue: _ObjectQueue, deadline_ms: int) -> None:
+        self.deadline_ms = self.deadline_ms or deadline_ms
+        self._held_queues.append(queue)
+        self.acquire_next()
 
-    def end(self) -> None:
-        """Has no effect the second time."""
-        self.is_over = True
-        held, self._held = self._held, []
-        self._lines.turn_ended(self, held)
+    def release(self) -> None:
+        """Release all acquired objects. This method is idempotent."""
+        self.is_released = True
+        held_queues, self._held_queues = self._held_queues, []
+        self._call_queues.on_lock_released(self, held_queues)
         if not self.ready.done():
             self.ready.set_result(None)
 
 
-class _Line:
-    __slots__ = ("alone", "batch", "key", "target", "waiting")
+class _ObjectQueue:
+    """The calls and transaction locks that wait for one object."""
+
+    __slots__ = ("active", "key", "target", "unbatched_count", "waiting")
 
     def __init__(self, target: ObjectName) -> None:
         self.target = target
         self.key = object_key(target)
-        self.waiting: deque[Asked | Turn] = deque()
-        self.batch: _Batch | Turn | None = None
-        """What runs, or is being committed, or whose turn it is."""
-        self.alone = 0
-        """So many calls run one by one: together they ended the worker's process, or made the state too large."""
+        self.waiting: deque[QueuedCall | TransactionLock] = deque()
+        self.active: _Batch | TransactionLock | None = None
+        """The batch that is running or being committed, or the lock that holds the object."""
+        self.unbatched_count = 0
+        """The number of calls to run one at a time, because as a batch they ended the worker or exceeded a limit."""
 
 
 class _Batch:
-    """Calls that ran together.  Waits for its commit (`submissions.Waiter`)."""
+    """Calls to one object that are executed and committed together. It is also the `Waiter` for that commit."""
 
-    __slots__ = ("asked", "changed", "kept", "line", "lines", "results", "revision")
+    __slots__ = ("cached_calls", "call_queues", "calls", "changed_result", "queue", "results", "revision")
 
-    def __init__(self, lines: Lines, line: _Line, asked: list[Asked], revision: int) -> None:
-        self.lines = lines
-        self.line = line
-        self.asked = asked
+    def __init__(self, call_queues: CallQueues, queue: _ObjectQueue, calls: list[QueuedCall], revision: int) -> None:
+        self.call_queues = call_queues
+        self.queue = queue
+        self.calls = calls
         self.revision = revision
-        """Of the state that they ran on."""
-        self.changed: CallsDone | None = None
+        """The revision of the state on which the calls run."""
+        self.changed_result: BatchResult | None = None
         """The worker's response, if the calls changed the state."""
-        self.results: Sequence[Called] = ()
-        self.kept: dict[Asked, None] = {}
-        """Those whose answers are in the commit."""
+        self.results: Sequence[CallResult] = ()
+        self.cached_calls: dict[QueuedCall, None] = {}
+        """The calls whose results are cached by the commit."""
 
-    def applied(self, result: Result) -> None:
-        self.lines.applied(self, result)
+    def on_applied(self, result: ApplyResult) -> None:
+        self.call_queues.on_commit_applied(self, result)
 
-    def refused(self, why: Refused) -> None:
-        self.lines.refused(self, why)
+    def on_rejected(self, reason: RejectReason) -> None:
+        self.call_queues.on_commit_rejected(self, reason)
 
-    def lost(self) -> None:
-        # If it was applied, the store knows the answers, and tells them.
-        self.lines.run_again(self)
+    def on_outcome_unknown(self) -> None:
+        # If the commit was applied, the retry finds the cached results in the store and returns them.
+        self.call_queues.retry_batch(self)
 
 
-class Lines:
-    """Of one node, while it leads."""
+class CallQueues:
+    """Batches, executes and commits the method calls for all objects while this node is the leader."""
 
     def __init__(
-        self, store: Store, group: Group, submissions: Submissions, works: Works, ahead: Ahead, quota: Quota
+        self,
+        store: Store,
+        group: Group,
+        throttle: WriteThrottle,
+        worker: WorkerClient,
+        speculative: SpeculativeState,
+        quota: Quota,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._submissions: Final = submissions
-        self._works: Final = works
-        self._ahead: Final = ahead
+        self._throttle: Final = throttle
+        self._worker: Final = worker
+        self._speculative: Final = speculative
         self._quota: Final = quota
         self._loop: Final = asyncio.get_running_loop()
-        self._generation: int | None = None
-        """Of this node's leadership, once it is ready."""
-        self._lines: dict[ObjectName, _Line] = {}
-        self._rooms: dict[str, int] = {}
-        """Class -> how many calls of one of its objects run together."""
-        self._by_request: dict[str, Asked] = {}
-        self._early: list[Asked] = []
-        """From nodes that knew of this one's leadership before it was ready."""
-        self._beginning: list[_Line] = []
-        """At the end of this turn of the loop: so what comes in one turn runs together."""
-        self._resting: list[_Line] = []
-        """Until the next tick."""
-        self._turns: dict[Turn, None] = {}
+        self._term: int | None = None
+        """The term in which this node is the leader, or None if it is not the leader or not ready yet."""
+        self._queues: dict[ObjectName, _ObjectQueue] = {}
+        self._batch_sizes: dict[str, int] = {}
+        """The current batch size limit for each class."""
+        self._by_request_id: dict[str, QueuedCall] = {}
+        self._early_calls: list[QueuedCall] = []
+        """Calls from nodes that learned of this node's leadership before it was ready."""
+        self._ready: list[_ObjectQueue] = []
+        """Queues to advance in the next event loop iteration, so that calls that arrive together form one batch."""
+        self._delayed: list[_ObjectQueue] = []
+        """Queues to retry on the next tick."""
+        self._locks: dict[TransactionLock, None] = {}
         self._encode = msgspec.msgpack.Encoder().encode
 
-    def lead(self, leadership: Leadership) -> None:
-        """Another leadership: who waited here asks the new leader, or asks here again."""
-        leads = leadership.role is Role.LEADER and leadership.ready
-        generation = leadership.generation if leads else None
-        if generation != self._generation:
-            self._generation = generation
-            for line in self._lines.values():
-                line.batch = None
-            self._lines, self._by_request = {}, {}
-            self._beginning, self._resting = [], []
-            for turn in [*self._turns]:
-                turn.end()
-        early, self._early = self._early, []
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        """Drop all pending calls if this node's leadership has changed. Their senders retry with the current leader."""
+        is_leader = leadership.role is Role.LEADER and leadership.ready
+        term = leadership.term if is_leader else None
+        if term != self._term:
+            self._term = term
+            for queue in self._queues.values():
+                queue.active = None
+            self._queues, self._by_request_id = {}, {}
+            self._ready, self._delayed = [], []
+            for lock in [*self._locks]:
+                lock.release()
+        early_calls, self._early_calls = self._early_calls, []
         if leadership.role is Role.LEADER:
-            for asked in early:
-                self.take(asked)
+            for queued in early_calls:
+                self.submit(queued)
 
-    def leads(self) -> bool:
-        return self._generation is not None
+    def is_leader(self) -> bool:
+        return self._term is not None
 
-    def waiting(self) -> int:
-        return len(self._by_request)
+    def pending_count(self) -> int:
+        return len(self._by_request_id)
 
     def tick(self) -> None:
-        resting, self._resting = self._resting, []
-        for line in resting:
-            self._begin_soon(line)
+        delayed, self._delayed = self._delayed, []
+        for queue in delayed:
+            self._schedule(queue)
         now_ms = self._group.now_ms()
-        for turn in [turn for turn in self._turns if turn.until_ms is not None and turn.until_ms < now_ms]:
-            turn.end()
+        for lock in [lock for lock in self._locks if lock.deadline_ms is not None and lock.deadline_ms < now_ms]:
+            lock.release()
 
-    def take(self, asked: Asked) -> None:
-        """Carry a call out.  Where the leadership ends meanwhile, nobody is told."""
-        if self._generation is None:
-            if len(self._early) < MAX_EARLY:
-                self._early.append(asked)
+    def submit(self, queued: QueuedCall) -> None:
+        """Queue a call for execution. If this node loses leadership first, the call is dropped without a response."""
+        if self._term is None:
+            if len(self._early_calls) < MAX_EARLY_CALLS:
+                self._early_calls.append(queued)
             return
-        known = self._by_request.get(asked.call.request)
-        if known is not None:
-            known.join(asked)
+        existing = self._by_request_id.get(queued.call.request_id)
+        if existing is not None:
+            existing.join(queued)
             return
-        self._by_request[asked.call.request] = asked
-        self._stand(asked, asked.target)
+        self._by_request_id[queued.call.request_id] = queued
+        self._enqueue(queued, queued.target)
 
-    def _stand(self, who: Asked | Turn, target: ObjectName) -> None:
-        line = self._lines.get(target)
-        if line is None:
-            line = self._lines[target] = _Line(target)
-        line.waiting.append(who)
-        if line.batch is None and len(line.waiting) == 1:
-            self._begin_soon(line)
+    def _enqueue(self, entry: QueuedCall | TransactionLock, target: ObjectName) -> None:
+        queue = self._queues.get(target)
+        if queue is None:
+            queue = self._queues[target] = _ObjectQueue(target)
+        queue.waiting.append(entry)
+        if queue.active is None and len(queue.waiting) == 1:
+            self._schedule(queue)
 
-    # --- turns of transactions ---------------------------------------------------------------
+    # --- transaction locks -----------------------------------------------------------------------------
 
-    def take_turn(self, targets: Iterable[ObjectName]) -> Turn:
-        """Stand in the lines of these objects.  `end` it."""
-        turn = Turn(self, targets)
-        self._turns[turn] = None
-        turn.go_on()
-        return turn
+    def lock_objects(self, targets: Iterable[ObjectName]) -> TransactionLock:
+        """Start to acquire a lock on these objects. The caller must wait for `ready`, and later call `release`."""
+        lock = TransactionLock(self, targets)
+        self._locks[lock] = None
+        lock.acquire_next()
+        return lock
 
-    def stand(self, turn: Turn, target: ObjectName) -> None:
-        if self._generation is None:
-            turn.end()
+    def enqueue_lock(self, lock: TransactionLock, target: ObjectName) -> None:
+        if self._term is None:
+            lock.release()
         else:
-            self._stand(turn, target)
+            self._enqueue(lock, target)
 
-    def turn_ended(self, turn: Turn, held: Iterable[_Line]) -> None:
-        self._turns.pop(turn, None)
-        for line in held:
-            line.batch = None
-            self._begin_soon(line)
+    def on_lock_released(self, lock: TransactionLock, held_queues: Iterable[_ObjectQueue]) -> None:
+        self._locks.pop(lock, None)
+        for queue in held_queues:
+            queue.active = None
+            self._schedule(queue)
 
-    def is_taken(self, target: ObjectName) -> bool:
-        """It is a transaction's turn, or its commit is under way: one that reads the object now would run in vain."""
-        line = self._lines.get(target)
-        return (line is not None and isinstance(line.batch, Turn)) or self._ahead.has(object_key(target))
+    def is_busy(self, target: ObjectName) -> bool:
+        """Return whether a transaction holds the object or has a write to it in flight, so that a reader would
+        conflict.
+        """
+        queue = self._queues.get(target)
+        return (queue is not None and isinstance(queue.active, TransactionLock)) or self._speculative.has_pending_write(
+            object_key(target)
+        )
 
-    def settled(self, keys: Iterable[bytes]) -> None:
-        """What was submitted for these objects is applied, or will not be: calls may go on."""
+    def on_writes_settled(self, keys: Iterable[bytes]) -> None:
+        """Resume the queues of these objects, whose in-flight writes have been applied or have failed."""
         for key in keys:
-            line = self._lines.get(object_of(key))
-            if line is not None:
-                self._begin_soon(line)
+            queue = self._queues.get(parse_object_key(key))
+            if queue is not None:
+                self._schedule(queue)
 
-    # --- running -----------------------------------------------------------------------------
+    # --- execution -------------------------------------------------------------------------------------
 
-    def _begin_soon(self, line: _Line) -> None:
-        if not self._beginning:
-            self._loop.call_soon(self._begin_all)
-        self._beginning.append(line)
+    def _schedule(self, queue: _ObjectQueue) -> None:
+        if not self._ready:
+            self._loop.call_soon(self._advance_ready)
+        self._ready.append(queue)
 
-    def _begin_all(self) -> None:
-        beginning, self._beginning = self._beginning, []
+    def _advance_ready(self) -> None:
+        ready, self._ready = self._ready, []
         now_ms = self._group.now_ms()
-        for line in beginning:
-            if line.batch is None and self._lines.get(line.target) is line:
-                self._begin(line, now_ms)
+        for queue in ready:
+            if queue.active is None and self._queues.get(queue.target) is queue:
+                self._advance(queue, now_ms)
 
-    def _begin(self, line: _Line, now_ms: int) -> None:
-        if self._ahead.has(line.key) and line.waiting and not isinstance(line.waiting[0], Turn):
-            return  # until `settled`
-        asked = self._next(line, now_ms)
-        if not asked:
-            if not line.waiting:
-                del self._lines[line.target]
+    def _advance(self, queue: _ObjectQueue, now_ms: int) -> None:
+        """Start the next batch of an idle queue, grant its next lock, or delete the queue if it is empty."""
+        if (
+            self._speculative.has_pending_write(queue.key)
+            and queue.waiting
+            and not isinstance(queue.waiting[0], TransactionLock)
+        ):
+            return  # `on_writes_settled` resumes the queue
+        calls = self._take_batch(queue, now_ms)
+        if not calls:
+            if not queue.waiting:
+                del self._queues[queue.target]
                 return
-            turn = line.waiting.popleft()
-            assert isinstance(turn, Turn)
-            if turn.is_over:
-                self._begin_soon(line)
+            lock = queue.waiting.popleft()
+            assert isinstance(lock, TransactionLock)
+            if lock.is_released:
+                self._schedule(queue)
             else:
-                line.batch = turn
-                turn.granted(line, now_ms + LONGEST_TURN_MS)
+                queue.active = lock
+                lock.on_granted(queue, now_ms + MAX_LOCK_HOLD_MS)
             return
-        row = self._store.objects.get(line.key)
-        batch = line.batch = _Batch(self, line, asked, 0 if row is None else row[0])
-        self._works.call(line.target, row, tuple([each.call for each in asked]), partial(self._ran, batch))
+        row = self._store.objects.get(queue.key)
+        batch = queue.active = _Batch(self, queue, calls, 0 if row is None else row[0])
+        self._worker.call(
+            queue.target, row, tuple([queued.call for queued in calls]), partial(self._on_batch_result, batch)
+        )
 
-    def _next(self, line: _Line, now_ms: int) -> list[Asked]:
-        """Those that run together now.  Who need not run is told here."""
-        chosen: list[Asked] = []
-        room, room_bytes = 1 if line.alone else self._rooms.get(line.target.kind, FIRST_CALLS), MAX_ARGUMENT_BYTES
-        while line.waiting and len(chosen) < room and room_bytes > 0:
-            asked = line.waiting[0]
-            if isinstance(asked, Turn):
+    def _take_batch(self, queue: _ObjectQueue, now_ms: int) -> list[QueuedCall]:
+        """Remove and return the calls for the next batch. Expired and already finished calls get their responses
+        here.
+        """
+        calls: list[QueuedCall] = []
+        max_calls, budget_bytes = (
+            1 if queue.unbatched_count else self._batch_sizes.get(queue.target.type_name, INITIAL_BATCH_SIZE),
+            MAX_ARGUMENT_BYTES,
+        )
+        while queue.waiting and len(calls) < max_calls and budget_bytes > 0:
+            queued = queue.waiting[0]
+            if isinstance(queued, TransactionLock):
                 break
-            line.waiting.popleft()
-            if line.alone:
-                line.alone -= 1
-            if asked.until_ms <= now_ms:
-                self._tell(asked, unknown())
-            elif not self._is_over(asked):
-                chosen.append(asked)
-                room_bytes -= len(asked.call.arguments)
-        return chosen
+            queue.waiting.popleft()
+            if queue.unbatched_count:
+                queue.unbatched_count -= 1
+            if queued.deadline_ms <= now_ms:
+                self._respond(queued, outcome_unknown())
+            elif not self._respond_if_finished(queued):
+                calls.append(queued)
+                budget_bytes -= len(queued.call.arguments)
+        return calls
 
-    def _is_over(self, asked: Asked) -> bool:
-        """It took effect before, or never will.  Whoever waits is told."""
-        if asked.task:
-            if not self._store.has_task(asked.task):
-                self._tell(asked, Outcome())
+    def _respond_if_finished(self, queued: QueuedCall) -> bool:
+        """Respond and return True if the call has already taken effect or can no longer do so."""
+        if queued.task_id:
+            if not self._store.has_task(queued.task_id):
+                self._respond(queued, RequestResult())
                 return True
             return False
-        answer = self._store.answers.get(asked.answer_key)
-        if answer is not None:
-            self._tell(asked, told_again(answer[1], self._group.token(), gist(asked.target, asked.call)))
-        elif not self._store.is_timely(asked.answer_key):
-            self._tell(asked, too_old(self._store, self._group.wall_ms()))
+        cached = self._store.results.get(queued.result_key)
+        if cached is not None:
+            self._respond(
+                queued,
+                replay_cached_result(
+                    cached[1], self._group.session_token(), request_fingerprint(queued.target, queued.call)
+                ),
+            )
+        elif not self._store.is_in_window(queued.result_key):
+            self._respond(queued, too_old(self._store, self._group.wall_ms()))
         else:
             return False
         return True
 
-    def _ran(self, batch: _Batch, done: CallsDone | None) -> None:
+    def _on_batch_result(self, batch: _Batch, response: BatchResult | None) -> None:
+        """Check the worker's response against the limits, then commit it or confirm it with a read index."""
         if not self._is_current(batch):
             return
-        if done is None:
-            self.run_again(batch)
+        if response is None:
+            self.retry_batch(batch)
             return
-        if done.problem is None and len(done.results) < len(batch.asked):
-            self._requeue_rest(batch, len(done.results))
-        self._adapt_room(batch.line.target.kind, len(batch.asked), done.took_s)
-        size_bytes = later = 0
-        for called in done.results:
-            size_bytes += len(called.answer)
-            if called.later:
-                size_bytes += sum([len(each.body) for each in called.later])
-                later += len(called.later)
-        problem = None if done.problem is None else Outcome(problem=done.problem)
-        if done.state is not None and len(done.state) > MAX_STATE_BYTES:
-            problem = too_large(f"the object would have {len(done.state)} bytes: at most {MAX_STATE_BYTES} are allowed")
+        if response.problem is None and len(response.results) < len(batch.calls):
+            self._requeue_rest(batch, len(response.results))
+        self._adapt_batch_size(batch.queue.target.type_name, len(batch.calls), response.duration_s)
+        size_bytes = task_count = 0
+        for call_result in response.results:
+            size_bytes += len(call_result.value)
+            if call_result.tasks:
+                size_bytes += sum([len(task.body) for task in call_result.tasks])
+                task_count += len(call_result.tasks)
+        failure = None if response.problem is None else RequestResult(problem=response.problem)
+        if response.state is not None and len(response.state) > MAX_STATE_BYTES:
+            failure = too_large(
+                f"the object's state would be {len(response.state)} bytes, but the limit is {MAX_STATE_BYTES}"
+            )
         elif size_bytes > MAX_COMMIT_BYTES - MAX_STATE_BYTES:
-            problem = too_large("the answer, or what it asks for at a later time, is too large")
-        elif later > MAX_LATER:
-            problem = too_large(f"at most {MAX_LATER} things can be asked for at once")
-        if problem is not None:
-            if len(batch.asked) > 1:
-                self._run_alone(batch)
+            failure = too_large("the return value and the scheduled tasks are too large")
+        elif task_count > MAX_TASKS_PER_COMMIT:
+            failure = too_large(f"a method can schedule at most {MAX_TASKS_PER_COMMIT} tasks")
+        if failure is not None:
+            if len(batch.calls) > 1:
+                self._retry_unbatched(batch)
             else:
-                self._tell(batch.asked[0], problem)
-                self._end(batch)
+                self._respond(batch.calls[0], failure)
+                self._finish_batch(batch)
             return
-        batch.results = done.results
-        if done.state is not None:
-            batch.changed = done
-        command = _commit(batch, done.state)
+        batch.results = response.results
+        if response.state is not None:
+            batch.changed_result = response
+        command = _build_commit(batch, response.state)
         if command is None:
-            self._group.barrier(partial(self._confirm, batch))
-        elif not self._quota.refuses(command):
-            self._submissions.submit(self._encode(command), batch, self._generation, rows=len(command.tasks))
-        elif len(batch.asked) > 1:
-            self._run_alone(batch)
+            self._group.read_index(partial(self._on_read_index, batch))
+        elif not self._quota.rejects(command):
+            self._throttle.submit(self._encode(command), batch, self._term, rows=len(command.tasks))
+        elif len(batch.calls) > 1:
+            self._retry_unbatched(batch)
         else:
-            self._refuse(batch, over_quota())
+            self._reject_batch(batch, over_quota())
 
-    def _requeue_rest(self, batch: _Batch, executed: int) -> None:
+    def _requeue_rest(self, batch: _Batch, executed_count: int) -> None:
         """Put the calls that the worker did not execute back at the front of the queue."""
-        line = batch.line
-        line.waiting.extendleft(reversed(batch.asked[executed:]))
-        batch.asked = batch.asked[:executed]
-        # If every call reads the revision, large batches would be sent again and again for one call each.
-        kind = line.target.kind
-        self._rooms[kind] = min(self._rooms.get(kind, FIRST_CALLS), max(2 * executed, FIRST_CALLS))
+        queue = batch.queue
+        queue.waiting.extendleft(reversed(batch.calls[executed_count:]))
+        batch.calls = batch.calls[:executed_count]
+        # Shrink the batch size. If every call reads the revision, a large batch would be resent for each single call.
+        type_name = queue.target.type_name
+        self._batch_sizes[type_name] = min(
+            self._batch_sizes.get(type_name, INITIAL_BATCH_SIZE), max(2 * executed_count, INITIAL_BATCH_SIZE)
+        )
 
-    def _run_alone(self, batch: _Batch) -> None:
-        """One of the calls is to blame, and the others shall not fail with it."""
-        batch.line.alone = len(batch.asked)
-        self.run_again(batch)
+    def _retry_unbatched(self, batch: _Batch) -> None:
+        """Retry the calls one at a time, so that only the call that caused the failure fails."""
+        batch.queue.unbatched_count = len(batch.calls)
+        self.retry_batch(batch)
 
-    def _adapt_room(self, kind: str, calls: int, took_s: float) -> None:
-        """So many calls have run together, and have taken so long."""
-        if took_s > BATCH_S:
-            self._rooms[kind] = max(int(calls * BATCH_S / took_s), 1)
-        elif took_s < BATCH_S / 2 and calls == self._rooms.get(kind, FIRST_CALLS):
-            self._rooms[kind] = min(2 * calls, MAX_CALLS)
+    def _adapt_batch_size(self, type_name: str, call_count: int, duration_s: float) -> None:
+        """Adjust the batch size of a class, based on how long its last batch took."""
+        if duration_s > TARGET_BATCH_DURATION_S:
+            self._batch_sizes[type_name] = max(int(call_count * TARGET_BATCH_DURATION_S / duration_s), 1)
+        elif duration_s < TARGET_BATCH_DURATION_S / 2 and call_count == self._batch_sizes.get(
+            type_name, INITIAL_BATCH_SIZE
+        ):
+            self._batch_sizes[type_name] = min(2 * call_count, MAX_BATCH_SIZE)
 
     def _is_current(self, batch: _Batch) -> bool:
-        return batch.line.batch is batch
+        return batch.queue.active is batch
 
-    # --- ends --------------------------------------------------------------------------------
+    # --- completion ------------------------------------------------------------------------------------
 
-    def _confirm(self, batch: _Batch, passed: bool) -> None:
-        """Nothing was changed by these calls.  What they said is true if nobody else has changed anything."""
+    def _on_read_index(self, batch: _Batch, is_confirmed: bool) -> None:
+        """Respond to a batch that changed nothing if the state that it read is still current, and otherwise retry
+        it.
+        """
         if not self._is_current(batch):
             return
-        row = self._store.objects.get(batch.line.key)
-        if not passed:
-            self.run_again(batch, at_once=False)
-        elif (0 if row is None else row[0]) != batch.revision or not all(map(self._is_new, batch.asked)):
-            self.run_again(batch)
+        row = self._store.objects.get(batch.queue.key)
+        if not is_confirmed:
+            self.retry_batch(batch, immediately=False)
+        elif (0 if row is None else row[0]) != batch.revision or not all(map(self._is_new, batch.calls)):
+            self.retry_batch(batch)
         else:
-            self._answer(batch)
+            self._respond_to_batch(batch)
 
-    def _is_new(self, asked: Asked) -> bool:
-        """No earlier leader has carried it out."""
-        key = asked.answer_key
-        return bool(asked.task) or (self._store.answers.get(key) is None and self._store.is_timely(key))
+    def _is_new(self, queued: QueuedCall) -> bool:
+        """Return whether the call is known not to have been committed before, for example by an earlier leader."""
+        key = queued.result_key
+        return bool(queued.task_id) or (self._store.results.get(key) is None and self._store.is_in_window(key))
 
-    def applied(self, batch: _Batch, result: Result) -> None:
-        """The store has taken the batch's commit, or has not."""
-        if isinstance(result, NotTaken):
-            assert result.why is not Why.UNREADABLE
+    def on_commit_applied(self, batch: _Batch, result: ApplyResult) -> None:
+        """Respond to the callers if the store accepted the batch's commit, and otherwise retry the batch."""
+        if isinstance(result, Aborted):
+            assert result.reason is not AbortReason.INVALID_COMMAND
             if self._is_current(batch):
-                if result.why is Why.TOO_OLD:
-                    batch.asked = [each for each in batch.asked if not self._is_too_old(each, result.key)]
-                self.run_again(batch)
+                if result.reason is AbortReason.TOO_OLD:
+                    batch.calls = [queued for queued in batch.calls if not self._reject_if_too_old(queued, result.key)]
+                self.retry_batch(batch)
             return
-        if batch.changed is not None:
-            self._works.note_cached(batch.line.target, result, batch.changed)
+        if batch.changed_result is not None:
+            self._worker.record_cached_state(batch.queue.target, result, batch.changed_result)
         if self._is_current(batch):
-            self._answer(batch)
+            self._respond_to_batch(batch)
 
-    def _is_too_old(self, asked: Asked, key: bytes) -> bool:
-        if asked.answer_key != key:
+    def _reject_if_too_old(self, queued: QueuedCall, key: bytes) -> bool:
+        if queued.result_key != key:
             return False
-        self._tell(asked, too_old(self._store))
+        self._respond(queued, too_old(self._store))
         return True
 
-    def refused(self, batch: _Batch, why: Refused) -> None:
+    def on_commit_rejected(self, batch: _Batch, reason: RejectReason) -> None:
         if not self._is_current(batch):
             return
-        if why is Refused.NO_LEADER:
-            self.run_again(batch, at_once=False)
+        if reason is RejectReason.NO_LEADER:
+            self.retry_batch(batch, immediately=False)
         else:
-            self._refuse(batch, unavailable(why.value))
+            self._reject_batch(batch, unavailable(reason.value))
 
-    def _refuse(self, batch: _Batch, refusal: Outcome) -> None:
-        for asked in batch.asked:
-            self._tell(asked, unknown() if asked.again else refusal)
-        self._end(batch)
+    def _reject_batch(self, batch: _Batch, rejection: RequestResult) -> None:
+        for queued in batch.calls:
+            self._respond(queued, outcome_unknown() if queued.is_retry else rejection)
+        self._finish_batch(batch)
 
-    def run_again(self, batch: _Batch, at_once: bool = True) -> None:
-        """On the state that there is now, in the same order, before those that came later."""
-        line = batch.line
+    def retry_batch(self, batch: _Batch, immediately: bool = True) -> None:
+        """Put the calls back at the front of the queue in their original order, to run on the latest state."""
+        queue = batch.queue
         if not self._is_current(batch):
             return
-        line.batch = None
-        line.waiting.extendleft(reversed(batch.asked))
-        if at_once:
-            self._begin_soon(line)
+        queue.active = None
+        queue.waiting.extendleft(reversed(batch.calls))
+        if immediately:
+            self._schedule(queue)
         else:
-            self._resting.append(line)
+            self._delayed.append(queue)
 
-    def _answer(self, batch: _Batch) -> None:
-        token = self._group.token()
-        for asked, called in zip(batch.asked, batch.results, strict=True):
-            if asked.again and asked not in batch.kept and not asked.task:
-                # Asked for again since it ran.
-                batch.line.waiting.append(asked)
+    def _respond_to_batch(self, batch: _Batch) -> None:
+        token = self._group.session_token()
+        for queued, call_result in zip(batch.calls, batch.results, strict=True):
+            if queued.is_retry and queued not in batch.cached_calls and not queued.task_id:
+                # A retry arrived after the call ran. Run it again, so that its result is cached.
+                batch.queue.waiting.append(queued)
             else:
-                self._tell(asked, Outcome(called.answer, called.problem, token))
-        self._end(batch)
+                self._respond(queued, RequestResult(call_result.value, call_result.problem, token))
+        self._finish_batch(batch)
 
-    def _end(self, batch: _Batch) -> None:
-        line = batch.line
-        line.batch = None
-        if line.waiting:
-            self._begin_soon(line)
+    def _finish_batch(self, batch: _Batch) -> None:
+        queue = batch.queue
+        queue.active = None
+        if queue.waiting:
+            self._schedule(queue)
         else:
-            del self._lines[line.target]
+            del self._queues[queue.target]
 
-    def _tell(self, asked: Asked, outcome: Outcome) -> None:
-        del self._by_request[asked.call.request]
-        asked.told(outcome)
+    def _respond(self, queued: QueuedCall, result: RequestResult) -> None:
+        del self._by_request_id[queued.call.request_id]
+        queued.respond(result)
 
 
-def _commit(batch: _Batch, state: bytes | None) -> Commit | None:
-    """None where nothing has changed, and nothing is to be done later."""
-    key = batch.line.key
-    answers = []
+def _build_commit(batch: _Batch, state: bytes | None) -> Commit | None:
+    """Return the commit for an executed batch, or None if it has no state, results or tasks to record."""
+    key = batch.queue.key
+    results = []
     tasks: list[Task] = []
-    done = []
-    for asked, called in zip(batch.asked, batch.results, strict=True):
-        if asked.task:
-            if called.problem is None or not may_pass(called.problem):
-                done.append(asked.task.decode())
-        elif called.has_changed or called.later or asked.again:
-            told = Told(called.answer, called.problem, gist(asked.target, asked.call))
-            answers.append((asked.answer_key, msgspec.msgpack.encode(told)))
-            batch.kept[asked] = None
-        if called.later:
-            tasks += [Task(later, key) for later in called.later]
-    if state is None and not answers and not tasks and not done:
+    completed_tasks = []
+    for queued, call_result in zip(batch.calls, batch.results, strict=True):
+        if queued.task_id:
+            if call_result.problem is None or not is_retryable(call_result.problem):
+                completed_tasks.append(queued.task_id.decode())
+        elif call_result.has_changed or call_result.tasks or queued.is_retry:
+            cached_result = CachedResult(
+                call_result.value, call_result.problem, request_fingerprint(queued.target, queued.call)
+            )
+            results.append((queued.result_key, msgspec.msgpack.encode(cached_result)))
+            batch.cached_calls[queued] = None
+        if call_result.tasks:
+            tasks += [Task(spec, key) for spec in call_result.tasks]
+    if state is None and not results and not tasks and not completed_tasks:
         return None
     writes = () if state is None else ((key, state),)
-    return Commit(((key, batch.revision),), writes, tuple(answers), tuple(tasks), tuple(done))
+    return Commit(((key, batch.revision),), writes, tuple(results), tuple(tasks), tuple(completed_tasks))

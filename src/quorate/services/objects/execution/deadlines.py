@@ -1,37 +1,39 @@
-"""Until when callers wait.  A timer for each would cost as much as the rest of a short call."""
+"""Tracks request deadlines by polling, because a timer per request would cost as much as the rest of a short call."""
 
 from __future__ import annotations
 
 from typing import Final, Generic, TypeVar
 
-Waiting = TypeVar("Waiting")
+Item = TypeVar("Item")
 
 _NEVER_MS: Final = 1 << 62
 
 
-class Deadlines(Generic[Waiting]):
-    """To be looked at with each tick."""
+class Deadlines(Generic[Item]):
+    """A set of items with deadlines, which the owner checks for expiry on each tick."""
 
     def __init__(self) -> None:
-        self._until_ms: dict[Waiting, int] = {}
-        self._next_ms = _NEVER_MS
-        """Nobody is late before this."""
+        self._deadlines_ms: dict[Item, int] = {}
+        self._earliest_ms = _NEVER_MS
+        """No item expires before this time."""
 
-    def __contains__(self, waiting: Waiting) -> bool:
-        return waiting in self._until_ms
+    def __contains__(self, item: Item) -> bool:
+        return item in self._deadlines_ms
 
-    def add(self, waiting: Waiting, until_ms: int) -> None:
-        self._until_ms[waiting] = until_ms
-        self._next_ms = min(self._next_ms, until_ms)
+    def add(self, item: Item, deadline_ms: int) -> None:
+        self._deadlines_ms[item] = deadline_ms
+        self._earliest_ms = min(self._earliest_ms, deadline_ms)
 
-    def remove(self, waiting: Waiting) -> bool:
-        """False where it does not wait any more."""
-        return self._until_ms.pop(waiting, None) is not None
+    def remove(self, item: Item) -> bool:
+        """Remove the item, and return whether it was present."""
+        return self._deadlines_ms.pop(item, None) is not None
 
-    def late(self, now_ms: int) -> list[Waiting]:
-        """They still wait."""
-        if now_ms < self._next_ms:
+    def expired(self, now_ms: int) -> list[Item]:
+        """Return the items whose deadlines have passed. The caller must remove them."""
+        if now_ms < self._earliest_ms:
             return []
-        late = [waiting for waiting, until_ms in self._until_ms.items() if until_ms <= now_ms]
-        self._next_ms = min([until_ms for until_ms in self._until_ms.values() if until_ms > now_ms], default=_NEVER_MS)
-        return late
+        expired = [item for item, deadline_ms in self._deadlines_ms.items() if deadline_ms <= now_ms]
+        self._earliest_ms = min(
+            [deadline_ms for deadline_ms in self._deadlines_ms.values() if deadline_ms > now_ms], default=_NEVER_MS
+        )
+        return expired

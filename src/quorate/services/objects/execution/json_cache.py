@@ -1,4 +1,4 @@
-"""Objects as JSON, kept for the next reader: many only look, and need no worker then."""
+"""Caches the JSON form of objects, so that repeated reads of an unchanged object need no worker."""
 
 from __future__ import annotations
 
@@ -6,29 +6,29 @@ from typing import Final
 
 from quorate.objects.protocol.messages import ObjectName
 
-MAX_SHOWN: Final = 10_000
-MAX_SHOWN_BYTES: Final = 64 << 20
+MAX_ENTRIES: Final = 10_000
+MAX_SIZE_BYTES: Final = 64 << 20
 
 
-class Shown:
-    """Of one node.  What was kept first is forgotten first."""
+class JsonCache:
+    """A bounded first-in, first-out cache of objects' JSON, valid for one revision of each object."""
 
     def __init__(self) -> None:
-        self._answers: dict[ObjectName, tuple[int, bytes]] = {}
-        """By object: its revision, and its whole state as JSON."""
+        self._entries: dict[ObjectName, tuple[int, bytes]] = {}
+        """Maps each object to its revision and its whole state as JSON."""
         self._size_bytes = 0
 
     def get(self, target: ObjectName, revision: int) -> bytes | None:
-        known, answer = self._answers.get(target, (0, b""))
-        return answer if known == revision else None
+        cached_revision, body = self._entries.get(target, (0, b""))
+        return body if cached_revision == revision else None
 
-    def put(self, target: ObjectName, revision: int, answer: bytes) -> None:
-        self._forget(target)
-        self._answers[target] = revision, answer
-        self._size_bytes += len(answer)
-        while len(self._answers) > MAX_SHOWN or self._size_bytes > MAX_SHOWN_BYTES:
-            self._forget(next(iter(self._answers)))
+    def put(self, target: ObjectName, revision: int, body: bytes) -> None:
+        self._evict(target)
+        self._entries[target] = revision, body
+        self._size_bytes += len(body)
+        while len(self._entries) > MAX_ENTRIES or self._size_bytes > MAX_SIZE_BYTES:
+            self._evict(next(iter(self._entries)))
 
-    def _forget(self, target: ObjectName) -> None:
-        _, answer = self._answers.pop(target, (0, b""))
-        self._size_bytes -= len(answer)
+    def _evict(self, target: ObjectName) -> None:
+        _, body = self._entries.pop(target, (0, b""))
+        self._size_bytes -= len(body)

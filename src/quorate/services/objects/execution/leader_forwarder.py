@@ -1,13 +1,15 @@
-"""Calls that this node was asked for: it passes each on to the leader, until there is an answer.
+"""Forwards calls to the leader, and resends them until a response arrives or their deadline passes.
 
-A note may be lost, and a leader too.  Then the call is sent again, under the same request id: it takes effect once.
+A message can be lost, and the leader can fail. The call is then sent again with the same request id, so it takes effect
+only once.
 
-But a call may also be refused, and succeed a moment later.  So only the answer to the last note counts: what an earlier
-one was told says nothing while the last may still take effect.  And the answer to whatever was asked for again is kept,
-also a refusal: an earlier note that arrives behind it finds that answer (`lines.Asked.again`).
+However, one attempt may be rejected while another succeeds a moment later. Only the response to the latest attempt
+therefore counts, because an earlier response proves nothing while the latest attempt can still take effect. In
+addition, the leader caches the result of every retried call, even an error, so that a delayed earlier attempt finds
+that result (`QueuedCall.is_retry`).
 
-Calls with large arguments go to the leader a few at a time.  If a hundred clients sent a megabyte each, all of that
-would be on its way at once, and again whenever it takes long: both nodes would do nothing else.
+Calls with large arguments are forwarded a few at a time. Otherwise, if a hundred clients sent a megabyte each, all of
+that data would be in flight at once and would be resent whenever it was slow, which would saturate both nodes.
 """
 
 from __future__ import annotations
@@ -19,202 +21,245 @@ from typing import Final
 from quorate.consensus.api.replica import Leadership, NodeId, Role
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.services.api import Group
-from quorate.services.objects.execution.call_queues import Asked
+from quorate.services.objects.execution.call_queues import QueuedCall
 from quorate.services.objects.execution.deadlines import Deadlines
-from quorate.services.objects.execution.messages import Answer, Ask, Post
-from quorate.services.objects.execution.request_ids import RequestIds
-from quorate.services.objects.execution.result import Outcome, unavailable, unknown
-from quorate.services.objects.store.commands import answer_key
+from quorate.services.objects.execution.messages import ForwardRequest, ForwardResponse, PeerMessenger
+from quorate.services.objects.execution.request_ids import RequestIdGenerator
+from quorate.services.objects.execution.result import RequestResult, outcome_unknown, unavailable
+from quorate.services.objects.store.commands import make_result_key
 from quorate.services.objects.store.store import Store
 
-ASK_AGAIN_MS: Final = 500
-LARGE_BYTES: Final = 16 << 10
-"""Of arguments."""
-MAX_UNDER_WAY_BYTES: Final = 512 << 10
-"""Of large ones, unless a single one is larger."""
-MOST_IDS: Final = 3
-"""For one request, while this node's clock is slow."""
+RESEND_INTERVAL_MS: Final = 500
+LARGE_CALL_BYTES: Final = 16 << 10
+"""A call whose arguments exceed this size is subject to flow control."""
+MAX_IN_FLIGHT_BYTES: Final = 512 << 10
+"""The limit on the total size of large calls in flight. A single call may exceed it."""
+MAX_ID_ATTEMPTS: Final = 3
+"""How many ids are generated for one request if they are rejected because this node's clock is wrong."""
 
 
-class _Asking:
-    __slots__ = ("again", "answer_key", "attempts", "call", "ids", "number", "sent_ms", "target", "tell", "until_ms")
+class _PendingCall:
+    """A call that this node has accepted, and for which it awaits the leader's response."""
+
+    __slots__ = (
+        "attempts",
+        "call",
+        "call_id",
+        "deadline_ms",
+        "ids_left",
+        "is_retry",
+        "on_result",
+        "result_key",
+        "sent_ms",
+        "target",
+    )
 
     def __init__(
         self,
-        number: int,
+        call_id: int,
         target: ObjectName,
         call: Call,
-        answer_key: bytes,
-        until_ms: int,
-        again: bool,
-        tell: Callable[[Outcome], None],
-        ids: int,
+        result_key: bytes,
+        deadline_ms: int,
+        is_retry: bool,
+        on_result: Callable[[RequestResult], None],
+        ids_left: int,
     ) -> None:
-        self.number = number
+        self.call_id = call_id
         self.target = target
         self.call = call
-        self.answer_key = answer_key
-        self.until_ms = until_ms
-        self.again = again
+        self.result_key = result_key
+        self.deadline_ms = deadline_ms
+        self.is_retry = is_retry
         self.attempts = 0
         self.sent_ms: int | None = None
-        """When it went to a leader last; None: it never did."""
-        self.tell = tell
-        self.ids = ids
-        """So many may be made for it here, this one included; 0: the client gave it one."""
+        """When the call was last sent to a leader, or None if it was never sent."""
+        self.on_result = on_result
+        self.ids_left = ids_left
+        """How many ids may still be generated, including the current one. It is 0 if the client supplied the id."""
 
 
-class Asker:
-    """Of one node."""
+class LeaderForwarder:
+    """Delivers this node's calls to the leader with retries, and receives forwarded calls when it is the leader."""
 
-    def __init__(self, store: Store, group: Group, carry_out: Callable[[Asked], None], post: Post) -> None:
-        """`carry_out`: here, where this node leads."""
-        self._group: Final = group
-        self._carry_out: Final = carry_out
-        self._post: Final = post
-        self._number = group.random.randrange(0, 1 << 52)
-        """Answers to a former process of this node are for nobody."""
-        self.ids: Final = RequestIds(store, group)
-        self._asking: dict[int, _Asking] = {}
-        self._deadlines: Final[Deadlines[int]] = Deadlines()
-        """Of them all, by number."""
-        self._leader: NodeId | None = None
-        self._large: Final[dict[int, int]] = {}
-        """Those on their way to another leader -> bytes."""
-        self._waiting: Final[dict[int, None]] = {}
-        """Large ones that go when others are back.  The oldest first."""
-        self._look_ms = 0
-
-    def ask(
-        self,
-        target: ObjectName,
-        call: Call,
-        deadline_s: float,
-        tell: Callable[[Outcome], None],
-        *,
-        again: bool = False,
+    def __init__(
+        self, store: Store, group: Group, execute: Callable[[QueuedCall], None], messenger: PeerMessenger
     ) -> None:
-        """A call without a request's id gets one.  `again`: it may have been asked for before.
-
-        Raises ValueError where the id is none.
+        """`execute` runs a call locally. It is used when this node is the leader, or another node believes that it
+        is.
         """
-        until_ms = self._group.now_ms() + int(deadline_s * 1000)
-        self._begin(target, call, until_ms, tell, again, 0 if call.request else MOST_IDS)
+        self._group: Final = group
+        self._execute: Final = execute
+        self._messenger: Final = messenger
+        self._last_call_id = group.random.randrange(0, 1 << 52)
+        """Starts at a random value, so that responses to an earlier process of this node match no call."""
+        self.request_ids: Final = RequestIdGenerator(store, group)
+        self._pending: dict[int, _PendingCall] = {}
+        self._deadlines: Final[Deadlines[int]] = Deadlines()
+        """The deadlines of all pending calls, by call id."""
+        self._leader: NodeId | None = None
+        self._large_in_flight: Final[dict[int, int]] = {}
+        """Maps the id of each large call in flight to a remote leader to its size in bytes."""
+        self._large_queue: Final[dict[int, None]] = {}
+        """The large calls that wait for capacity, oldest first."""
+        self._next_resend_ms = 0
 
-    def _begin(
+    def submit(
         self,
         target: ObjectName,
         call: Call,
-        until_ms: int,
-        tell: Callable[[Outcome], None],
-        again: bool,
-        ids: int,
+        timeout_s: float,
+        on_result: Callable[[RequestResult], None],
+        *,
+        is_retry: bool = False,
     ) -> None:
-        if ids:
-            request, key = self.ids.make()
-            call = Call(call.method, call.arguments, request)
-        else:
-            key = answer_key(call.request)
-        self._number = number = self._number + 1
-        asking = self._asking[number] = _Asking(number, target, call, key, until_ms, again, tell, ids)
-        self._deadlines.add(number, until_ms)
-        self._send(asking)
+        """Send a call to the leader, and generate a request id if it has none.
 
-    def _told(self, asking: _Asking, attempt: int, outcome: Outcome) -> None:
-        if attempt == asking.attempts and self._deadlines.remove(asking.number):
-            del self._asking[asking.number]
-            self._let_go(asking.number)
-            if attempt > 1 and outcome.problem is not None and outcome.problem.code == "too_old":
-                # An earlier note may have been carried out, and its answer be forgotten by now.
-                outcome = unknown()
-            if asking.ids > 1 and self.ids.was_behind(outcome):
-                self._begin(asking.target, asking.call, asking.until_ms, asking.tell, asking.again, asking.ids - 1)
+        `is_retry` indicates that the client may have sent the request before.
+
+        Raises:
+            ValueError: The request id is invalid.
+        """
+        deadline_ms = self._group.now_ms() + int(timeout_s * 1000)
+        self._start(target, call, deadline_ms, on_result, is_retry, 0 if call.request_id else MAX_ID_ATTEMPTS)
+
+    def _start(
+        self,
+        target: ObjectName,
+        call: Call,
+        deadline_ms: int,
+        on_result: Callable[[RequestResult], None],
+        is_retry: bool,
+        ids_left: int,
+    ) -> None:
+        if ids_left:
+            request_id, key = self.request_ids.generate()
+            call = Call(call.method, call.arguments, request_id)
+        else:
+            key = make_result_key(call.request_id)
+        self._last_call_id = call_id = self._last_call_id + 1
+        pending = self._pending[call_id] = _PendingCall(
+            call_id, target, call, key, deadline_ms, is_retry, on_result, ids_left
+        )
+        self._deadlines.add(call_id, deadline_ms)
+        self._send(pending)
+
+    def _complete(self, pending: _PendingCall, attempt: int, result: RequestResult) -> None:
+        if attempt == pending.attempts and self._deadlines.remove(pending.call_id):
+            del self._pending[pending.call_id]
+            self._release_capacity(pending.call_id)
+            if attempt > 1 and result.problem is not None and result.problem.code == "too_old":
+                # An earlier attempt may have been executed, and its result may have been evicted since.
+                result = outcome_unknown()
+            if pending.ids_left > 1 and self.request_ids.correct_clock(result):
+                self._start(
+                    pending.target,
+                    pending.call,
+                    pending.deadline_ms,
+                    pending.on_result,
+                    pending.is_retry,
+                    pending.ids_left - 1,
+                )
             else:
-                asking.tell(outcome)
+                pending.on_result(result)
 
-    def _send(self, asking: _Asking) -> None:
-        if self._leader is None or (self._leader != self._group.node_id and not self._may_go(asking)):
+    def _send(self, pending: _PendingCall) -> None:
+        if self._leader is None or (self._leader != self._group.node_id and not self._try_admit(pending)):
             return
-        now_ms = asking.sent_ms = self._group.now_ms()
-        asking.attempts = attempt = asking.attempts + 1
-        again = asking.again or attempt > 1
+        now_ms = pending.sent_ms = self._group.now_ms()
+        pending.attempts = attempt = pending.attempts + 1
+        is_retry = pending.is_retry or attempt > 1
         if self._leader == self._group.node_id:
-            tell = partial(self._told, asking, attempt)
-            key, until_ms = asking.answer_key, asking.until_ms
-            self._carry_out(Asked(asking.target, asking.call, key, until_ms, asking.number, tell, b"", again))
+            on_result = partial(self._complete, pending, attempt)
+            key, deadline_ms = pending.result_key, pending.deadline_ms
+            self._execute(
+                QueuedCall(pending.target, pending.call, key, deadline_ms, pending.call_id, on_result, b"", is_retry)
+            )
         else:
-            left_ms = asking.until_ms - now_ms
-            self._post.send(self._leader, Ask(asking.number, asking.target, asking.call, left_ms, attempt, again))
+            remaining_ms = pending.deadline_ms - now_ms
+            self._messenger.send(
+                self._leader,
+                ForwardRequest(pending.call_id, pending.target, pending.call, remaining_ms, attempt, is_retry),
+            )
 
-    def _may_go(self, asking: _Asking) -> bool:
-        """To another node.  If not, it goes later."""
-        if len(asking.call.arguments) <= LARGE_BYTES or asking.number in self._large:
+    def _try_admit(self, pending: _PendingCall) -> bool:
+        """Return whether flow control lets the call go to a remote leader now. If not, queue it."""
+        if len(pending.call.arguments) <= LARGE_CALL_BYTES or pending.call_id in self._large_in_flight:
             return True
-        is_first = next(iter(self._waiting), asking.number) == asking.number
-        if not (is_first and self._has_room(asking)):
-            self._waiting[asking.number] = None
+        is_first = next(iter(self._large_queue), pending.call_id) == pending.call_id
+        if not (is_first and self._has_capacity(pending)):
+            self._large_queue[pending.call_id] = None
             return False
-        self._waiting.pop(asking.number, None)
-        self._large[asking.number] = len(asking.call.arguments)
+        self._large_queue.pop(pending.call_id, None)
+        self._large_in_flight[pending.call_id] = len(pending.call.arguments)
         return True
 
-    def _has_room(self, asking: _Asking) -> bool:
-        return not self._large or sum(self._large.values()) + len(asking.call.arguments) <= MAX_UNDER_WAY_BYTES
+    def _has_capacity(self, pending: _PendingCall) -> bool:
+        return (
+            not self._large_in_flight
+            or sum(self._large_in_flight.values()) + len(pending.call.arguments) <= MAX_IN_FLIGHT_BYTES
+        )
 
-    def _let_go(self, number: int) -> None:
-        """It is answered, or its time is over."""
-        self._waiting.pop(number, None)
-        self._large.pop(number, None)
-        while self._waiting and self._has_room(first := self._asking[next(iter(self._waiting))]):
+    def _release_capacity(self, call_id: int) -> None:
+        """Free the capacity of a completed or expired call, and send the queued large calls that now fit."""
+        self._large_queue.pop(call_id, None)
+        self._large_in_flight.pop(call_id, None)
+        while self._large_queue and self._has_capacity(first := self._pending[next(iter(self._large_queue))]):
             self._send(first)
 
-    def count(self) -> int:
-        return len(self._asking)
+    def pending_count(self) -> int:
+        return len(self._pending)
 
     # --- events ------------------------------------------------------------------------------
 
-    def leadership_changed(self, leadership: Leadership) -> None:
-        """After `Lines.lead`."""
-        waits = leadership.role is Role.LEADER and not leadership.ready
-        self._leader = None if waits else leadership.leader
-        self._large.clear()
-        self._waiting.clear()
-        for asking in [*self._asking.values()]:
-            self._send(asking)
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        """Resend all pending calls to the current leader. Call this after `CallQueues.on_leadership_change`."""
+        is_unready_leader = leadership.role is Role.LEADER and not leadership.ready
+        self._leader = None if is_unready_leader else leadership.leader
+        self._large_in_flight.clear()
+        self._large_queue.clear()
+        for pending in [*self._pending.values()]:
+            self._send(pending)
 
-    def answered(self, note: Answer) -> None:
-        asking = self._asking.get(note.number)
-        if asking is not None:
-            self._told(asking, note.attempt, Outcome(note.answer, note.problem, note.token))
+    def on_response(self, response: ForwardResponse) -> None:
+        pending = self._pending.get(response.call_id)
+        if pending is not None:
+            self._complete(pending, response.attempt, RequestResult(response.value, response.problem, response.token))
 
     def tick(self, now_ms: int) -> None:
-        late = self._deadlines.late(now_ms)
-        for number in late:
-            self._waiting.pop(number, None)  # first of all: the end of one would send the next
-        for number in late:
-            asking = self._asking[number]
-            why = "nobody leads" if self._leader is None else "too much is on its way to the leader"
-            is_certain = asking.sent_ms is None and not asking.again
-            self._told(asking, asking.attempts, unavailable(why) if is_certain else unknown())
-        if now_ms < self._look_ms:
+        expired = self._deadlines.expired(now_ms)
+        for call_id in expired:
+            self._large_queue.pop(call_id, None)  # dequeue all of them first, or completing one would send the next
+        for call_id in expired:
+            pending = self._pending[call_id]
+            reason = (
+                "there is no leader" if self._leader is None else "too many large calls are in flight to the leader"
+            )
+            was_never_sent = pending.sent_ms is None and not pending.is_retry
+            self._complete(pending, pending.attempts, unavailable(reason) if was_never_sent else outcome_unknown())
+        if now_ms < self._next_resend_ms:
             return
-        self._look_ms = now_ms + ASK_AGAIN_MS
+        self._next_resend_ms = now_ms + RESEND_INTERVAL_MS
         if self._leader != self._group.node_id:
-            for asking in [*self._asking.values()]:
-                if asking.sent_ms is None or now_ms - asking.sent_ms >= ASK_AGAIN_MS:
-                    self._send(asking)
+            for pending in [*self._pending.values()]:
+                if pending.sent_ms is None or now_ms - pending.sent_ms >= RESEND_INTERVAL_MS:
+                    self._send(pending)
 
-    # --- at the leader -----------------------------------------------------------------------
+    # --- on the leader ---------------------------------------------------------------------------------
 
-    def asked(self, sender: NodeId, note: Ask) -> None:
-        """Raises ValueError."""
-        until_ms = self._group.now_ms() + note.left_ms
-        who = sender, note.number
-        key, tell = answer_key(note.call.request), self._reply(sender, note)
-        self._carry_out(Asked(note.target, note.call, key, until_ms, who, tell, b"", note.again))
+    def on_request(self, sender: NodeId, request: ForwardRequest) -> None:
+        """Execute a call that another node has forwarded. Raises `ValueError` if its request id is invalid."""
+        deadline_ms = self._group.now_ms() + request.timeout_ms
+        caller = sender, request.call_id
+        key, on_result = make_result_key(request.call.request_id), self._make_responder(sender, request)
+        self._execute(
+            QueuedCall(request.target, request.call, key, deadline_ms, caller, on_result, b"", request.is_retry)
+        )
 
-    def _reply(self, sender: NodeId, note: Ask) -> Callable[[Outcome], None]:
-        def reply(outcome: Outcome) -> None:
-            self._post.send(sender, Answer(note.number, outcome.answer, outcome.problem, outcome.token, note.attempt))
+    def _make_responder(self, sender: NodeId, request: ForwardRequest) -> Callable[[RequestResult], None]:
+        def respond(result: RequestResult) -> None:
+            self._messenger.send(
+                sender, ForwardResponse(request.call_id, result.value, result.problem, result.token, request.attempt)
+            )
 
-        return reply
+        return respond

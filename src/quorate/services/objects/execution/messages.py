@@ -1,6 +1,6 @@
-"""What doors say to one another: calls go to the leader, and answers come back.
+"""The messages with which frontends forward calls to the leader and return the results.
 
-Notes are at most once (`Group.tell`).  So whoever asked asks again, under the same request id.
+Delivery is at most once (`Group.send_message`), so the sender retries with the same request id.
 """
 
 from __future__ import annotations
@@ -15,56 +15,58 @@ from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.services.api import Group
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Carry a call out, if you lead."""
+class ForwardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """Asks the leader to execute a call, or a transaction if the target's class name is empty."""
 
-    number: int
-    """Of the one who asks; nobody else's is the same, a former process's neither."""
+    call_id: int
+    """Matches the response to this request. The sender starts at a random value, so ids are not reused after a
+    restart.
+    """
     target: ObjectName
     call: Call
-    left_ms: int
-    """The caller waits no longer."""
+    timeout_ms: int
+    """The time that remains until the caller's deadline."""
     attempt: int = 1
-    """How often it was asked by now."""
-    again: bool = False
-    """The client has asked for it before, maybe at another node."""
+    """The number of times that this node has sent the request, including this time."""
+    is_retry: bool = False
+    """Whether the request was sent before, possibly by the client to another node."""
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """What came of it."""
+class ForwardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """The leader's response to a `ForwardRequest`."""
 
-    number: int
-    answer: bytes
+    call_id: int
+    value: bytes
     problem: Problem | None
     token: int
     attempt: int
 
 
-Note: TypeAlias = Ask | Answer
+PeerMessage: TypeAlias = ForwardRequest | ForwardResponse
 
 
-class Post:
-    """Gathers what goes to the same node during a turn of the loop."""
+class PeerMessenger:
+    """Sends messages to other frontends, in one batch per node and event loop iteration."""
 
     def __init__(self, group: Group) -> None:
         self._group: Final = group
-        self._waiting: dict[NodeId, list[Note]] = {}
+        self._outbox: dict[NodeId, list[PeerMessage]] = {}
         self._encode = msgspec.msgpack.Encoder().encode
-        self._decode = msgspec.msgpack.Decoder(list[Note]).decode
+        self._decode = msgspec.msgpack.Decoder(list[PeerMessage]).decode
 
-    def send(self, node: NodeId, note: Note) -> None:
-        if not self._waiting:
+    def send(self, node: NodeId, message: PeerMessage) -> None:
+        if not self._outbox:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._waiting.setdefault(node, []).append(note)
+        self._outbox.setdefault(node, []).append(message)
 
     def _flush(self) -> None:
-        waiting, self._waiting = self._waiting, {}
-        for node, notes in waiting.items():
-            self._group.tell(node, self._encode(notes))
+        outbox, self._outbox = self._outbox, {}
+        for node, messages in outbox.items():
+            self._group.send_message(node, self._encode(messages))
 
-    def read(self, data: bytes) -> list[Note]:
-        """Raises ValueError."""
+    def decode(self, data: bytes) -> list[PeerMessage]:
+        """Decode a batch of messages. Raises `ValueError` if the data is invalid."""
         try:
             return self._decode(data)
         except msgspec.MsgspecError as error:
-            raise ValueError(f"no notes between doors of objects: {error}") from error
+            raise ValueError(f"invalid message from another node's objects frontend: {error}") from error

@@ -1,7 +1,8 @@
-"""Which objects a transaction will read, as far as its arguments tell: the worker need not ask for each of them then.
+"""Predicts from a transaction's arguments which objects it will read, to save round trips to the worker.
 
-`transfer(source="a", target="b")` reads the accounts "a" and "b".  Once one has done so, the next one is given the
-accounts that it names.  What it is given in vain counts for nothing, and is not guessed again.
+For example, `transfer(source="a", target="b")` reads the accounts "a" and "b". After one such execution, later ones
+receive the accounts named by `source` and `target` in advance. A prefetched object that is not read does not join the
+read set, and the pattern that predicted it is dropped.
 """
 
 from __future__ import annotations
@@ -13,41 +14,43 @@ import msgspec
 
 from quorate.objects.protocol.messages import ObjectName
 
-MAX_PLACES: Final = 16
+MAX_PATTERNS: Final = 16
 
 
-class Foresight:
-    """Of one node."""
+class ReadSetPredictor:
+    """Learns which arguments of each transaction are object keys, so that those objects can be prefetched."""
 
     def __init__(self) -> None:
-        self._places: dict[str, dict[tuple[str, str], None]] = {}
-        """Transaction -> (class, argument that is the object's key)."""
+        self._patterns: dict[str, dict[tuple[str, str], None]] = {}
+        """Maps a transaction name to its patterns: pairs of a class and the argument that holds a key of that class."""
 
-    def guess(self, transaction: str, arguments: bytes) -> list[ObjectName]:
-        places = self._places.get(transaction)
-        if not places:
+    def predict(self, transaction: str, arguments: bytes) -> list[ObjectName]:
+        patterns = self._patterns.get(transaction)
+        if not patterns:
             return []
-        given = _read(arguments)
-        found = [ObjectName(kind, given[name]) for kind, name in places if isinstance(given.get(name), str)]
-        return [*dict.fromkeys(found)]
+        values = _parse_arguments(arguments)
+        targets = [
+            ObjectName(type_name, values[name]) for type_name, name in patterns if isinstance(values.get(name), str)
+        ]
+        return [*dict.fromkeys(targets)]
 
     def learn(
-        self, transaction: str, arguments: bytes, read: Iterable[ObjectName], unread: Iterable[ObjectName]
+        self, transaction: str, arguments: bytes, missed: Iterable[ObjectName], unused: Iterable[ObjectName]
     ) -> None:
-        """What a run had to ask for, and what it was given in vain."""
-        places, given = self._places.setdefault(transaction, {}), _read(arguments)
-        for target in read:
-            name = next((name for name, value in given.items() if value == target.key), None)
-            if name is not None and len(places) < MAX_PLACES:
-                places[target.kind, name] = None
-        for target in unread:
-            for kind, name in [*places]:
-                if (kind, given.get(name)) == (target.kind, target.key):
-                    del places[kind, name]
+        """Add patterns for the objects that an execution had to request, and drop those for unused prefetches."""
+        patterns, values = self._patterns.setdefault(transaction, {}), _parse_arguments(arguments)
+        for target in missed:
+            name = next((name for name, value in values.items() if value == target.key), None)
+            if name is not None and len(patterns) < MAX_PATTERNS:
+                patterns[target.type_name, name] = None
+        for target in unused:
+            for type_name, name in [*patterns]:
+                if (type_name, values.get(name)) == (target.type_name, target.key):
+                    del patterns[type_name, name]
 
 
-def _read(arguments: bytes) -> dict[str, Any]:
-    """Empty where they are none: the worker will say so."""
+def _parse_arguments(arguments: bytes) -> dict[str, Any]:
+    """Decode the arguments, or return an empty dict if they are invalid. The worker reports that error."""
     try:
         return msgspec.json.decode(arguments, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

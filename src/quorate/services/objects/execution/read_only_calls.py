@@ -1,4 +1,4 @@
-"""Calls that only read: this node runs them, on a state that is as fresh as the caller wants it."""
+"""Serves reads and read-only method calls from this node's replica, at the requested consistency level."""
 
 from __future__ import annotations
 
@@ -7,96 +7,111 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from quorate.objects.protocol.messages import Call, CallsDone, ObjectName
-from quorate.services.api import Freshness, Group, Reading
+from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
+from quorate.services.api import Group, ReadInfo, ReadOptions
 from quorate.services.objects.execution.deadlines import Deadlines
-from quorate.services.objects.execution.json_cache import Shown
-from quorate.services.objects.execution.result import Outcome, unavailable
+from quorate.services.objects.execution.json_cache import JsonCache
+from quorate.services.objects.execution.result import RequestResult, unavailable
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import Store
 from quorate.services.objects.store.table import Row
-from quorate.services.objects.workers.client import Works
+from quorate.services.objects.workers.client import WorkerClient
 
-LOOK_AGAIN_S: Final = 0.05
-"""A read for which nobody could vouch is tried again."""
+READ_RETRY_DELAY_S: Final = 0.05
+"""The delay before a read is retried when its consistency level could not be confirmed."""
 
 
-class _Look:
-    __slots__ = ("call", "freshness", "target", "tell")
+class _PendingRead:
+    """A read-only call that is waiting for a consistency check or for the worker."""
+
+    __slots__ = ("call", "on_result", "read_options", "target")
 
     def __init__(
-        self, target: ObjectName, call: Call, freshness: Freshness, tell: Callable[[Outcome | None], None]
-    ) -> None:
-        self.target = target
-        self.call = call
-        self.freshness = freshness
-        self.tell = tell
-
-
-class Looks:
-    """Of one node."""
-
-    def __init__(self, store: Store, group: Group, works: Works) -> None:
-        self._store: Final = store
-        self._group: Final = group
-        self._works: Final = works
-        self._looking: Final[Deadlines[_Look]] = Deadlines()
-        self._shown: Final = Shown()
-
-    def look(
         self,
         target: ObjectName,
         call: Call,
-        freshness: Freshness,
-        deadline_s: float,
-        tell: Callable[[Outcome | None], None],
+        read_options: ReadOptions,
+        on_result: Callable[[RequestResult | None], None],
     ) -> None:
-        """`tell` gets None where the call changes something, and so is for the leader."""
-        look = _Look(target, call, freshness, tell)
-        self._looking.add(look, self._group.now_ms() + int(deadline_s * 1000))
-        self._read(look)
+        self.target = target
+        self.call = call
+        self.read_options = read_options
+        self.on_result = on_result
+
+
+class ReadOnlyCalls:
+    """Executes read-only calls locally, without forwarding them to the leader."""
+
+    def __init__(self, store: Store, group: Group, worker: WorkerClient) -> None:
+        self._store: Final = store
+        self._group: Final = group
+        self._worker: Final = worker
+        self._pending: Final[Deadlines[_PendingRead]] = Deadlines()
+        self._json_cache: Final = JsonCache()
+
+    def submit(
+        self,
+        target: ObjectName,
+        call: Call,
+        read_options: ReadOptions,
+        timeout_s: float,
+        on_result: Callable[[RequestResult | None], None],
+    ) -> None:
+        """Start a read-only call. `on_result` receives None if the call has effects and must go to the leader
+        instead.
+        """
+        read = _PendingRead(target, call, read_options, on_result)
+        self._pending.add(read, self._group.now_ms() + int(timeout_s * 1000))
+        self._await_consistency(read)
 
     def tick(self, now_ms: int) -> None:
-        for look in self._looking.late(now_ms):
-            self._tell(look, unavailable("nobody could tell what is current"))
+        for read in self._pending.expired(now_ms):
+            self._respond(
+                read, unavailable("the requested consistency level could not be confirmed before the deadline")
+            )
 
-    def _tell(self, look: _Look, outcome: Outcome | None) -> None:
-        if self._looking.remove(look):
-            look.tell(outcome)
+    def _respond(self, read: _PendingRead, result: RequestResult | None) -> None:
+        if self._pending.remove(read):
+            read.on_result(result)
 
-    def _read(self, look: _Look) -> None:
-        self._group.read(look.freshness, partial(self._run, look))
+    def _await_consistency(self, read: _PendingRead) -> None:
+        self._group.read(read.read_options, partial(self._on_readable, read))
 
-    def _run(self, look: _Look, reading: Reading | None) -> None:
-        if look not in self._looking:
+    def _on_readable(self, read: _PendingRead, read_info: ReadInfo | None) -> None:
+        if read not in self._pending:
             return
-        if reading is None:
+        if read_info is None:
             # Another leader may be elected before the deadline.
-            asyncio.get_running_loop().call_later(LOOK_AGAIN_S, self._read, look)
+            asyncio.get_running_loop().call_later(READ_RETRY_DELAY_S, self._await_consistency, read)
             return
-        target, call = look.target, look.call
+        target, call = read.target, read.call
         row = self._store.objects.get(object_key(target))
-        if row is not None and not call.method and (answer := self._shown.get(target, row[0])) is not None:
-            self._tell(look, Outcome(answer, None, reading.token, reading.level, reading.age_ms, row[0]))
+        if row is not None and not call.method and (cached := self._json_cache.get(target, row[0])) is not None:
+            self._respond(read, RequestResult(cached, None, read_info.token, read_info.level, read_info.age_ms, row[0]))
             return
-        self._call(look, row, reading)
+        self._send_to_worker(read, row, read_info)
 
-    def _call(self, look: _Look, row: Row | None, reading: Reading) -> None:
-        self._works.call(look.target, row, (look.call,), partial(self._ran, look, row, reading))
+    def _send_to_worker(self, read: _PendingRead, row: Row | None, read_info: ReadInfo) -> None:
+        self._worker.call(read.target, row, (read.call,), partial(self._on_batch_result, read, row, read_info))
 
-    def _ran(self, look: _Look, row: Row | None, reading: Reading, done: CallsDone | None) -> None:
-        if done is None:
-            if look in self._looking:
-                self._call(look, row, reading)
-        elif done.problem is not None:
-            self._tell(look, Outcome(problem=done.problem))
-        elif done.results[0].has_changed or done.results[0].later:
-            self._tell(look, None)
+    def _on_batch_result(
+        self, read: _PendingRead, row: Row | None, read_info: ReadInfo, response: BatchResult | None
+    ) -> None:
+        if response is None:
+            if read in self._pending:
+                self._send_to_worker(read, row, read_info)
+        elif response.problem is not None:
+            self._respond(read, RequestResult(problem=response.problem))
+        elif response.results[0].has_changed or response.results[0].tasks:
+            self._respond(read, None)
         else:
-            called = done.results[0]
-            revision = 0 if row is None or look.call.method else row[0]
-            if revision and called.problem is None:
-                self._shown.put(look.target, revision, called.answer)
-            self._tell(
-                look, Outcome(called.answer, called.problem, reading.token, reading.level, reading.age_ms, revision)
+            call_result = response.results[0]
+            revision = 0 if row is None or read.call.method else row[0]
+            if revision and call_result.problem is None:
+                self._json_cache.put(read.target, revision, call_result.value)
+            self._respond(
+                read,
+                RequestResult(
+                    call_result.value, call_result.problem, read_info.token, read_info.level, read_info.age_ms, revision
+                ),
             )

@@ -1,4 +1,4 @@
-"""Ids for requests whose clients have given them none."""
+"""Generates request ids for clients that do not supply an idempotency key."""
 
 from __future__ import annotations
 
@@ -6,33 +6,37 @@ import json
 from typing import Final
 
 from quorate.services.api import Group
-from quorate.services.objects.execution.result import Outcome
-from quorate.services.objects.store.commands import key_of_born
+from quorate.services.objects.execution.result import RequestResult
+from quorate.services.objects.store.commands import timestamped_result_key
 from quorate.services.objects.store.store import Store
 
 
-class RequestIds:
-    """Of one node."""
+class RequestIdGenerator:
+    """Generates unique timestamped request ids, and compensates for errors in this node's clock."""
 
     def __init__(self, store: Store, group: Group) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._name = f"{group.random.randrange(0, 1 << 40):010x}"
-        """In all ids of this process, and in nobody else's of the same millisecond."""
-        self._made = 0
-        self._ahead_ms = 0
-        """How much more the cluster's time is than this node's clock, as far as that is known."""
+        self._process_tag = f"{group.random.randrange(0, 1 << 40):010x}"
+        """A random string that distinguishes this process's ids from those that others generate in the same
+        millisecond.
+        """
+        self._count = 0
+        self._clock_offset_ms = 0
+        """The estimated cluster time minus this node's time."""
 
-    def make(self) -> tuple[str, bytes]:
-        """With its `commands.answer_key`."""
-        self._made += 1
-        born_ms = self._store.timely_ms(self._group.wall_ms() + self._ahead_ms)
-        request = f"{born_ms:013}-{self._name}{self._made}"
-        return request, key_of_born(born_ms, request)
+    def generate(self) -> tuple[str, bytes]:
+        """Return a new request id and its result key."""
+        self._count += 1
+        timestamp_ms = self._store.valid_timestamp_ms(self._group.wall_ms() + self._clock_offset_ms)
+        request_id = f"{timestamp_ms:013}-{self._process_tag}{self._count}"
+        return request_id, timestamped_result_key(timestamp_ms, request_id)
 
-    def was_behind(self, outcome: Outcome) -> bool:
-        """The request was not run, for this node's clock is wrong: the next id will do."""
-        if outcome.problem is None or outcome.problem.code != "too_old":
+    def correct_clock(self, result: RequestResult) -> bool:
+        """If the result is a "too_old" error, adopt the time that it reports and return True. A new id can then
+        succeed.
+        """
+        if result.problem is None or result.problem.code != "too_old":
             return False
-        self._ahead_ms = json.loads(outcome.problem.details)["now_ms"] - self._group.wall_ms()
+        self._clock_offset_ms = json.loads(result.problem.details)["now_ms"] - self._group.wall_ms()
         return True

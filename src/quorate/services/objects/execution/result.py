@@ -1,4 +1,4 @@
-"""What a caller is told."""
+"""Defines the result of a client request, and the error results that the service itself produces."""
 
 from __future__ import annotations
 
@@ -11,130 +11,142 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.objects.protocol.messages import UNKNOWN, Problem
-from quorate.services.api import Level
-from quorate.services.objects.store.commands import Told, object_of
+from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
+from quorate.services.api import ConsistencyLevel
+from quorate.services.objects.store.commands import CachedResult, parse_object_key
 from quorate.services.objects.store.store import Store
 
 OVER_QUOTA: Final = "OverQuota"
-"""Name of the problem."""
+"""The `Problem.name` of a request that was rejected because the quota is exhausted."""
 
 
-class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """An answer, or why there is none.
+class RequestResult(msgspec.Struct, frozen=True, gc=False):
+    """The return value of a client request, or the problem that prevented it, with consistency metadata.
 
-    Beside the worker's problems there are those of the engine:
+    In addition to the worker's problem codes, the service uses these:
 
-    "too_old"        the request's id is too old, or of tomorrow, so it was not run; `details` has `now_ms`
-    "too_large"      a state, or all that a transaction would write
-    "conflict"       others changed the same objects until the deadline; `details` has `object`.  Nothing was changed
-    "unavailable"    nobody leads, or the disk or the quota is full.  Nothing was changed
-    "unknown"        the deadline came first: it may have taken effect.  Repeating it under the same id is safe
+    - "too_old": The request was not executed, because the timestamp in its id is too far in the past or the future.
+      `details` contains `now_ms`.
+    - "too_large": A state, or the total that a transaction reads or writes, exceeds its limit.
+    - "conflict": Other requests kept changing the same objects until the deadline. Nothing was changed. `details`
+      contains `object`.
+    - "unavailable": There is no leader, or the disk or the quota is full. Nothing was changed.
+    - "unknown": The deadline passed, and the request may have taken effect. A retry with the same id is safe.
     """
 
-    answer: bytes = b""
-    """JSON."""
+    value: bytes = b""
+    """The return value, as JSON."""
     problem: Problem | None = None
     token: int = 0
-    """For `Freshness.token` of the same client's next reads, at any node."""
-    level: Level = Level.STRONG
+    """The session token, which the client passes as `ReadOptions.token` in its later reads on any node."""
+    level: ConsistencyLevel = ConsistencyLevel.STRONG
     age_ms: int | None = 0
-    """How old the state may be that the answer was made of, when the call came; None: nobody knows."""
+    """The maximum staleness of the state when the request arrived, or None if it is unknown."""
     revision: int = 0
-    """Of the object that was looked at; 0: it was never written, or a method was called."""
+    """The revision of the object whose fields were read. It is 0 for a missing object and for a method call."""
 
 
-def may_pass(problem: Problem) -> bool:
-    """What was asked for before, and ends so, is carried out another time: by code that is mended, or newer."""
-    return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN
+def is_retryable(problem: Problem) -> bool:
+    """Return whether a task that failed with this problem should be retried, because fixed or newer code may
+    succeed.
+    """
+    return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN_TARGET
 
 
-async def outcome_of(ask: Callable[[Callable[[Outcome], None]], None]) -> Outcome:
-    """Wait for what `ask` has told."""
-    told: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+async def await_result(start: Callable[[Callable[[RequestResult], None]], None]) -> RequestResult:
+    """Call `start` with a callback, and wait for the result that is passed to the callback."""
+    future: asyncio.Future[RequestResult] = asyncio.get_running_loop().create_future()
 
-    def tell(outcome: Outcome) -> None:
-        if not told.done():
-            told.set_result(outcome)
+    def on_result(result: RequestResult) -> None:
+        if not future.done():
+            future.set_result(result)
 
-    ask(tell)
-    return await told
-
-
-def told_again(data: bytes, token: int, gist: int) -> Outcome:
-    """What was told before, if that was about the same."""
-    told = msgspec.msgpack.decode(data, type=Told)
-    if told.gist != gist:
-        return reused()
-    return Outcome(told.answer, told.problem, token)
+    start(on_result)
+    return await future
 
 
-def path_of(key: bytes) -> str:
-    """Of an object, as in URLs."""
-    target = object_of(key)
-    return f"/{target.kind}/{quote(target.key, safe='')}"
+def replay_cached_result(data: bytes, token: int, fingerprint: int) -> RequestResult:
+    """Return the cached result for a retry, or an error if the id was used for a different request."""
+    cached = msgspec.msgpack.decode(data, type=CachedResult)
+    if cached.fingerprint != fingerprint:
+        return request_id_reused()
+    return RequestResult(cached.value, cached.problem, token)
 
 
-def too_old(store: Store, wall_ms: int = 0) -> Outcome:
-    """`wall_ms`: this node's clock.  Not where the store has just refused the id: it knows the time better."""
-    now_ms = store.timely_ms(wall_ms)
-    text = f"the request's id (idempotency-key) begins with a time that is long ago, or to come: now it is {now_ms}"
-    return _problem("too_old", "RequestTooOld", text, now_ms=now_ms)
+def object_path(key: bytes) -> str:
+    """Return the URL path of the object with this row key."""
+    target = parse_object_key(key)
+    return f"/{target.type_name}/{quote(target.key, safe='')}"
 
 
-def reused() -> Outcome:
-    text = "not carried out: another request had this id (idempotency-key) before; each one needs its own"
-    return _problem("invalid", "RequestReused", text)
+def too_old(store: Store, wall_ms: int = 0) -> RequestResult:
+    """Return the error for a request id with an unacceptable timestamp.
+
+    `wall_ms` is this node's clock. Omit it if the store has just rejected the id, because its time is more reliable.
+    """
+    now_ms = store.valid_timestamp_ms(wall_ms)
+    message = (
+        "the timestamp in the request id (idempotency-key) is too far in the past or future: the current time is "
+        f"{now_ms}"
+    )
+    return _error_result("too_old", "RequestTooOld", message, now_ms=now_ms)
 
 
-def too_large(what: str) -> Outcome:
-    return _problem("too_large", "TooLarge", what)
+def request_id_reused() -> RequestResult:
+    message = "not executed: this request id (idempotency-key) was already used for a different request; use a new id"
+    return _error_result("invalid", "RequestReused", message)
 
 
-def unavailable(why: str) -> Outcome:
-    return _problem("unavailable", "Unavailable", f"not carried out: {why}")
+def too_large(message: str) -> RequestResult:
+    return _error_result("too_large", "TooLarge", message)
 
 
-def over_quota() -> Outcome:
-    text = "not carried out: the objects take all of their quota; delete some, or raise limits.quota_bytes"
-    return _problem("unavailable", OVER_QUOTA, text)
+def unavailable(reason: str) -> RequestResult:
+    return _error_result("unavailable", "Unavailable", f"not executed: {reason}")
 
 
-def key_cache_full() -> Outcome:
-    text = (
+def over_quota() -> RequestResult:
+    message = "not executed: the storage quota is exhausted; delete some objects, or raise limits.quota_bytes"
+    return _error_result("unavailable", OVER_QUOTA, message)
+
+
+def key_cache_full() -> RequestResult:
+    message = (
         "this attempt was not executed: the cache of opaque idempotency keys is full; retry later with the same key, "
         "or raise objects.idempotency_cache_bytes, or lower objects.idempotency_retention_s"
     )
-    return _problem("unavailable", "IdempotencyCacheFull", text)
+    return _error_result("unavailable", "IdempotencyCacheFull", message)
 
 
-def upgrade_incomplete() -> Outcome:
-    text = (
+def upgrade_incomplete() -> RequestResult:
+    message = (
         "this attempt was not executed: opaque idempotency keys need format 4, which the cluster adopts once every "
         "member is running the newer release; finish the upgrade (docs/upgrades.md), or use a timestamped key"
     )
-    return _problem("unavailable", "UpgradeIncomplete", text)
+    return _error_result("unavailable", "UpgradeIncomplete", message)
 
 
-def unknown() -> Outcome:
-    text = "whether it was carried out is not known yet; repeating it under the same request id is safe"
-    return _problem("unknown", "OutcomeUnknown", text)
+def outcome_unknown() -> RequestResult:
+    message = "the request may or may not have been executed; it is safe to retry with the same request id"
+    return _error_result("unknown", "OutcomeUnknown", message)
 
 
-def conflict(key: bytes) -> Outcome:
-    path = path_of(key)
-    return _problem("conflict", "Conflict", f"not carried out: others changed {path} again and again", object=path)
+def conflict(key: bytes) -> RequestResult:
+    path = object_path(key)
+    return _error_result(
+        "conflict", "Conflict", f"not executed: other requests kept changing {path} until the deadline", object=path
+    )
 
 
-def _problem(code: str, name: str, message: str, **details: object) -> Outcome:
-    return Outcome(problem=Problem(code, name, message, json.dumps(details).encode()))
+def _error_result(code: str, name: str, message: str, **details: object) -> RequestResult:
+    return RequestResult(problem=Problem(code, name, message, json.dumps(details).encode()))
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
-    """Some objects of a class, in the order of their keys."""
+class KeyPage:
+    """One page of the keys of a class's objects, in sorted order."""
 
     keys: tuple[str, ...]
-    outcome: Outcome
-    """Without an answer."""
+    result: RequestResult
+    """Carries the session token and the consistency level, but no value."""
     has_more: bool = False

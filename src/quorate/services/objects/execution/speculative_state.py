@@ -1,9 +1,9 @@
-"""States that were submitted here and are not applied yet.
+"""Tracks writes that this node has submitted but not yet applied, so that transactions can be pipelined.
 
-Transactions that fight over an object take turns at the leader.  If each turn lasted until its commit is applied, an
-object could change no more often than entries are committed.  So it ends when the commit is submitted, and the next
-transaction runs on the state that there will be.  Its own commit says so: the store takes it only if it took that one,
-and nobody else has changed the object since.
+Transactions that contend for an object run one at a time on the leader. If each held its lock until its commit was
+applied, the object could change only once per replication round. The lock is therefore released when the commit is
+submitted, and the next transaction runs on the expected state. Its own commit records that dependency: the store
+accepts it only if it accepted the earlier commit, and the object has not changed since.
 """
 
 from __future__ import annotations
@@ -14,46 +14,48 @@ from typing import Final, TypeAlias
 
 from quorate.services.objects.store.store import Store
 
-Seen: TypeAlias = int | bytes
-"""Of an object that was read: its revision, or the commit that has written it, known by its `commit_id`."""
+ReadVersion: TypeAlias = int | bytes
+"""The version of an object that was read: its revision, or the `commit_id` of the in-flight commit that wrote it."""
 
 
-class Ahead:
-    """Of one node."""
+class SpeculativeState:
+    """A view of the store's objects, overlaid with the writes of this node's in-flight transaction commits."""
 
     def __init__(self, store: Store) -> None:
         self._store: Final = store
-        self._states: dict[bytes, tuple[bytes, bytes | None]] = {}
-        """Object's key -> the commit, and what it makes of the object."""
-        self._changes = 0
+        self._pending_writes: dict[bytes, tuple[bytes, bytes | None]] = {}
+        """Maps an object key to the id of the latest in-flight commit that writes it, and the state that it writes."""
+        self._change_count = 0
         self._waiters: list[asyncio.Future[None]] = []
 
     def version(self) -> tuple[int, int]:
-        """Another one as soon as anything that `look` says may be different."""
-        return self._store.revision, self._changes
+        """Return a value that changes whenever the result of `get` may have changed."""
+        return self._store.revision, self._change_count
 
-    def look(self, key: bytes) -> tuple[Seen, bytes | None]:
-        """The newest state of an object."""
-        return self._states.get(key) or self._store.objects.get(key) or (0, None)
+    def get(self, key: bytes) -> tuple[ReadVersion, bytes | None]:
+        """Return the latest version and state of an object, including in-flight writes."""
+        return self._pending_writes.get(key) or self._store.objects.get(key) or (0, None)
 
-    def has(self, key: bytes) -> bool:
-        return key in self._states
+    def has_pending_write(self, key: bytes) -> bool:
+        return key in self._pending_writes
 
-    def submitted(self, commit: bytes, writes: Iterable[tuple[bytes, bytes | None]]) -> None:
-        self._changes += 1
-        self._states.update({key: (commit, state) for key, state in writes})
+    def add(self, commit_id: bytes, writes: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self._change_count += 1
+        self._pending_writes.update({key: (commit_id, state) for key, state in writes})
 
-    def settled(self, commit: bytes, writes: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
-        """The commit was applied, or will not be.  The objects of which nothing newer is submitted."""
-        self._changes += 1
-        settled = [key for key, _ in writes if self._states.get(key, (b"",))[0] == commit]
-        for key in settled:
-            del self._states[key]
+    def settle(self, commit_id: bytes, writes: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
+        """Remove the writes of a commit that was applied or failed. Return the keys that have no later write in
+        flight.
+        """
+        self._change_count += 1
+        settled_keys = [key for key, _ in writes if self._pending_writes.get(key, (b"",))[0] == commit_id]
+        for key in settled_keys:
+            del self._pending_writes[key]
         while self._waiters:
             waiter = self._waiters.pop(0)
             if not waiter.done():
                 waiter.set_result(None)
-        return settled
+        return settled_keys
 
     def next_settled(self) -> asyncio.Future[None]:
         """Return a future that completes when the next commit in flight is applied or fails."""
@@ -61,13 +63,15 @@ class Ahead:
         self._waiters.append(waiter)
         return waiter
 
-    def outdated(self, reads: Mapping[bytes, Seen], *, applied: bool) -> bytes | None:
-        """An object that is not as it was read, if any.  `applied`: what is only submitted counts for nothing."""
-        for key, seen in reads.items():
-            now, _ = (self._store.objects.get(key) or (0, None)) if applied else self.look(key)
-            if now != seen and now != self._revision_of(seen):
+    def find_conflict(self, reads: Mapping[bytes, ReadVersion], *, applied_only: bool) -> bytes | None:
+        """Return the key of an object that has changed since it was read, or None. `applied_only` ignores in-flight
+        writes.
+        """
+        for key, read_version in reads.items():
+            current, _ = (self._store.objects.get(key) or (0, None)) if applied_only else self.get(key)
+            if current != read_version and current != self._revision_of(read_version):
                 return key
         return None
 
-    def _revision_of(self, seen: Seen) -> int:
-        return self._store.revision_of(seen) if isinstance(seen, bytes) else -1
+    def _revision_of(self, read_version: ReadVersion) -> int:
+        return self._store.revision_of(read_version) if isinstance(read_version, bytes) else -1

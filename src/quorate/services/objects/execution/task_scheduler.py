@@ -1,7 +1,8 @@
-"""What objects asked for at a time to come: the leader sees to it.
+"""Runs scheduled tasks on the leader when they become due, and retries failed ones with exponential backoff.
 
-A call takes effect once: the commit that holds its effect also takes the task away.  An HTTP request to the outside is
-made at least once.  It carries the task's id as `Idempotency-Key`, by which the receiver knows a repetition.
+A scheduled call or transaction takes effect once, because the commit that contains its effects also removes the task.
+An outbound HTTP request is sent at least once. It carries the task's id as its `Idempotency-Key`, so that the receiver
+can detect duplicates.
 """
 
 from __future__ import annotations
@@ -16,171 +17,191 @@ from urllib.parse import unquote
 
 import msgspec
 
-from quorate.objects.protocol.messages import Call, CallsDone, ObjectName, Read, RunDone, Send, Sent
-from quorate.services.api import Group, Refused
-from quorate.services.objects.execution.call_queues import Asked, Lines
-from quorate.services.objects.execution.result import OVER_QUOTA, Outcome, may_pass
+from quorate.objects.protocol.messages import (
+    BatchResult,
+    Call,
+    ObjectName,
+    OutboundRequest,
+    OutboundResult,
+    ReadObject,
+    TransactionResult,
+)
+from quorate.services.api import Group, RejectReason
+from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
+from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_retryable
 from quorate.services.objects.store.commands import SWEEP_FORMAT, Commit, EnableOutbound, Postpone, Task, object_key
-from quorate.services.objects.store.store import Result, Store
-from quorate.services.objects.store.task_index import OUTSIDE, QUEUES
-from quorate.services.objects.workers.client import Works
+from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.task_index import OUTBOUND_SCHEMES, QUEUE_COUNT
+from quorate.services.objects.workers.client import WorkerClient
 
 _log = logging.getLogger(__name__)
 
-MAX_CALLS: Final = 64
-"""Calls and transactions that are under way.  So few others wait behind them, however many are due."""
-MAX_OUTSIDE: Final = 6
-"""Requests to the world outside that are under way for each queue of them."""
-PATIENCE_MS: Final = 60_000
-"""For a call; then it is looked at anew."""
-FIRST_DELAY_MS: Final = 1_000
-LONGEST_DELAY_MS: Final = 3_600_000
+MAX_CONCURRENT_CALLS: Final = 64
+"""The maximum number of scheduled calls and transactions in flight. It bounds the delay for client calls, however many
+tasks are due.
+"""
+MAX_OUTBOUND_PER_QUEUE: Final = 6
+"""The maximum number of outbound requests in flight for each queue."""
+TASK_TIMEOUT_MS: Final = 60_000
+"""The timeout for one attempt of a scheduled call or transaction. After it, the task can be started again."""
+INITIAL_BACKOFF_MS: Final = 1_000
+MAX_BACKOFF_MS: Final = 3_600_000
 MAX_ATTEMPTS: Final = 36
-"""With these delays, about a day."""
-_REFUSED: Final = range(300, 500)
-_LATER: Final = frozenset({408, 425, 429})
-"""Of those, the ones that may be taken another time."""
+"""With the backoff above, a task is retried for about a day."""
+_REJECTED_STATUSES: Final = range(300, 500)
+_RETRYABLE_STATUSES: Final = frozenset({408, 425, 429})
+"""The statuses in `_REJECTED_STATUSES` for which a later attempt may succeed."""
 
 
-class _Ending:
-    """Waits for a command about tasks (`submissions.Waiter`)."""
+class _CommandWaiter:
+    """A `Waiter` that invokes a callback when a command finishes, whatever the outcome."""
 
-    def __init__(self, done: Callable[[], None]) -> None:
-        self._done = done
+    def __init__(self, on_done: Callable[[], None]) -> None:
+        self._on_done = on_done
         self.was_applied = False
 
-    def applied(self, result: Result) -> None:
+    def on_applied(self, result: ApplyResult) -> None:
         self.was_applied = True
-        self._done()
+        self._on_done()
 
-    def refused(self, why: Refused) -> None:
-        self._done()
+    def on_rejected(self, reason: RejectReason) -> None:
+        self._on_done()
 
-    def lost(self) -> None:
-        self._done()
+    def on_outcome_unknown(self) -> None:
+        self._on_done()
 
 
-class Tasks:
-    """Of one node, while it leads."""
+class TaskScheduler:
+    """Starts due tasks while this node is the leader, and records their completion or retry in the store."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
-        works: Works,
-        lines: Lines,
-        run: Callable[[str, bytes, bytes, Callable[[Outcome], None]], None],
+        worker: WorkerClient,
+        call_queues: CallQueues,
+        run_transaction: Callable[[str, bytes, bytes, Callable[[RequestResult], None]], None],
     ) -> None:
-        """`run` carries out a transaction: its name, the arguments, the task, and who is told."""
+        """`run_transaction` receives a transaction's name, its arguments, the task id and a callback for the result."""
         self._store: Final = store
         self._group: Final = group
-        self._works: Final = works
-        self._lines: Final = lines
-        self._run: Final = run
-        self._in_hand: dict[bytes, int] = {}
-        """Task -> its queue."""
-        self._is_full = False
-        """More may be due than are under way: they need not wait for the next tick."""
+        self._worker: Final = worker
+        self._call_queues: Final = call_queues
+        self._run_transaction: Final = run_transaction
+        self._running: dict[bytes, int] = {}
+        """Maps the id of each running task to its queue."""
+        self._has_backlog = False
+        """Whether more calls may be due than are running. If so, they start without waiting for the next tick."""
 
-    def lead(self) -> None:
-        """Another leadership: what was begun in the former one is for the new leader."""
-        self._in_hand = {}
+    def on_leadership_change(self) -> None:
+        """Stop tracking the running tasks. The new leader starts those that are still pending."""
+        self._running = {}
 
     def tick(self) -> None:
-        if not self._lines.leads():
+        if not self._call_queues.is_leader():
             return
-        now_ms, under_way = self._group.wall_ms(), Counter(self._in_hand.values())
+        now_ms, in_flight = self._group.wall_ms(), Counter(self._running.values())
         # Queue 0 holds the calls; the others hold outbound requests.
-        for queue in range(1 if self._store.outbound_paused else QUEUES):
-            most = MAX_OUTSIDE if queue else MAX_CALLS
-            room = most - under_way[queue]
-            if room > 0:
-                due = self._store.due(now_ms, most, queue)
+        for queue in range(1 if self._store.outbound_paused else QUEUE_COUNT):
+            limit = MAX_OUTBOUND_PER_QUEUE if queue else MAX_CONCURRENT_CALLS
+            capacity = limit - in_flight[queue]
+            if capacity > 0:
+                due = self._store.due_tasks(now_ms, limit, queue)
                 if not queue:
-                    self._is_full = len(due) == most
-                for key in [key for key in due if key not in self._in_hand][:room]:
-                    task = self._store.task(key)
+                    self._has_backlog = len(due) == limit
+                for key in [key for key in due if key not in self._running][:capacity]:
+                    task = self._store.get_task(key)
                     if task is not None:
-                        self._in_hand[key] = queue
-                        self._begin(key, task)
+                        self._running[key] = queue
+                        self._start_task(key, task)
 
     async def enable_outbound(self) -> bool:
-        """See `services.interface.OutboundSender`."""
+        """Resume outbound requests after a restore. See `quorate.services.api.OutboundSender`."""
         if self._group.format() < SWEEP_FORMAT:
             return True  # only a restore pauses requests, and it also raises the format
         loop = asyncio.get_running_loop()
-        ended: asyncio.Future[None] = loop.create_future()
-        ending = _Ending(lambda: None if ended.done() else ended.set_result(None))
-        self._group.submit([msgspec.msgpack.encode(EnableOutbound())], [ending])
-        await ended
-        return ending.was_applied
+        finished: asyncio.Future[None] = loop.create_future()
+        waiter = _CommandWaiter(lambda: None if finished.done() else finished.set_result(None))
+        self._group.submit([msgspec.msgpack.encode(EnableOutbound())], [waiter])
+        await finished
+        return waiter.was_applied
 
-    def _begin(self, key: bytes, task: Task) -> None:
-        later, name = task.later, key.decode()
-        if later.url.startswith(OUTSIDE):
-            work = self._works.begin(partial(self._sent, key, task))
-            headers = (*later.headers, ("Idempotency-Key", name))
-            self._works.send(Send(work, later.url, later.body, headers))
+    def _start_task(self, key: bytes, task: Task) -> None:
+        spec, task_id = task.spec, key.decode()
+        if spec.url.startswith(OUTBOUND_SCHEMES):
+            work_id = self._worker.register(partial(self._on_outbound_result, key, task))
+            headers = (*spec.headers, ("Idempotency-Key", task_id))
+            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers))
             return
-        told = partial(self._told, key, task)
-        match [unquote(part) for part in later.url.split("/")]:
-            case ["", kind, of, method]:
-                target = ObjectName(kind, of)
-                call = Call(method, later.body, name, task_name=later.name if task.origin == object_key(target) else "")
-                until_ms = self._group.now_ms() + PATIENCE_MS
-                self._lines.take(Asked(target, call, b"", until_ms, key, told, key))
+        on_result = partial(self._on_call_result, key, task)
+        match [unquote(part) for part in spec.url.split("/")]:
+            case ["", type_name, target_key, method]:
+                target = ObjectName(type_name, target_key)
+                call = Call(
+                    method, spec.body, task_id, task_name=spec.name if task.origin == object_key(target) else ""
+                )
+                deadline_ms = self._group.now_ms() + TASK_TIMEOUT_MS
+                self._call_queues.submit(QueuedCall(target, call, b"", deadline_ms, key, on_result, key))
             case ["", transaction]:
-                self._run(transaction, later.body, key, told)
+                self._run_transaction(transaction, spec.body, key, on_result)
             case _:
-                self._give_up(key, task, "it is no path of a method or transaction")
+                self._abandon(key, task, "its path does not name a method or transaction")
 
-    def _told(self, key: bytes, task: Task, outcome: Outcome) -> None:
-        """Where it was carried out, or refused for good, the task is gone already."""
-        problem = outcome.problem
+    def _on_call_result(self, key: bytes, task: Task, result: RequestResult) -> None:
+        """Handle the result of a scheduled call or transaction.
+
+        If it succeeded or failed permanently, its commit has already removed the task.
+        """
+        problem = result.problem
         if problem is not None and self._store.has_task(key):
             if problem.name == OVER_QUOTA:
-                # It is not the task's fault, so it is never given up.  But it must not stay in front of the others.
-                self._try_later(key, task, problem.message)
+                # The task is not at fault, so it is never abandoned. It is postponed so that it does not block the
+                # others.
+                self._schedule_retry(key, task, problem.message)
                 return
-            if may_pass(problem):
-                self._postpone(key, task, f"{problem.name}: {problem.message}")
+            if is_retryable(problem):
+                self._retry_or_abandon(key, task, f"{problem.name}: {problem.message}")
                 return
         elif problem is not None:
-            _log.warning("%s, asked for before, was refused: %s: %s", task.later.url, problem.name, problem.message)
-        self._in_hand.pop(key, None)
-        if problem is None and self._is_full:
-            self._is_full = False
+            _log.warning("task %s was rejected: %s: %s", task.spec.url, problem.name, problem.message)
+        self._running.pop(key, None)
+        if problem is None and self._has_backlog:
+            self._has_backlog = False
             asyncio.get_running_loop().call_soon(self.tick)
 
-    def _sent(self, key: bytes, task: Task, answer: CallsDone | Read | RunDone | Sent | None) -> None:
-        status = answer.status if isinstance(answer, Sent) else 0
-        if answer is None:
-            self._in_hand.pop(key, None)
+    def _on_outbound_result(
+        self, key: bytes, task: Task, response: BatchResult | ReadObject | TransactionResult | OutboundResult | None
+    ) -> None:
+        status = response.status if isinstance(response, OutboundResult) else 0
+        if response is None:
+            self._running.pop(key, None)
         elif 200 <= status < 300:
-            self._submit(key, Commit((), done=(key.decode(),)))
-        elif status in _REFUSED and status not in _LATER:
-            self._give_up(key, task, f"it was answered {status}")
+            self._submit(key, Commit((), completed_tasks=(key.decode(),)))
+        elif status in _REJECTED_STATUSES and status not in _RETRYABLE_STATUSES:
+            self._abandon(key, task, f"the server responded with status {status}")
         else:
-            self._postpone(key, task, f"it was answered {status}" if status else "there was no answer")
+            self._retry_or_abandon(
+                key, task, f"the server responded with status {status}" if status else "no response was received"
+            )
 
-    def _postpone(self, key: bytes, task: Task, why: str) -> None:
+    def _retry_or_abandon(self, key: bytes, task: Task, reason: str) -> None:
         if task.attempts >= MAX_ATTEMPTS:
-            self._give_up(key, task, why)
+            self._abandon(key, task, reason)
         else:
-            self._try_later(key, task, why)
+            self._schedule_retry(key, task, reason)
 
-    def _try_later(self, key: bytes, task: Task, why: str) -> None:
-        delay_ms = min(FIRST_DELAY_MS << task.attempts, LONGEST_DELAY_MS)
-        _log.info("%s, asked for before, is tried again in %d s: %s", task.later.url, delay_ms // 1000, why)
+    def _schedule_retry(self, key: bytes, task: Task, reason: str) -> None:
+        delay_ms = min(INITIAL_BACKOFF_MS << task.attempts, MAX_BACKOFF_MS)
+        _log.info("task %s will be retried in %d s: %s", task.spec.url, delay_ms // 1000, reason)
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + delay_ms))
 
-    def _give_up(self, key: bytes, task: Task, why: str) -> None:
-        _log.error("%s, asked for before, is given up: %s", task.later.url, why)
-        self._submit(key, Commit((), done=(key.decode(),)))
+    def _abandon(self, key: bytes, task: Task, reason: str) -> None:
+        _log.error("giving up on task %s: %s", task.spec.url, reason)
+        self._submit(key, Commit((), completed_tasks=(key.decode(),)))
 
     def _submit(self, key: bytes, command: Commit | Postpone) -> None:
-        ending = _Ending(lambda: self._let_go(key))
-        self._group.submit([msgspec.msgpack.encode(command)], [ending])
+        waiter = _CommandWaiter(lambda: self._release(key))
+        self._group.submit([msgspec.msgpack.encode(command)], [waiter])
 
-    def _let_go(self, key: bytes) -> None:
-        self._in_hand.pop(key, None)
+    def _release(self, key: bytes) -> None:
+        self._running.pop(key, None)

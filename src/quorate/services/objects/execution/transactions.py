@@ -1,12 +1,15 @@
-"""Transactions, on the node that was asked.
+"""Runs transactions with optimistic concurrency control, starting on the node that received the request.
 
-The function runs on what this node has applied, which may be a little old.  What it read is noted with its revision.
-Nothing is locked.  All it would write is one commit, which the store takes only where every revision still holds.  Else
-the function runs again: at the leader, where transactions that fight over an object take turns (`lines.Turn`).
+The function runs on this node's replica, which may be slightly stale. It takes no locks, and the revision of each
+object that it reads is recorded. All of its writes form one commit, which the store accepts only if those revisions are
+still current. After a conflict, the function runs again on the leader, where transactions that contend for an object
+run one at a time (`TransactionLock`).
 
-A function never sees states of two moments.  If something that it has read changes before it reads on, it begins anew.
+A function always sees a consistent snapshot. If an object that it has read changes before its next read, it starts
+again.
 
-What changes nothing, refusals too, is true if a read barrier passes and every revision holds then.
+An execution that changes nothing, including one that raises an error, normally needs no commit. Its result is valid if
+a read index succeeds and the revisions that it read are still current.
 """
 
 from __future__ import annotations
@@ -18,449 +21,517 @@ from typing import Final
 import msgspec
 
 from quorate.consensus.api.replica import Leadership
-from quorate.objects.model.deferred_calls import MAX_LATER
-from quorate.objects.protocol.messages import Call, CallsDone, ObjectName, Problem, Read, Run, RunDone, Sent, State
-from quorate.services.api import Group, Refused
-from quorate.services.objects.execution.call_queues import Lines, Turn
-from quorate.services.objects.execution.leader_forwarder import Asker
-from quorate.services.objects.execution.prefetch import Foresight
+from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
+from quorate.objects.protocol.messages import (
+    BatchResult,
+    Call,
+    ObjectName,
+    ObjectState,
+    OutboundResult,
+    Problem,
+    ReadObject,
+    RunTransaction,
+    TransactionResult,
+)
+from quorate.services.api import Group, RejectReason
+from quorate.services.objects.execution.call_queues import CallQueues, TransactionLock
+from quorate.services.objects.execution.leader_forwarder import LeaderForwarder
+from quorate.services.objects.execution.prefetch import ReadSetPredictor
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
-    Outcome,
+    RequestResult,
+    await_result,
     conflict,
-    may_pass,
-    outcome_of,
+    is_retryable,
+    outcome_unknown,
     over_quota,
-    told_again,
+    replay_cached_result,
     too_large,
     too_old,
     unavailable,
-    unknown,
 )
-from quorate.services.objects.execution.speculative_state import Ahead, Seen
-from quorate.services.objects.execution.write_throttle import Submissions
+from quorate.services.objects.execution.speculative_state import ReadVersion, SpeculativeState
+from quorate.services.objects.execution.write_throttle import WriteThrottle
 from quorate.services.objects.store.commands import (
+    CachedResult,
     Commit,
     Task,
-    Told,
-    answer_key,
     commit_id,
-    gist,
+    make_result_key,
     object_key,
-    object_of,
+    parse_object_key,
+    request_fingerprint,
 )
-from quorate.services.objects.store.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, NotTaken, Result, Store, Why
-from quorate.services.objects.workers.client import Works
+from quorate.services.objects.store.store import (
+    MAX_COMMIT_BYTES,
+    MAX_STATE_BYTES,
+    Aborted,
+    AbortReason,
+    ApplyResult,
+    Store,
+)
+from quorate.services.objects.workers.client import WorkerClient
 
 MAX_OBJECTS: Final = 1_000
-"""That a transaction reads, and that it writes: applying a commit takes a bounded time."""
+"""The maximum number of objects that a transaction may read or write. It bounds the time to apply a commit."""
 MAX_READ_BYTES: Final = 64 << 20
-"""Of their states: they are copied to the worker."""
-MAX_KNOWN_BYTES: Final = 1 << 20
-"""Of the states that a transaction is given at once, because it will probably read them."""
-FIRST_PAUSE_S: Final = 0.001
-LONGEST_PAUSE_S: Final = 0.25
-HOT_MS: Final = 1_000
-"""After a transaction was passed on to the leader, others of its name go there at once for so long."""
-_NEVER_RAN: Final = "again"
-"""The worker's code for what was not carried out, by no fault of its own."""
+"""The limit on the total size of the states that a transaction reads, all of which are copied to the worker."""
+MAX_PREFETCH_BYTES: Final = 1 << 20
+"""Prefetching stops when the prefetched states exceed this size."""
+INITIAL_BACKOFF_S: Final = 0.001
+MAX_BACKOFF_S: Final = 0.25
+CONTENTION_WINDOW_MS: Final = 1_000
+"""After a conflict sends a transaction to the leader, others with the same name go there directly for this long."""
+_NOT_EXECUTED_CODE: Final = "again"
+"""The problem code for work that was not executed through no fault of its own, and should be retried."""
 
 
 class _Attempt:
-    """One run of the function."""
+    """One execution of a transaction function, which serves the worker's reads and records the read set."""
 
     def __init__(
         self,
-        ahead: Ahead,
-        works: Works,
-        trip: _Trip,
-        guess: Sequence[ObjectName],
-        is_taken: Callable[[ObjectName], bool] | None,
+        speculative: SpeculativeState,
+        worker: WorkerClient,
+        txn: _TransactionRequest,
+        prefetch: Sequence[ObjectName],
+        is_busy: Callable[[ObjectName], bool] | None,
     ) -> None:
-        """`guess`: what it will probably read.
+        """Start the function in the worker.
 
-        `is_taken`: whether it is another transaction's turn to use an object.  None: it is this one's.
+        `prefetch` lists the objects that it will probably read. `is_busy` returns whether another transaction is using
+        an object, and is None if this transaction holds a lock.
         """
-        self.reads: dict[bytes, Seen] = {}
-        """By the object's key."""
-        self.asked: list[ObjectName] = []
-        """For what was not guessed."""
-        self.changed = b""
-        """An object that changed while the function ran."""
-        self.done: asyncio.Future[RunDone | None] = asyncio.get_running_loop().create_future()
-        """None: it did not come to an end."""
-        self._ahead = ahead
-        self._works = works
-        self._is_taken = is_taken
-        self._seen_version = ahead.version()
-        """The last one at which all that was read was known to hold."""
+        self.reads: dict[bytes, ReadVersion] = {}
+        """The version that was read of each object, by row key."""
+        self.prefetch_misses: list[ObjectName] = []
+        """The objects that the worker had to request because they were not prefetched."""
+        self.conflict_key = b""
+        """The key of an object that changed or was busy during the attempt, or empty."""
+        self.finished: asyncio.Future[TransactionResult | None] = asyncio.get_running_loop().create_future()
+        """Resolves to the worker's result, or to None if the attempt was aborted."""
+        self._speculative = speculative
+        self._worker = worker
+        self._is_busy = is_busy
+        self._validated_version = speculative.version()
+        """The latest `SpeculativeState.version` at which the read set was known to be valid."""
         self.read_bytes = 0
-        self.work = works.begin(self.heard)
-        known: list[State] = []
-        for target in guess:
-            if self.read_bytes > MAX_KNOWN_BYTES:
+        self.work_id = worker.register(self.on_message)
+        prefetched: list[ObjectState] = []
+        for target in prefetch:
+            if self.read_bytes > MAX_PREFETCH_BYTES:
                 break
-            known.append(self._state_of(target))
-        if not any(self._has_to_wait(state.target) for state in known):
-            works.send(Run(self.work, trip.transaction, trip.arguments, trip.request, tuple(known)))
+            prefetched.append(self._read_object(target))
+        if not any(self._abort_if_busy(state.target) for state in prefetched):
+            worker.send(RunTransaction(self.work_id, txn.transaction, txn.arguments, txn.request_id, tuple(prefetched)))
 
-    def _has_to_wait(self, target: ObjectName) -> bool:
-        """Others use the object.  So this run is over."""
-        if self._is_taken is None or not self._is_taken(target):
+    def _abort_if_busy(self, target: ObjectName) -> bool:
+        """Abort the attempt and return True if another transaction is using the object."""
+        if self._is_busy is None or not self._is_busy(target):
             return False
-        self.changed = object_key(target)
-        self.done.set_result(None)
+        self.conflict_key = object_key(target)
+        self.finished.set_result(None)
         return True
 
-    def _state_of(self, target: ObjectName) -> State:
+    def _read_object(self, target: ObjectName) -> ObjectState:
         key = object_key(target)
-        seen, state = self._ahead.look(key)
-        self.reads[key] = seen
+        read_version, state = self._speculative.get(key)
+        self.reads[key] = read_version
         self.read_bytes += len(state or b"")
-        return State(self.work, target, seen if isinstance(seen, int) else None, state)
+        return ObjectState(self.work_id, target, read_version if isinstance(read_version, int) else None, state)
 
-    def heard(self, message: CallsDone | Read | RunDone | Sent | None) -> None:
-        if self.done.done():
+    def on_message(self, message: BatchResult | ReadObject | TransactionResult | OutboundResult | None) -> None:
+        if self.finished.done():
             return
-        if isinstance(message, Read):
-            if not self.holds() or self.reads_too_much():
-                self.done.set_result(None)
+        if isinstance(message, ReadObject):
+            if not self.validate() or self.exceeds_read_limit():
+                self.finished.set_result(None)
                 return
-            self.asked.append(message.target)
-            state = self._state_of(message.target)
-            if not self._has_to_wait(message.target):
-                self._works.send(state)
+            self.prefetch_misses.append(message.target)
+            state = self._read_object(message.target)
+            if not self._abort_if_busy(message.target):
+                self._worker.send(state)
         else:
-            assert message is None or isinstance(message, RunDone), message
-            self.done.set_result(message)
+            assert message is None or isinstance(message, TransactionResult), message
+            self.finished.set_result(message)
 
-    def reads_too_much(self) -> bool:
+    def exceeds_read_limit(self) -> bool:
         return len(self.reads) > MAX_OBJECTS or self.read_bytes > MAX_READ_BYTES
 
-    def holds(self, *, applied: bool = False) -> bool:
-        """All that was read is as it was."""
-        version = self._ahead.version()
-        if applied or version != self._seen_version:
-            outdated = self._ahead.outdated(self.reads, applied=applied)
-            if outdated is not None:
-                self.changed = outdated
+    def validate(self, *, applied_only: bool = False) -> bool:
+        """Return whether all objects in the read set are unchanged. If not, set `conflict_key`."""
+        version = self._speculative.version()
+        if applied_only or version != self._validated_version:
+            conflict_key = self._speculative.find_conflict(self.reads, applied_only=applied_only)
+            if conflict_key is not None:
+                self.conflict_key = conflict_key
                 return False
-            self._seen_version = version
+            self._validated_version = version
         return True
 
 
-class _Submitted:
-    """Waits for a commit (`submissions.Waiter`)."""
+class _CommitWaiter:
+    """A `Waiter` that exposes the outcome of a submitted commit as a future."""
 
     def __init__(self) -> None:
-        self.outcome: asyncio.Future[Result | Refused | None] = asyncio.get_running_loop().create_future()
-        """None: that is not known."""
+        self.future: asyncio.Future[ApplyResult | RejectReason | None] = asyncio.get_running_loop().create_future()
+        """Resolves to None if the outcome is unknown."""
 
-    def applied(self, result: Result) -> None:
+    def on_applied(self, result: ApplyResult) -> None:
         self._set(result)
 
-    def refused(self, why: Refused) -> None:
-        self._set(why)
+    def on_rejected(self, reason: RejectReason) -> None:
+        self._set(reason)
 
-    def lost(self) -> None:
+    def on_outcome_unknown(self) -> None:
         self._set(None)
 
-    def _set(self, outcome: Result | Refused | None) -> None:
-        if not self.outcome.done():
-            self.outcome.set_result(outcome)
+    def _set(self, outcome: ApplyResult | RejectReason | None) -> None:
+        if not self.future.done():
+            self.future.set_result(outcome)
 
 
-class _Trip:
-    """A transaction, from the request to the answer."""
+class _TransactionRequest:
+    """The state of one transaction request, which persists across its attempts."""
 
     __slots__ = (
-        *("answer_key", "arguments", "burns", "fought", "in_doubt", "needs_revision", "read", "request", "task"),
+        *(
+            "result_key",
+            "arguments",
+            "must_cache_result",
+            "conflict_key",
+            "in_doubt",
+            "needs_revision",
+            "read_set",
+            "request_id",
+            "task_id",
+        ),
         "transaction",
     )
 
-    def __init__(self, transaction: str, arguments: bytes, request: str, again: bool, task: bytes) -> None:
+    def __init__(self, transaction: str, arguments: bytes, request_id: str, is_retry: bool, task_id: bytes) -> None:
         self.transaction = transaction
         self.arguments = arguments
-        self.request = request
-        self.answer_key = b"" if task else answer_key(request)
-        self.task = task
-        self.burns = again
-        """An earlier commit of this request may still be under way.  So an answer that changes nothing is committed as
-        well: then the earlier one cannot take effect any more."""
-        self.fought = b""
-        """The object that was changed by others last."""
-        self.read: list[ObjectName] = []
-        """What it read last."""
-        self.in_doubt = again
-        """It may have taken effect, or may yet."""
+        self.request_id = request_id
+        self.result_key = b"" if task_id else make_result_key(request_id)
+        self.task_id = task_id
+        self.must_cache_result = is_retry
+        """Whether an earlier commit of this request may still be in flight. If so, even a result that changes nothing
+        is committed, which prevents the earlier commit from taking effect.
+        """
+        self.conflict_key = b""
+        """The key of the object that caused the latest conflict, or empty."""
+        self.read_set: list[ObjectName] = []
+        """The objects that the previous attempt read. The next attempt locks and prefetches them after a conflict."""
+        self.in_doubt = is_retry
+        """Whether the request may have taken effect, or still may."""
         self.needs_revision = False
         """The function reads `Object.revision`, so it cannot run on states whose commits are still in flight."""
 
-    def gist(self) -> int:
-        return gist(ObjectName("", self.transaction), Call("", self.arguments))
+    def fingerprint(self) -> int:
+        return request_fingerprint(ObjectName("", self.transaction), Call("", self.arguments))
 
 
-class Runs:
-    """Of one node."""
+class TransactionExecutor:
+    """Executes transactions and deletions, and retries them after conflicts until their deadline."""
 
     def __init__(
         self,
         store: Store,
         group: Group,
-        submissions: Submissions,
-        works: Works,
-        ahead: Ahead,
-        lines: Lines,
-        asker: Asker,
+        throttle: WriteThrottle,
+        worker: WorkerClient,
+        speculative: SpeculativeState,
+        call_queues: CallQueues,
+        forwarder: LeaderForwarder,
         quota: Quota,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._submissions: Final = submissions
-        self._works: Final = works
-        self._ahead: Final = ahead
-        self._lines: Final = lines
-        self._asker: Final = asker
+        self._throttle: Final = throttle
+        self._worker: Final = worker
+        self._speculative: Final = speculative
+        self._call_queues: Final = call_queues
+        self._forwarder: Final = forwarder
         self._quota: Final = quota
-        self._foresight: Final = Foresight()
-        self._fought_ms: dict[str, int] = {}
-        """When a transaction of this name was last passed on to the leader."""
+        self._predictor: Final = ReadSetPredictor()
+        self._last_forwarded_ms: dict[str, int] = {}
+        """For each transaction name, when a conflict last caused it to be forwarded to the leader."""
         self._has_leader: Final = asyncio.Event()
-        self.repeated = 0
+        self.retry_count = 0
 
     async def run(
         self,
         transaction: str,
         arguments: bytes,
-        request: str,
+        request_id: str,
         *,
-        again: bool,
-        deadline_s: float,
-        task: bytes = b"",
-        stays: bool = False,
-    ) -> Outcome:
-        """`again`: this request may have been made before.  `stays`: it was passed on already.
+        is_retry: bool,
+        timeout_s: float,
+        task_id: bytes = b"",
+        local_only: bool = False,
+    ) -> RequestResult:
+        """Run a transaction until it completes or times out.
 
-        Raises ValueError where the request's id is none.
+        Args:
+            transaction: The name of the transaction function.
+            arguments: Its arguments, as a JSON object.
+            request_id: The id that deduplicates retries.
+            is_retry: Whether the request may have been sent before.
+            timeout_s: Seconds until the request fails.
+            task_id: The scheduled task that this transaction completes, if any.
+            local_only: Never forward the request, because another node has already forwarded it here.
+
+        Raises:
+            ValueError: The request id is invalid.
         """
-        trip = _Trip(transaction, arguments, request, again, task)
+        txn = _TransactionRequest(transaction, arguments, request_id, is_retry, task_id)
         # A forwarded request does not name its task, so it would neither complete the task nor notice a cancellation.
-        stays = stays or bool(task)
-        until_s = asyncio.get_running_loop().time() + deadline_s
+        local_only = local_only or bool(task_id)
+        expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
-            async with asyncio.timeout_at(until_s):
+            async with asyncio.timeout_at(expires_at_s):
                 now_ms = self._group.now_ms()
-                if stays or now_ms - self._fought_ms.get(transaction, -HOT_MS) >= HOT_MS:
-                    outcome = await self._repeat(trip, stays)
+                if (
+                    local_only
+                    or now_ms - self._last_forwarded_ms.get(transaction, -CONTENTION_WINDOW_MS) >= CONTENTION_WINDOW_MS
+                ):
+                    outcome = await self._run_with_retries(txn, local_only)
                     if outcome is not None:
-                        return unknown() if trip.in_doubt and not again and _is_too_old(outcome) else outcome
-                    self._fought_ms[transaction] = now_ms
-                call = Call("", arguments, request)
-                left_s = until_s - asyncio.get_running_loop().time()
-                was_in_doubt, trip.in_doubt = trip.in_doubt, True
-                target, ask = ObjectName("", transaction), self._asker.ask
-                outcome = await outcome_of(lambda tell: ask(target, call, left_s, tell, again=trip.burns))
-                was_refused = outcome.problem is not None and outcome.problem.code == "unavailable"
-                return unknown() if was_in_doubt and (was_refused or _is_too_old(outcome)) else outcome
+                        return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
+                    self._last_forwarded_ms[transaction] = now_ms
+                call = Call("", arguments, request_id)
+                remaining_s = expires_at_s - asyncio.get_running_loop().time()
+                was_in_doubt, txn.in_doubt = txn.in_doubt, True
+                target, forward = ObjectName("", transaction), self._forwarder.submit
+                outcome = await await_result(
+                    lambda on_result: forward(target, call, remaining_s, on_result, is_retry=txn.must_cache_result)
+                )
+                was_rejected = outcome.problem is not None and outcome.problem.code == "unavailable"
+                return outcome_unknown() if was_in_doubt and (was_rejected or _is_too_old(outcome)) else outcome
         except TimeoutError:
-            if trip.in_doubt:
-                return unknown()
-            if trip.fought:
-                return conflict(trip.fought)
-            return unavailable("nobody leads" if self._group.leadership.leader is None else "the deadline came first")
+            if txn.in_doubt:
+                return outcome_unknown()
+            if txn.conflict_key:
+                return conflict(txn.conflict_key)
+            return unavailable(
+                "there is no leader" if self._group.leadership.leader is None else "the request timed out"
+            )
 
-    async def _repeat(self, trip: _Trip, stays: bool) -> Outcome | None:
-        """Run it until it is done.  None: others got in its way, and the leader is another node."""
-        pause_s = FIRST_PAUSE_S
+    async def _run_with_retries(self, txn: _TransactionRequest, local_only: bool) -> RequestResult | None:
+        """Run attempts until one has a result. Return None if a conflict means that the request should go to the
+        leader.
+        """
+        backoff_s = INITIAL_BACKOFF_S
         while True:
-            turn = self._lines.take_turn(trip.read) if trip.fought and self._lines.leads() else None
+            lock = (
+                self._call_queues.lock_objects(txn.read_set)
+                if txn.conflict_key and self._call_queues.is_leader()
+                else None
+            )
             try:
-                if turn is not None:
-                    await turn.ready
-                    # While this transaction has the turn, others cannot add to the commits that it waits for.
-                    while trip.needs_revision and any(self._ahead.has(object_key(each)) for each in trip.read):
-                        await self._ahead.next_settled()
-                outcome = await self._attempt(trip, turn)
+                if lock is not None:
+                    await lock.ready
+                    # While this transaction holds the lock, others cannot add to the commits that it waits for.
+                    while txn.needs_revision and any(
+                        self._speculative.has_pending_write(object_key(target)) for target in txn.read_set
+                    ):
+                        await self._speculative.next_settled()
+                outcome = await self._run_attempt(txn, lock)
             finally:
-                if turn is not None:
-                    turn.end()
+                if lock is not None:
+                    lock.release()
             if outcome is not None:
                 return outcome
-            self.repeated += 1
-            if trip.fought and not self._lines.leads() and not stays:
+            self.retry_count += 1
+            if txn.conflict_key and not self._call_queues.is_leader() and not local_only:
                 return None
-            if not trip.fought or not self._lines.leads():
-                await asyncio.sleep(self._group.random.randrange(0, int(pause_s * 1e6)) / 1e6)
-                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            if not txn.conflict_key or not self._call_queues.is_leader():
+                await asyncio.sleep(self._group.random.randrange(0, int(backoff_s * 1e6)) / 1e6)
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
-    async def delete(self, target: ObjectName, request: str, *, again: bool, deadline_s: float) -> Outcome:
-        """The shortest transaction, for which no user code is needed.  Raises ValueError where `request` is no id."""
-        key, told_key, in_doubt, why = object_key(target), answer_key(request), False, "nobody leads"
-        about = gist(target, Call("", b""))
+    async def delete(self, target: ObjectName, request_id: str, *, is_retry: bool, timeout_s: float) -> RequestResult:
+        """Delete an object with a commit that needs no user code. Raises `ValueError` if the request id is invalid."""
+        key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
+        fingerprint = request_fingerprint(target, Call("", b""))
         try:
-            async with asyncio.timeout(deadline_s):
+            async with asyncio.timeout(timeout_s):
                 while True:
-                    answer = self._store.answers.get(told_key)
-                    if answer is not None:
-                        return told_again(answer[1], self._group.token(), about)
-                    if not self._store.is_timely(told_key):
-                        return unknown() if in_doubt else too_old(self._store, self._group.wall_ms())
+                    cached = self._store.results.get(result_key)
+                    if cached is not None:
+                        return replay_cached_result(cached[1], self._group.session_token(), fingerprint)
+                    if not self._store.is_in_window(result_key):
+                        return outcome_unknown() if in_doubt else too_old(self._store, self._group.wall_ms())
                     revision, _ = self._store.objects.get(key) or (0, None)
-                    told = b"true" if revision else b"false"
+                    existed = b"true" if revision else b"false"
                     command = Commit(
                         ((key, revision),),
                         ((key, None),),
-                        ((told_key, msgspec.msgpack.encode(Told(told, None, about))),),
+                        ((result_key, msgspec.msgpack.encode(CachedResult(existed, None, fingerprint))),),
                         deleted=(key,),
                     )
-                    await self._leader()
-                    submitted = _Submitted()
+                    await self._wait_for_leader()
+                    waiter = _CommitWaiter()
                     was_in_doubt, in_doubt = in_doubt, True
-                    self._group.submit([msgspec.msgpack.encode(command)], [submitted])
-                    result = await submitted.outcome
+                    self._group.submit([msgspec.msgpack.encode(command)], [waiter])
+                    result = await waiter.future
                     if isinstance(result, int):
-                        return Outcome(told, token=self._group.token())
+                        return RequestResult(existed, token=self._group.session_token())
                     in_doubt = was_in_doubt or result is None
-                    if isinstance(result, NotTaken) and result.why is Why.TOO_OLD:
-                        return unknown() if in_doubt else too_old(self._store)
-                    if isinstance(result, Refused):
-                        why = result.value
-                        await asyncio.sleep(LONGEST_PAUSE_S)
+                    if isinstance(result, Aborted) and result.reason is AbortReason.TOO_OLD:
+                        return outcome_unknown() if in_doubt else too_old(self._store)
+                    if isinstance(result, RejectReason):
+                        reason = result.value
+                        await asyncio.sleep(MAX_BACKOFF_S)
         except TimeoutError:
-            return unknown() if in_doubt or again else unavailable(why)
+            return outcome_unknown() if in_doubt or is_retry else unavailable(reason)
 
-    async def _leader(self) -> None:
-        """Wait for one.  What is submitted before that may be carried out when its caller has given up."""
+    async def _wait_for_leader(self) -> None:
+        """Wait until a leader is known. A command submitted earlier could be executed after its caller has timed
+        out.
+        """
         while self._group.leadership.leader is None:
             self._has_leader.clear()
             await self._has_leader.wait()
 
-    def leadership_changed(self, leadership: Leadership) -> None:
+    def on_leadership_change(self, leadership: Leadership) -> None:
         if leadership.leader is not None:
             self._has_leader.set()
 
-    async def _attempt(self, trip: _Trip, turn: Turn | None) -> Outcome | None:
-        """None: once more."""
-        if (over := self._over(trip)) is not None:
-            return over
-        if turn is None:
-            guess, is_taken = self._foresight.guess(trip.transaction, trip.arguments), self._lines.is_taken
-            attempt = _Attempt(self._ahead, self._works, trip, guess, is_taken)
+    async def _run_attempt(self, txn: _TransactionRequest, lock: TransactionLock | None) -> RequestResult | None:
+        """Execute the function once, and commit or confirm its result. Return None if it must be retried."""
+        if (known_result := self._known_result(txn)) is not None:
+            return known_result
+        if lock is None:
+            prefetch, is_busy = self._predictor.predict(txn.transaction, txn.arguments), self._call_queues.is_busy
+            attempt = _Attempt(self._speculative, self._worker, txn, prefetch, is_busy)
         else:
-            attempt = _Attempt(self._ahead, self._works, trip, trip.read, None)
+            attempt = _Attempt(self._speculative, self._worker, txn, txn.read_set, None)
         try:
-            done = await attempt.done
+            response = await attempt.finished
         finally:
-            self._works.give_up(attempt.work)
-            trip.read = [
-                object_of(key) for key, revision in attempt.reads.items() if revision or key == attempt.changed
+            self._worker.cancel(attempt.work_id)
+            txn.read_set = [
+                parse_object_key(key)
+                for key, revision in attempt.reads.items()
+                if revision or key == attempt.conflict_key
             ]
-        if attempt.reads_too_much():
-            return too_large(f"a transaction reads at most {MAX_OBJECTS} objects, and {MAX_READ_BYTES >> 20} MiB")
-        if done is None or (done.problem is not None and done.problem.code == _NEVER_RAN):
-            trip.fought = attempt.changed or trip.fought
+        if attempt.exceeds_read_limit():
+            return too_large(f"a transaction can read at most {MAX_OBJECTS} objects and {MAX_READ_BYTES >> 20} MiB")
+        if response is None or (response.problem is not None and response.problem.code == _NOT_EXECUTED_CODE):
+            txn.conflict_key = attempt.conflict_key or txn.conflict_key
             return None
-        if done.needs_revision:
-            trip.needs_revision = True
-            trip.fought = next(key for key, seen in attempt.reads.items() if isinstance(seen, bytes))
+        if response.needs_revision:
+            txn.needs_revision = True
+            txn.conflict_key = next(
+                key for key, read_version in attempt.reads.items() if isinstance(read_version, bytes)
+            )
             return None
-        for target in done.unread:
+        for target in response.unused_prefetches:
             attempt.reads.pop(object_key(target), None)
-        if done.problem is None and (attempt.asked or done.unread):
-            self._foresight.learn(trip.transaction, trip.arguments, attempt.asked, done.unread)
-        if done.problem is None and (problem := _too_large(done)) is not None:
-            return problem
-        if done.problem is None and (done.writes or done.later):
-            return await self._commit(trip, attempt, done, turn)
-        if (done.problem is None or not may_pass(done.problem)) if trip.task else trip.burns:
-            return await self._commit(trip, attempt, RunDone(done.work, done.answer, done.problem), turn)
-        return await self._confirm(trip, attempt, done.answer, done.problem)
+        if response.problem is None and (attempt.prefetch_misses or response.unused_prefetches):
+            self._predictor.learn(txn.transaction, txn.arguments, attempt.prefetch_misses, response.unused_prefetches)
+        if response.problem is None and (size_error := _check_size_limits(response)) is not None:
+            return size_error
+        if response.problem is None and (response.writes or response.tasks):
+            return await self._commit(txn, attempt, response, lock)
+        if (response.problem is None or not is_retryable(response.problem)) if txn.task_id else txn.must_cache_result:
+            return await self._commit(
+                txn, attempt, TransactionResult(response.work_id, response.value, response.problem), lock
+            )
+        return await self._confirm_read_only(txn, attempt, response.value, response.problem)
 
-    def _over(self, trip: _Trip) -> Outcome | None:
-        """What is known of the request without running it."""
-        token = self._group.token()
-        if trip.task:
-            return None if self._store.has_task(trip.task) else Outcome(token=token)
-        answer = self._store.answers.get(trip.answer_key)
-        if answer is not None:
-            return told_again(answer[1], token, trip.gist())
-        return None if self._store.is_timely(trip.answer_key) else too_old(self._store, self._group.wall_ms())
+    def _known_result(self, txn: _TransactionRequest) -> RequestResult | None:
+        """Return the result if the request has already finished or is too old, and None if it must be executed."""
+        token = self._group.session_token()
+        if txn.task_id:
+            return None if self._store.has_task(txn.task_id) else RequestResult(token=token)
+        cached = self._store.results.get(txn.result_key)
+        if cached is not None:
+            return replay_cached_result(cached[1], token, txn.fingerprint())
+        return None if self._store.is_in_window(txn.result_key) else too_old(self._store, self._group.wall_ms())
 
-    async def _confirm(self, trip: _Trip, attempt: _Attempt, answer: bytes, problem: Problem | None) -> Outcome | None:
-        passed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._group.barrier(lambda done: None if passed.done() else passed.set_result(done))
-        if not await passed:
+    async def _confirm_read_only(
+        self, txn: _TransactionRequest, attempt: _Attempt, value: bytes, problem: Problem | None
+    ) -> RequestResult | None:
+        """Validate an attempt that needs no commit after a read index. Return None if it must be retried."""
+        confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result(is_confirmed))
+        if not await confirmed:
             return None
-        if (over := self._over(trip)) is not None:
-            return over
-        if not attempt.holds(applied=True):
-            trip.fought = attempt.changed
+        if (known_result := self._known_result(txn)) is not None:
+            return known_result
+        if not attempt.validate(applied_only=True):
+            txn.conflict_key = attempt.conflict_key
             return None
-        return Outcome(answer, problem, self._group.token())
+        return RequestResult(value, problem, self._group.session_token())
 
-    async def _commit(self, trip: _Trip, attempt: _Attempt, done: RunDone, turn: Turn | None) -> Outcome | None:
-        await self._leader()
-        if not attempt.holds():
-            trip.fought = attempt.changed
+    async def _commit(
+        self, txn: _TransactionRequest, attempt: _Attempt, response: TransactionResult, lock: TransactionLock | None
+    ) -> RequestResult | None:
+        """Submit the attempt's commit and wait for the outcome. Return None if the transaction must be retried."""
+        await self._wait_for_leader()
+        if not attempt.validate():
+            txn.conflict_key = attempt.conflict_key
             return None
-        told = msgspec.msgpack.encode(
-            Told(done.answer, done.problem, trip.gist(), self._group.random.randrange(0, 1 << 32))
+        encoded_result = msgspec.msgpack.encode(
+            CachedResult(response.value, response.problem, txn.fingerprint(), self._group.random.randrange(0, 1 << 32))
         )
         command = Commit(
             tuple(attempt.reads.items()),
-            tuple((object_key(write.target), write.state) for write in done.writes),
-            () if trip.task else ((trip.answer_key, told),),
-            tuple(Task(later, object_key(later.origin) if later.origin else b"") for later in done.later),
-            (trip.task.decode(),) if trip.task else (),
-            tuple(object_key(write.target) for write in done.writes if write.was_deleted),
+            tuple((object_key(write.target), write.state) for write in response.writes),
+            () if txn.task_id else ((txn.result_key, encoded_result),),
+            tuple(Task(spec, object_key(spec.origin) if spec.origin else b"") for spec in response.tasks),
+            (txn.task_id.decode(),) if txn.task_id else (),
+            tuple(object_key(write.target) for write in response.writes if write.was_deleted),
         )
-        if self._quota.refuses(command):
-            return unknown() if trip.in_doubt else over_quota()
-        submitted = _Submitted()
-        was_in_doubt, trip.in_doubt = trip.in_doubt, True
-        follows = any(isinstance(seen, bytes) for seen in attempt.reads.values())
+        if self._quota.rejects(command):
+            return outcome_unknown() if txn.in_doubt else over_quota()
+        waiter = _CommitWaiter()
+        was_in_doubt, txn.in_doubt = txn.in_doubt, True
+        is_dependent = any(isinstance(read_version, bytes) for read_version in attempt.reads.values())
         rows = len(command.writes) + len(command.tasks)
-        self._submissions.submit(msgspec.msgpack.encode(command), submitted, rows=rows, follows=follows)
-        if trip.task or not self._lines.leads():
-            result = await submitted.outcome
+        self._throttle.submit(msgspec.msgpack.encode(command), waiter, rows=rows, is_dependent=is_dependent)
+        if txn.task_id or not self._call_queues.is_leader():
+            result = await waiter.future
         else:
-            # The next one need not wait.
-            commit = commit_id(trip.answer_key, told)
-            self._ahead.submitted(commit, command.writes)
-            if turn is not None:
-                turn.end()
+            # Publish the writes speculatively, so that the next transaction need not wait for this commit.
+            speculative_id = commit_id(txn.result_key, encoded_result)
+            self._speculative.add(speculative_id, command.writes)
+            if lock is not None:
+                lock.release()
             try:
-                result = await submitted.outcome
+                result = await waiter.future
             finally:
-                self._lines.settled(self._ahead.settled(commit, command.writes))
+                self._call_queues.on_writes_settled(self._speculative.settle(speculative_id, command.writes))
         if result is None:
-            trip.burns = True
+            txn.must_cache_result = True
             return None
-        trip.in_doubt = was_in_doubt
-        if isinstance(result, Refused):
-            if result is Refused.NO_LEADER:
+        txn.in_doubt = was_in_doubt
+        if isinstance(result, RejectReason):
+            if result is RejectReason.NO_LEADER:
                 return None
-            return unknown() if trip.in_doubt else unavailable(result.value)
-        if isinstance(result, NotTaken):
-            if result.why is Why.CHANGED:
-                trip.fought = result.key
-            return too_old(self._store) if result.why is Why.TOO_OLD else None
-        return Outcome(done.answer, done.problem, self._group.token())
+            return outcome_unknown() if txn.in_doubt else unavailable(result.value)
+        if isinstance(result, Aborted):
+            if result.reason is AbortReason.CONFLICT:
+                txn.conflict_key = result.key
+            return too_old(self._store) if result.reason is AbortReason.TOO_OLD else None
+        return RequestResult(response.value, response.problem, self._group.session_token())
 
 
-def _is_too_old(outcome: Outcome) -> bool:
+def _is_too_old(outcome: RequestResult) -> bool:
     return outcome.problem is not None and outcome.problem.code == "too_old"
 
 
-def _too_large(done: RunDone) -> Outcome | None:
-    sizes = [len(write.state or b"") for write in done.writes]
+def _check_size_limits(response: TransactionResult) -> RequestResult | None:
+    sizes = [len(write.state or b"") for write in response.writes]
     if len(sizes) > MAX_OBJECTS:
-        return too_large(f"a transaction writes at most {MAX_OBJECTS} objects")
-    if len(done.later) > MAX_LATER:
-        return too_large(f"a transaction asks for at most {MAX_LATER} things at a later time")
+        return too_large(f"a transaction can write at most {MAX_OBJECTS} objects")
+    if len(response.tasks) > MAX_TASKS_PER_COMMIT:
+        return too_large(f"a transaction can schedule at most {MAX_TASKS_PER_COMMIT} tasks")
     if max(sizes, default=0) > MAX_STATE_BYTES:
-        return too_large(f"an object would have {max(sizes)} bytes: at most {MAX_STATE_BYTES} are allowed")
-    total = sum(sizes) + len(done.answer) + sum(len(later.body) for later in done.later)
-    if total > MAX_COMMIT_BYTES:
-        return too_large(f"the transaction would write {total} bytes: at most {MAX_COMMIT_BYTES} are allowed")
+        return too_large(f"an object's state would be {max(sizes)} bytes, but the limit is {MAX_STATE_BYTES}")
+    total_bytes = sum(sizes) + len(response.value) + sum(len(spec.body) for spec in response.tasks)
+    if total_bytes > MAX_COMMIT_BYTES:
+        return too_large(f"the transaction would write {total_bytes} bytes, but the limit is {MAX_COMMIT_BYTES}")
     return None

@@ -1,7 +1,8 @@
-"""Commits on their way to the log.  Large ones go one after another, so that small ones come in between.
+"""Limits the large commits in flight, so that small commits do not wait behind them.
 
-A group commits what its door submits in the order of submission.  If eight clients wrote a megabyte each, everybody
-else's next write would wait for all eight.  A commit is large by its weight: its bytes, and the rows that it changes.
+A group commits commands in the order in which its frontend submits them. If eight clients each wrote a megabyte, every
+other client's next write would wait for all eight. A commit's weight is its size in bytes plus a charge for each row
+that it changes.
 """
 
 from __future__ import annotations
@@ -10,97 +11,102 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from quorate.services.api import Group, Refused
-from quorate.services.objects.store.store import Result
+from quorate.services.api import Group, RejectReason
+from quorate.services.objects.store.store import ApplyResult
 
-SMALL_BYTES: Final = 16 << 10
-"""Such commits never wait here."""
-ROW_BYTES: Final = 512
-"""Writing an object or adding a task takes a store about as long as so many bytes."""
-MAX_UNDER_WAY_BYTES: Final = 512 << 10
-"""Of larger ones, unless a single one is larger."""
-MAX_WAITING_BYTES: Final = 8 << 20
-"""Then the door takes no more calls for a while."""
+SMALL_COMMIT_BYTES: Final = 16 << 10
+"""A commit up to this weight bypasses the queue, unless it depends on an earlier commit."""
+ROW_WEIGHT_BYTES: Final = 512
+"""Writing an object or adding a task takes the store about as long as processing this many bytes."""
+MAX_IN_FLIGHT_BYTES: Final = 512 << 10
+"""The limit on the total weight of large commits in flight. A single commit may exceed it."""
+MAX_QUEUED_BYTES: Final = 8 << 20
+"""While more than this is queued, the frontend delays new calls."""
 
 
 class Waiter(Protocol):
-    """Who submitted a command, and hears of it once."""
+    """Receives the outcome of a submitted command, through exactly one of these methods."""
 
-    def applied(self, result: Result) -> None: ...
+    def on_applied(self, result: ApplyResult) -> None: ...
 
-    def refused(self, why: Refused) -> None: ...
+    def on_rejected(self, reason: RejectReason) -> None: ...
 
-    def lost(self) -> None: ...
+    def on_outcome_unknown(self) -> None: ...
 
 
-class _Large(NamedTuple):
-    """Waits for a large commit in the place of whoever submitted it."""
+class _ThrottledCommit(NamedTuple):
+    """A queued or in-flight commit, which wraps the original `Waiter` to notify the throttle when it finishes."""
 
-    submissions: Submissions
+    throttle: WriteThrottle
     command: bytes
     waiter: Waiter
-    generation: int | None
+    term: int | None
     weight_bytes: int
 
-    def applied(self, result: Result) -> None:
-        self.submissions.ended(self)
-        self.waiter.applied(result)
+    def on_applied(self, result: ApplyResult) -> None:
+        self.throttle.on_finished(self)
+        self.waiter.on_applied(result)
 
-    def refused(self, why: Refused) -> None:
-        self.submissions.ended(self)
-        self.waiter.refused(why)
+    def on_rejected(self, reason: RejectReason) -> None:
+        self.throttle.on_finished(self)
+        self.waiter.on_rejected(reason)
 
-    def lost(self) -> None:
-        self.submissions.ended(self)
-        self.waiter.lost()
+    def on_outcome_unknown(self) -> None:
+        self.throttle.on_finished(self)
+        self.waiter.on_outcome_unknown()
 
 
-class Submissions:
-    """Of one node."""
+class WriteThrottle:
+    """Submits small commits immediately, and queues large ones until there is capacity for them."""
 
-    def __init__(self, group: Group, relieved: Callable[[], None]) -> None:
-        """`relieved` is called when `is_congested` becomes false."""
+    def __init__(self, group: Group, on_drain: Callable[[], None]) -> None:
+        """`on_drain` is called when `is_overloaded` becomes false."""
         self._group: Final = group
-        self._relieved: Final = relieved
-        self._waiting: deque[_Large] = deque()
-        self._waiting_bytes = 0
-        self._under_way_bytes = 0
+        self._on_drain: Final = on_drain
+        self._queue: deque[_ThrottledCommit] = deque()
+        self._queued_bytes = 0
+        self._in_flight_bytes = 0
 
     def submit(
-        self, command: bytes, waiter: Waiter, generation: int | None = None, *, rows: int = 0, follows: bool = False
+        self, command: bytes, waiter: Waiter, term: int | None = None, *, rows: int = 0, is_dependent: bool = False
     ) -> None:
-        """As `Group.submit`.  `rows`: how many objects and tasks the command writes.
+        """Submit a command to the group, either immediately or after queueing it.
 
-        `follows`: the command rests on an earlier one, and must not overtake it.
+        Args:
+            command: The encoded command.
+            waiter: Receives the outcome.
+            term: Restricts the command to this term, as in `Group.submit`.
+            rows: The number of objects and tasks that the command writes.
+            is_dependent: Whether the command depends on an earlier one, which it must not overtake.
         """
-        weight_bytes = len(command) + rows * ROW_BYTES
-        if weight_bytes <= SMALL_BYTES and not (follows and self._waiting):
-            self._group.submit([command], [waiter], generation)
+        weight_bytes = len(command) + rows * ROW_WEIGHT_BYTES
+        if weight_bytes <= SMALL_COMMIT_BYTES and not (is_dependent and self._queue):
+            self._group.submit([command], [waiter], term)
             return
-        self._waiting.append(_Large(self, command, waiter, generation, weight_bytes))
-        self._waiting_bytes += len(command)
-        self._go_on()
+        self._queue.append(_ThrottledCommit(self, command, waiter, term, weight_bytes))
+        self._queued_bytes += len(command)
+        self._submit_queued()
 
-    def is_congested(self) -> bool:
-        return self._waiting_bytes > MAX_WAITING_BYTES
+    def is_overloaded(self) -> bool:
+        return self._queued_bytes > MAX_QUEUED_BYTES
 
-    def ended(self, large: _Large) -> None:
-        self._under_way_bytes -= large.weight_bytes
+    def on_finished(self, commit: _ThrottledCommit) -> None:
+        self._in_flight_bytes -= commit.weight_bytes
         self.resume()
 
     def resume(self) -> None:
-        """A large commit has ended here, or the other nodes have applied it."""
-        was_congested = self.is_congested()
-        self._go_on()
-        if was_congested and not self.is_congested():
-            self._relieved()
+        """Submit the queued commits that now fit, after a large commit has finished or the followers have caught up."""
+        was_overloaded = self.is_overloaded()
+        self._submit_queued()
+        if was_overloaded and not self.is_overloaded():
+            self._on_drain()
 
-    def _go_on(self) -> None:
-        while self._waiting and self._group.is_followed():
-            large = self._waiting[0]
-            if self._under_way_bytes and self._under_way_bytes + large.weight_bytes > MAX_UNDER_WAY_BYTES:
+    def _submit_queued(self) -> None:
+        while self._queue and self._group.followers_caught_up():
+            commit = self._queue[0]
+            if self._in_flight_bytes and self._in_flight_bytes + commit.weight_bytes > MAX_IN_FLIGHT_BYTES:
                 return
-            del self._waiting[0]
-            self._waiting_bytes -= len(large.command)
-            self._under_way_bytes += large.weight_bytes
-            self._group.submit([large.command], [large], large.generation)
+            del self._queue[0]
+            self._queued_bytes -= len(commit.command)
+            self._in_flight_bytes += commit.weight_bytes
+            self._group.submit([commit.command], [commit], commit.term)

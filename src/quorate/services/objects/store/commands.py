@@ -1,4 +1,4 @@
-"""What is proposed to the store, as MessagePack, and by which keys its rows are known."""
+"""The commands that the objects store applies, and the encodings of its row keys."""
 
 from __future__ import annotations
 
@@ -7,99 +7,109 @@ from zlib import crc32
 
 import msgspec
 
-from quorate.objects.protocol.messages import Call, Later, ObjectName, Problem
-from quorate.objects.protocol.request_id import born_ms
+from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
+from quorate.objects.protocol.request_id import request_timestamp_ms
 
 CHECKSUM_BYTES: Final = 4
-BORN_BYTES: Final = 6
-_LAST_MS: Final = (1 << 8 * BORN_BYTES) - 1
-OPAQUE: Final = b"\xff" * BORN_BYTES
+TIMESTAMP_BYTES: Final = 6
+_MAX_TIMESTAMP_MS: Final = (1 << 8 * TIMESTAMP_BYTES) - 1
+OPAQUE_PREFIX: Final = b"\xff" * TIMESTAMP_BYTES
 """Prefix of the result keys of opaque request ids. They sort after all timestamped ones."""
 SWEEP_FORMAT: Final = 4
-"""The format that adds `Sweep`, `EnableOutbound`, `Commit.deleted`, `Later.is_timer` and opaque request ids.
+"""The format that adds `Sweep`, `EnableOutbound`, `Commit.deleted`, `TaskSpec.is_timer` and opaque request ids.
 
 Before it, the store treats them exactly as a release that does not know them.
 """
 
 
 def object_key(target: ObjectName) -> bytes:
-    """Objects of one class are neighbours, in the order of their keys."""
-    return f"{target.kind}\0{target.key}".encode()
+    """Return an object's row key. The objects of one class are adjacent, and sorted by their keys."""
+    return f"{target.type_name}\0{target.key}".encode()
 
 
-def object_of(key: bytes) -> ObjectName:
-    kind, _, name = key.decode().partition("\0")
-    return ObjectName(kind, name)
+def parse_object_key(key: bytes) -> ObjectName:
+    type_name, _, name = key.decode().partition("\0")
+    return ObjectName(type_name, name)
 
 
-def answer_key(request: str) -> bytes:
-    """Of the answer to a request: the oldest come first.  Raises ValueError for what is no request's id."""
-    time_ms = born_ms(request)
-    return OPAQUE + request.encode() if time_ms is None else key_of_born(time_ms, request)
+def make_result_key(request_id: str) -> bytes:
+    """Return the row key of a request's cached result. Timestamped ids sort oldest first, before all opaque ids.
+
+    Raises:
+        ValueError: The request id is invalid.
+    """
+    time_ms = request_timestamp_ms(request_id)
+    return OPAQUE_PREFIX + request_id.encode() if time_ms is None else timestamped_result_key(time_ms, request_id)
 
 
-def key_of_born(born_ms: int, request: str) -> bytes:
-    """`answer_key`, where it is known when the request was born."""
-    return born_ms.to_bytes(BORN_BYTES, "big") + request.encode()
+def timestamped_result_key(timestamp_ms: int, request_id: str) -> bytes:
+    """Return the same key as `make_result_key`, for a request id whose timestamp is already known."""
+    return timestamp_ms.to_bytes(TIMESTAMP_BYTES, "big") + request_id.encode()
 
 
-def born_before(time_ms: int) -> bytes:
-    """No answer to a request that was born before this time has a key that is not less."""
-    return min(max(time_ms, 0), _LAST_MS).to_bytes(BORN_BYTES, "big")
+def time_prefix(time_ms: int) -> bytes:
+    """Encode a time as a key prefix, which is the exclusive upper bound for the keys of all earlier times."""
+    return min(max(time_ms, 0), _MAX_TIMESTAMP_MS).to_bytes(TIMESTAMP_BYTES, "big")
 
 
-def time_of_key(key: bytes) -> int:
+def key_timestamp_ms(key: bytes) -> int:
     """Return the Unix time in milliseconds with which a key begins."""
-    return int.from_bytes(key[:BORN_BYTES], "big")
+    return int.from_bytes(key[:TIMESTAMP_BYTES], "big")
 
 
-def request_of(key: bytes) -> str:
-    return key[BORN_BYTES:].decode()
+def request_id_of(key: bytes) -> str:
+    return key[TIMESTAMP_BYTES:].decode()
 
 
-def gist(target: ObjectName, call: Call) -> int:
-    """Of what is asked for: whoever repeats a request repeats this."""
-    return crc32(call.arguments, crc32(f"{target.kind}/{target.key}/{call.method}".encode()))
+def request_fingerprint(target: ObjectName, call: Call) -> int:
+    """Return a checksum of a request's content, which distinguishes a retry from another request with the same id."""
+    return crc32(call.arguments, crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a caller was told, and is told again."""
+class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored result of a request, which is returned again if the client retries."""
 
-    answer: bytes = b""
+    value: bytes = b""
     problem: Problem | None = None
-    gist: int = 0
-    """Of the request."""
-    run: int = 0
-    """A request may run several times.  Of a transaction, this tells one run from the others."""
+    fingerprint: int = 0
+    """The `request_fingerprint` of the request."""
+    nonce: int = 0
+    """A random number that distinguishes the executions of a transaction, which may run several times."""
 
 
-def commit_id(answer_key: bytes, told: bytes) -> bytes:
-    """Of the commit that holds this answer (`Told`).  Another run of the same request has another one."""
-    return answer_key + crc32(told).to_bytes(CHECKSUM_BYTES, "big")
+def commit_id(result_key: bytes, encoded_result: bytes) -> bytes:
+    """Return the id of the commit that contains this `CachedResult`. Each execution of a request has a different id."""
+    return result_key + crc32(encoded_result).to_bytes(CHECKSUM_BYTES, "big")
 
 
 class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What an object asked for at a time to come."""
+    """A scheduled task, as the store keeps it."""
 
-    later: Later
+    spec: TaskSpec
     origin: bytes = b""
-    """The object's key; empty: a transaction asked for it."""
+    """The row key of the object that scheduled the task, or empty if a transaction function did."""
     attempts: int = 0
-    """That failed."""
+    """The number of failed attempts so far."""
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """All of it, or nothing: where an object that was read has changed, an answer is known, or a task is gone."""
+    """Atomically applies the effects of a batch of calls or of a transaction.
+
+    The store rejects the whole commit if an object in `reads` has changed, if a request in `results` already has a
+    result or is too old, or if a task in `completed_tasks` is no longer pending.
+    """
 
     reads: tuple[tuple[bytes, int | bytes], ...]
-    """(object's key, its revision; 0: it was not there).  Or the `commit_id` of the commit that wrote it."""
+    """Pairs of object key and expected version. The version is a revision (0 for a missing object), or the `commit_id`
+    of the commit that wrote the object.
+    """
     writes: tuple[tuple[bytes, bytes | None], ...] = ()
-    """(object's key, new state; None: it is deleted)"""
-    answers: tuple[tuple[bytes, bytes], ...] = ()
-    """(`answer_key`, `Told`)"""
+    """Pairs of object key and new state. A state of None deletes the object."""
+    results: tuple[tuple[bytes, bytes], ...] = ()
+    """Pairs of result key and encoded `CachedResult`."""
     tasks: tuple[Task, ...] = ()
-    done: tuple[str, ...] = ()
-    """Tasks that this carries out."""
+    completed_tasks: tuple[str, ...] = ()
+    """The ids of the tasks that this commit completes."""
     deleted: tuple[bytes, ...] = ()
     """Keys of the objects whose tasks are cancelled, before `tasks` are added.
 
@@ -108,23 +118,23 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """A task could not be carried out: it is tried again."""
+    """Reschedules a task after a failed attempt."""
 
-    task: str
-    at_ms: int
+    task_id: str
+    due_ms: int
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """Does a bounded amount of maintenance. It takes no revision."""
+    """Performs a bounded amount of cleanup in the store. It does not increment the revision."""
 
-    expired_ms: int
+    expire_before_ms: int
     """Results with opaque ids that were stored before this Unix time are deleted."""
     time_ms: int | None = None
     """Replaces the store's time, which an earlier leader with a fast clock has advanced."""
 
 
 class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """An operator lets a restored cluster send outbound HTTP requests. It takes no revision."""
+    """Lets a restored cluster send outbound HTTP requests again. It does not increment the revision."""
 
 
 Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound

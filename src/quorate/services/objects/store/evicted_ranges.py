@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from quorate.services.objects.store.commands import time_of_key
+from quorate.services.objects.store.commands import key_timestamp_ms
 
 MAX_RANGES: Final = 8
 MIN_GAP_MS: Final = 60_000
 """Ranges that are closer than this are merged."""
 
 
-class ForgottenRanges:
-    """A small set of time ranges that covers the timestamps of all deleted results.
+class EvictedRanges:
+    """A small set of time ranges that covers the timestamps of all evicted request results.
 
-    A request with a timestamp in one of the ranges may already have been executed, so the store must refuse it.
-    A single high-water mark would be enough if time never went back. With ranges, the store can return to the
-    correct time after a leader with a fast clock: the jump has left a gap in which no result was ever deleted.
+    A request with a timestamp in one of the ranges may already have been executed, so the store must reject it.
+
+    A single high-water mark would be enough if time never went back. With ranges, the store can return to the correct
+    time after a leader with a fast clock: the jump has left a gap in which no result was ever deleted.
     """
 
     __slots__ = ("end_ms", "ranges")
@@ -36,14 +37,14 @@ class ForgottenRanges:
             else:
                 merged.append((start, end))
         if len(merged) > MAX_RANGES:
-            at = min(range(MAX_RANGES), key=lambda at: merged[at + 1][0] - merged[at][1])
-            merged[at : at + 2] = [(merged[at][0], merged[at + 1][1])]
+            index = min(range(MAX_RANGES), key=lambda index: merged[index + 1][0] - merged[index][1])
+            merged[index : index + 2] = [(merged[index][0], merged[index + 1][1])]
         self.ranges = merged
         self.end_ms = merged[-1][1]
 
     def add_keys(self, keys: Sequence[bytes]) -> None:
         """Cover the timestamps of these sorted result keys."""
-        first_ms, last_ms = time_of_key(keys[0]), time_of_key(keys[-1])
+        first_ms, last_ms = key_timestamp_ms(keys[0]), key_timestamp_ms(keys[-1])
         if last_ms - first_ms < MIN_GAP_MS:
             self.add(first_ms, last_ms + 1)
         else:

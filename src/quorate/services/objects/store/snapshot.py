@@ -1,4 +1,4 @@
-"""Snapshots of the store: the head, then the rows of each table (`quorate.services.objects.store.table`)."""
+"""Writes and loads snapshots of the objects store: a header, followed by the rows of each table in chunks."""
 
 from __future__ import annotations
 
@@ -11,105 +11,120 @@ from quorate.runtime import format_version
 from quorate.services.objects.store.table import Rows, Table
 
 FORMAT_VERSION: Final = 2
-"""Version 1 has only the first three tables, and its head ends with `counts`."""
-TABLES: Final = 5
-TABLES_IN_VERSION_1: Final = 3
+"""Version 1 has only the first three tables, and its header ends with `row_counts`."""
+TABLE_COUNT: Final = 5
+TABLE_COUNT_V1: Final = 3
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
-    """The first slice."""
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
+    """The first chunk of a snapshot, with the store's scalar state and the size of each table."""
 
     format_version: int
-    """Stands here in every format."""
+    """This field has the same position in every format version."""
     revision: int
     time_ms: int
     horizon_ms: int
-    counts: tuple[int, ...]
-    """Rows of each table."""
+    row_counts: tuple[int, ...]
+    """The number of rows in each table."""
     log_time_ms: int | None = None
-    forgotten: tuple[tuple[int, int], ...] | None = None
+    evicted: tuple[tuple[int, int], ...] | None = None
     opaque_bytes: int = 0
     outbound_paused: bool = False
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
-    """Rows of a table, known by its number."""
+class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
+    """A snapshot chunk with rows of one table, which is identified by its index."""
 
     rows: Rows
     table: int
 
 
-_Slice: TypeAlias = Head | Part
+_Chunk: TypeAlias = SnapshotHeader | RowChunk
 
 
 class SnapshotWriter:
-    """The slices of a snapshot of the moment at which this was made.  `close` it unless it is exhausted."""
+    """Iterates over the chunks of a point-in-time snapshot. The caller must exhaust it or call `close`."""
 
-    def __init__(self, head: Head, tables: tuple[Table, ...]) -> None:
+    def __init__(self, header: SnapshotHeader, tables: tuple[Table, ...]) -> None:
         self._tables = tables
         for table in tables:
             table.begin_snapshot()
-        self._slices = self._write(head)
+        self._chunks = self._encode_chunks(header)
 
     def __iter__(self) -> Iterator[bytes]:
         return self
 
     def __next__(self) -> bytes:
-        return next(self._slices)
+        return next(self._chunks)
 
     def close(self) -> None:
         """Abandon the snapshot."""
-        self._slices = iter(())
+        self._chunks = iter(())
         for table in self._tables:
             table.end_snapshot()
 
-    def _write(self, head: Head) -> Iterator[bytes]:
+    def _encode_chunks(self, header: SnapshotHeader) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        if head.format_version == 1:
-            yield encode((Head.__struct_config__.tag, 1, head.revision, head.time_ms, head.horizon_ms, head.counts))
+        if header.format_version == 1:
+            yield encode(
+                (
+                    SnapshotHeader.__struct_config__.tag,
+                    1,
+                    header.revision,
+                    header.time_ms,
+                    header.horizon_ms,
+                    header.row_counts,
+                )
+            )
         else:
-            yield encode(head)
-        for number, table in enumerate(self._tables):
+            yield encode(header)
+        for table_index, table in enumerate(self._tables):
             for rows in table.snapshot():
-                yield encode(Part(rows, number))
+                yield encode(RowChunk(rows, table_index))
 
 
 class SnapshotLoader:
-    """Builds the tables from slices; `install` gets them at the end."""
+    """Rebuilds the tables from snapshot chunks, and passes them to `install` at the end."""
 
     def __init__(
-        self, install: Callable[[Head, tuple[Table, ...]], None], loaded: Mapping[int, Callable[[Rows], None]]
+        self,
+        install: Callable[[SnapshotHeader, tuple[Table, ...]], None],
+        on_rows: Mapping[int, Callable[[Rows], None]],
     ) -> None:
-        """`loaded`: told of the rows of that table, as they come."""
+        """`on_rows` maps a table index to a callback that receives the table's rows as they arrive."""
         self._install = install
-        self._loaded = loaded
-        self._decode = msgspec.msgpack.Decoder(_Slice).decode
-        self._head: Head | None = None
+        self._on_rows = on_rows
+        self._decode = msgspec.msgpack.Decoder(_Chunk).decode
+        self._header: SnapshotHeader | None = None
         self._tables: tuple[Table, ...] = ()
 
-    def feed(self, slice_: bytes) -> None:
-        """Raises ValueError where the bytes are not a slice of such a snapshot, UnknownFormat."""
-        if self._head is None:
-            format_version.check_item("the snapshot of objects", slice_, 1, 1, FORMAT_VERSION)
+    def feed(self, chunk: bytes) -> None:
+        """Load the next chunk. Raises `ValueError` if it is invalid, or `UnknownFormatError` if its version is
+        unsupported.
+        """
+        if self._header is None:
+            format_version.check_array_item("the objects snapshot", chunk, 1, 1, FORMAT_VERSION)
         try:
-            part = self._decode(slice_)
+            decoded = self._decode(chunk)
         except msgspec.MsgspecError as error:
-            raise ValueError(f"not a slice of a snapshot of objects: {error}") from error
-        if isinstance(part, Head):
-            if self._head is not None:
-                raise ValueError(f"snapshot: expected one head, found {part}")
-            self._head = part
-            self._tables = tuple(Table() for _ in part.counts)
-        elif not 0 <= part.table < len(self._tables):
-            raise ValueError(f"snapshot: rows of table {part.table}, and there are {len(self._tables)}")
+            raise ValueError(f"invalid chunk in the objects snapshot: {error}") from error
+        if isinstance(decoded, SnapshotHeader):
+            if self._header is not None:
+                raise ValueError(f"snapshot: expected only one header, found another: {decoded}")
+            self._header = decoded
+            self._tables = tuple(Table() for _ in decoded.row_counts)
+        elif not 0 <= decoded.table < len(self._tables):
+            raise ValueError(
+                f"snapshot: found rows for table {decoded.table}, but there are only {len(self._tables)} tables"
+            )
         else:
-            self._tables[part.table].load(part.rows)
-            if (loaded := self._loaded.get(part.table)) is not None:
-                loaded(part.rows)
+            self._tables[decoded.table].load(decoded.rows)
+            if (on_rows := self._on_rows.get(decoded.table)) is not None:
+                on_rows(decoded.rows)
 
     def finish(self) -> None:
-        """Raises ValueError where slices are missing."""
-        found = tuple(map(len, self._tables))
-        if self._head is None or found != self._head.counts:
-            raise ValueError(f"snapshot: expected {self._head}, found {found} rows")
-        self._install(self._head, (*self._tables, *(Table() for _ in range(len(found), TABLES))))
+        """Install the loaded tables. Raises `ValueError` if chunks are missing."""
+        row_counts = tuple(map(len, self._tables))
+        if self._header is None or row_counts != self._header.row_counts:
+            raise ValueError(f"snapshot: expected {self._header}, found {row_counts} rows")
+        self._install(self._header, (*self._tables, *(Table() for _ in range(len(row_counts), TABLE_COUNT))))

@@ -1,8 +1,8 @@
-"""Rows in the order of their keys, and exact snapshots of them while they change.
+"""A sorted key-value table that can produce a consistent snapshot incrementally while it is being changed.
 
-A snapshot is of the moment at which it was begun.  It walks through the table, a piece at a time.  From that moment on
-the table keeps the first pre-image of each row behind the walk that is changed, made or deleted; the walk leaves those
-out, and they are written in the end.
+A snapshot reflects the moment at which it began, but scans the table one chunk at a time. When a row that the scan has
+not yet reached is first changed, created or deleted, the table saves its pre-image. The scan skips such rows, and their
+pre-images are written at the end.
 """
 
 from __future__ import annotations
@@ -14,136 +14,138 @@ from zlib import crc32
 from quorate.services.common.sorted_keys import SortedKeys
 
 Row: TypeAlias = tuple[int, bytes]
-"""(revision of the commit that wrote it, data)"""
+"""The revision of the commit that wrote the row, and the row's data."""
 Rows: TypeAlias = list[tuple[bytes, int, bytes]]
-"""Key, revision and data of each."""
+"""A list of (key, revision, data) tuples."""
 
-ROWS_AT_ONCE: Final = 1000
-"""In a slice of a snapshot, and in a part that replicas compare; about a millisecond's work."""
-BYTES_AT_ONCE: Final = 128 << 10
-"""A slice or part ends with the row that passes this."""
-SHARDS: Final = 64
-"""Dicts by `crc32(key)`: the longest stop that one of them makes when it grows is short at a million rows too."""
+CHUNK_ROWS: Final = 1000
+"""The maximum number of rows in a snapshot chunk or a checksum range. They take about a millisecond to process."""
+CHUNK_BYTES: Final = 128 << 10
+"""A chunk or range ends with the row that reaches this size."""
+SHARD_COUNT: Final = 64
+"""Rows are spread over this many dicts by `crc32(key)`, so resizing one causes only a short stall at a million rows."""
 
 
 class Table:
-    """See the module's head."""
+    """Maps byte keys to a revision and data, with range scans and copy-on-write snapshots."""
 
-    __slots__ = ("_keys", "_preimages", "_shards", "_walked", "key_bytes", "rows_at_once", "size_bytes")
+    __slots__ = ("_keys", "_preimages", "_shards", "_snapshot_cursor", "chunk_rows", "key_bytes", "size_bytes")
 
     def __init__(self) -> None:
-        self._shards: list[dict[bytes, Row]] = [{} for _ in range(SHARDS)]
+        self._shards: list[dict[bytes, Row]] = [{} for _ in range(SHARD_COUNT)]
         self._keys = SortedKeys()
         self._preimages: dict[bytes, Row | None] | None = None
-        """While a snapshot is open.  None in it: there was no such row."""
-        self._walked = b""
-        """The snapshot has written the rows before this key."""
-        self.rows_at_once = ROWS_AT_ONCE
-        """Where there is little, fewer make a snapshot of many slices."""
+        """The original versions of changed rows, while a snapshot is open. A value of None means that the row did not
+        exist.
+        """
+        self._snapshot_cursor = b""
+        """The snapshot has scanned all rows before this key."""
+        self.chunk_rows = CHUNK_ROWS
+        """Can be lowered so that even a small table produces a snapshot with many chunks."""
         self.size_bytes = 0
-        """Of all data, without the keys."""
+        """The total size of the rows' data, excluding keys."""
         self.key_bytes = 0
-        """Of all keys."""
+        """The total size of the keys."""
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def get(self, key: bytes) -> Row | None:
-        return self._shards[crc32(key) % SHARDS].get(key)
+        return self._shards[crc32(key) % SHARD_COUNT].get(key)
 
     def keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """The first so many of [start, end); `end` None is no end."""
+        """Return the first `limit` keys in [start, end). If `end` is None, the range has no upper bound."""
         return self._keys.take(start, end, limit)
 
     def put(self, key: bytes, revision: int, data: bytes) -> None:
-        shard = self._shards[crc32(key) % SHARDS]
-        before = shard.get(key)
+        shard = self._shards[crc32(key) % SHARD_COUNT]
+        old_row = shard.get(key)
         if self._preimages is not None:
-            self._keep(key, before)
-        if before is None:
+            self._save_preimage(key, old_row)
+        if old_row is None:
             self._keys.add(key)
             self.key_bytes += len(key)
         else:
-            self.size_bytes -= len(before[1])
+            self.size_bytes -= len(old_row[1])
         self.size_bytes += len(data)
         shard[key] = (revision, data)
 
     def delete(self, key: bytes) -> None:
-        """Of a row that is there."""
-        before = self._shards[crc32(key) % SHARDS].pop(key)
+        """Delete a row, which must exist."""
+        old_row = self._shards[crc32(key) % SHARD_COUNT].pop(key)
         if self._preimages is not None:
-            self._keep(key, before)
-        self.size_bytes -= len(before[1])
+            self._save_preimage(key, old_row)
+        self.size_bytes -= len(old_row[1])
         self._keys.remove(key)
         self.key_bytes -= len(key)
 
     def load(self, rows: Rows) -> None:
-        """Put rows that are not there yet, and of which no snapshot is open."""
+        """Insert rows in bulk. The keys must be new, and no snapshot may be open."""
         for key, revision, data in rows:
-            self._shards[crc32(key) % SHARDS][key] = (revision, data)
+            self._shards[crc32(key) % SHARD_COUNT][key] = (revision, data)
             self.size_bytes += len(data)
             self.key_bytes += len(key)
         self._keys.add_all(sorted(key for key, _, _ in rows))
 
-    def _keep(self, key: bytes, before: Row | None) -> None:
+    def _save_preimage(self, key: bytes, old_row: Row | None) -> None:
         assert self._preimages is not None
-        if key >= self._walked:
-            self._preimages.setdefault(key, before)
+        if key >= self._snapshot_cursor:
+            self._preimages.setdefault(key, old_row)
 
     # --- snapshots ---------------------------------------------------------------------------
 
     def begin_snapshot(self) -> None:
-        """From now on pre-images are kept, until `end_snapshot`."""
+        """Start saving pre-images, until `end_snapshot` is called."""
         assert self._preimages is None, "one snapshot at a time"
         self._preimages = {}
-        self._walked = b""
+        self._snapshot_cursor = b""
 
     def end_snapshot(self) -> dict[bytes, Row | None]:
         preimages, self._preimages = self._preimages, None
         return preimages or {}
 
     def snapshot(self) -> Iterator[Rows]:
-        """The rows of the moment of `begin_snapshot`, in pieces; ends it."""
+        """Yield the rows as they were at `begin_snapshot` in chunks, and then end the snapshot."""
         assert self._preimages is not None
-        while keys := self._keys.take(self._walked, None, self.rows_at_once):
-            piece: Rows = []
-            room_bytes = BYTES_AT_ONCE
+        while keys := self._keys.take(self._snapshot_cursor, None, self.chunk_rows):
+            chunk: Rows = []
+            budget_bytes = CHUNK_BYTES
             for key in keys:
-                self._walked = key + b"\0"
+                self._snapshot_cursor = key + b"\0"
                 if key not in self._preimages:
                     row = self.get(key)
                     assert row is not None
-                    piece.append((key, *row))
-                    room_bytes -= len(row[1])
-                if room_bytes <= 0:
+                    chunk.append((key, *row))
+                    budget_bytes -= len(row[1])
+                if budget_bytes <= 0:
                     break
-            yield piece
-        yield from self._pieces(self.end_snapshot())
+            yield chunk
+        yield from self._preimage_chunks(self.end_snapshot())
 
-    def _pieces(self, preimages: dict[bytes, Row | None]) -> Iterator[Rows]:
-        piece: Rows = []
-        room_bytes = BYTES_AT_ONCE
+    def _preimage_chunks(self, preimages: dict[bytes, Row | None]) -> Iterator[Rows]:
+        chunk: Rows = []
+        budget_bytes = CHUNK_BYTES
         for key, row in preimages.items():
             if row is not None:
-                piece.append((key, *row))
-                room_bytes -= len(row[1])
-            if len(piece) >= self.rows_at_once or room_bytes <= 0:
-                yield piece
-                piece, room_bytes = [], BYTES_AT_ONCE
-        yield piece
+                chunk.append((key, *row))
+                budget_bytes -= len(row[1])
+            if len(chunk) >= self.chunk_rows or budget_bytes <= 0:
+                yield chunk
+                chunk, budget_bytes = [], CHUNK_BYTES
+        yield chunk
 
-    # --- comparison --------------------------------------------------------------------------
+    # --- checksums -------------------------------------------------------------------------------------
 
     def ranges(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """[start, end) of parts of about equal work, whatever is changed between two of them."""
+        """Yield [start, end) ranges of similar cost that cover all keys. The table may change between iterations."""
         start = b""
         while True:
-            keys = self._keys.take(start, None, ROWS_AT_ONCE)
-            room_bytes = BYTES_AT_ONCE
-            end = None if len(keys) < ROWS_AT_ONCE else keys[-1] + b"\0"
+            keys = self._keys.take(start, None, CHUNK_ROWS)
+            budget_bytes = CHUNK_BYTES
+            end = None if len(keys) < CHUNK_ROWS else keys[-1] + b"\0"
             for key in keys:
-                room_bytes -= len((self.get(key) or (0, b""))[1])
-                if room_bytes <= 0:
+                budget_bytes -= len((self.get(key) or (0, b""))[1])
+                if budget_bytes <= 0:
                     end = key + b"\0"
                     break
             yield start, end
@@ -151,9 +153,9 @@ class Table:
                 return
             start = end
 
-    def checksum(self, start: bytes, end: bytes | None, total: int) -> int:
-        """`total` goes on with the rows of a range."""
-        for key in self._keys.take(start, end, 2 * ROWS_AT_ONCE):
+    def checksum(self, start: bytes, end: bytes | None, crc: int) -> int:
+        """Return `crc` updated with the rows in [start, end)."""
+        for key in self._keys.take(start, end, 2 * CHUNK_ROWS):
             revision, data = self.get(key) or (0, b"")
-            total = crc32(data, crc32(b"%d %d %b" % (revision, len(key), key), total))
-        return total
+            crc = crc32(data, crc32(b"%d %d %b" % (revision, len(key), key), crc))
+        return crc

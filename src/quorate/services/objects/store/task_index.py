@@ -1,4 +1,4 @@
-"""Which tasks are due, and which have a name.  All of it follows from the tasks themselves."""
+"""Indexes scheduled tasks by due time, name and owner. The index is derived from the tasks table."""
 
 from __future__ import annotations
 
@@ -8,83 +8,86 @@ from zlib import crc32
 import msgspec
 
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.objects.store.commands import Task, born_before, object_key, object_of
+from quorate.services.objects.store.commands import Task, object_key, parse_object_key, time_prefix
 from quorate.services.objects.store.table import Rows
 
-QUEUES: Final = 17
-"""Of tasks: one for calls, and the others for requests to the world outside, by server.  So one that does not answer
-holds up its own requests, and few others."""
-OUTSIDE: Final = ("http://", "https://")
-"""What the URLs of requests to the world outside begin with."""
+QUEUE_COUNT: Final = 17
+"""Queue 0 holds calls and transactions. Outbound requests are hashed by host into the other queues, so an unresponsive
+server delays its own requests and few others.
+"""
+OUTBOUND_SCHEMES: Final = ("http://", "https://")
+"""The URL prefixes that identify an outbound HTTP request."""
 
 
 class TaskIndex:
-    """Tasks by their time, in queues, and by name."""
+    """Finds scheduled tasks by due time within a queue, by name, or by the object that owns them."""
 
-    __slots__ = ("_due", "_named", "_owned")
+    __slots__ = ("_by_due_time", "_by_name", "_by_owner")
 
     def __init__(self) -> None:
-        self._due = [SortedKeys() for _ in range(QUEUES)]
-        """Of each task, its time and id."""
-        self._named: dict[tuple[bytes, str], bytes] = {}
-        """(object, name) -> the task that the object asked for under this name."""
-        self._owned = SortedKeys()
+        self._by_due_time = [SortedKeys() for _ in range(QUEUE_COUNT)]
+        """For each queue, the due time of each task followed by its id."""
+        self._by_name: dict[tuple[bytes, str], bytes] = {}
+        """Maps (origin, task name) to the id of the task."""
+        self._by_owner = SortedKeys()
         """Tasks that a deletion would cancel, by owner and then by the revision that created them."""
 
     def add(self, task: Task, key: bytes) -> None:
-        self._due[queue_of(task)].add(_due_key(task, key))
+        self._by_due_time[queue_of(task)].add(_due_key(task, key))
         if owner := owner_of(task):
-            self._owned.add(_owned_key(owner, created_at(key)) + key)
-        if task.later.name:
-            self._named[task.origin, task.later.name] = key
+            self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
+        if task.spec.name:
+            self._by_name[task.origin, task.spec.name] = key
 
     def remove(self, task: Task, key: bytes) -> None:
-        self._due[queue_of(task)].remove(_due_key(task, key))
+        self._by_due_time[queue_of(task)].remove(_due_key(task, key))
         if owner := owner_of(task):
-            self._owned.remove(_owned_key(owner, created_at(key)) + key)
-        if task.later.name:
-            del self._named[task.origin, task.later.name]
+            self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
+        if task.spec.name:
+            del self._by_name[task.origin, task.spec.name]
 
     def load(self, rows: Rows) -> None:
-        """Some of a snapshot's: there may be millions of them."""
+        """Add one chunk of rows from a snapshot. The index is built incrementally, because there may be millions of
+        tasks.
+        """
         for key, _, data in rows:
             self.add(msgspec.msgpack.decode(data, type=Task), key)
 
-    def named(self, origin: bytes, name: str) -> bytes | None:
-        return self._named.get((origin, name))
+    def find_by_name(self, origin: bytes, name: str) -> bytes | None:
+        return self._by_name.get((origin, name))
 
-    def owned(self, owner: bytes, revision: int, limit: int) -> list[bytes]:
+    def owned_by(self, owner: bytes, revision: int, limit: int) -> list[bytes]:
         """Return the keys of up to `limit` tasks that belong to an object and were created before `revision`."""
         start = _owned_key(owner, 0)
-        return [key[len(start) :] for key in self._owned.take(start, _owned_key(owner, revision), limit)]
+        return [key[len(start) :] for key in self._by_owner.take(start, _owned_key(owner, revision), limit)]
 
     def count_outbound(self) -> int:
         """Return the number of pending outbound HTTP requests."""
-        return sum(map(len, self._due[1:]))
+        return sum(map(len, self._by_due_time[1:]))
 
     def due(self, now_ms: int, limit: int, queue: int) -> list[bytes]:
-        """Keys of the tasks of a queue whose time has come, the oldest first."""
-        return [key[6:] for key in self._due[queue].take(b"", born_before(now_ms + 1), limit)]
+        """Return the keys of up to `limit` due tasks in a queue, oldest first."""
+        return [key[6:] for key in self._by_due_time[queue].take(b"", time_prefix(now_ms + 1), limit)]
 
 
 def queue_of(task: Task) -> int:
-    """0: it is a call."""
-    url = task.later.url
-    return 1 + crc32(url.split("/", 3)[2].encode()) % (QUEUES - 1) if url.startswith(OUTSIDE) else 0
+    """Return the index of the task's queue, which is 0 unless the task is an outbound request."""
+    url = task.spec.url
+    return 1 + crc32(url.split("/", 3)[2].encode()) % (QUEUE_COUNT - 1) if url.startswith(OUTBOUND_SCHEMES) else 0
 
 
 def owner_of(task: Task) -> bytes:
     """Return the key of the object whose deletion cancels the task, or an empty key."""
-    owner = task.later.owner(object_of(task.origin) if task.origin else None)
+    owner = task.spec.owner(parse_object_key(task.origin) if task.origin else None)
     return b"" if owner is None else object_key(owner)
 
 
-def task_key(time_ms: int, revision: int, number: int) -> bytes:
+def task_key(time_ms: int, revision: int, index: int) -> bytes:
     """Return the id of one of the tasks that a commit creates."""
-    return f"{time_ms}-{revision:08x}.{number}".encode()
+    return f"{time_ms}-{revision:08x}.{index}".encode()
 
 
-def created_at(key: bytes) -> int:
+def creation_revision(key: bytes) -> int:
     """Return the revision that created the task with this `task_key`."""
     return int(key[key.rindex(b"-") + 1 : key.rindex(b".")], 16)
 
@@ -95,4 +98,4 @@ def _owned_key(owner: bytes, revision: int) -> bytes:
 
 
 def _due_key(task: Task, key: bytes) -> bytes:
-    return born_before(task.later.at_ms) + key
+    return time_prefix(task.spec.due_ms) + key

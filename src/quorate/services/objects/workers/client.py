@@ -1,4 +1,4 @@
-"""What a node has asked its worker for, and to whom the answers go."""
+"""Sends work to a node's worker, and routes each response to the component that is waiting for it."""
 
 from __future__ import annotations
 
@@ -10,135 +10,149 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from quorate.objects.protocol.messages import (
+    BatchResult,
     Call,
-    Calls,
-    CallsDone,
+    CallBatch,
+    CancelWork,
     Catalogue,
     FromWorker,
     ObjectName,
-    Read,
-    RunDone,
-    Sent,
-    Stop,
+    OutboundResult,
+    ReadObject,
     ToWorker,
+    TransactionResult,
     without_shared_positions,
 )
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.objects.store.table import Row
 
-Heard: TypeAlias = Callable[[CallsDone | Read | RunDone | Sent | None], None]
-"""None: the worker was started again, and what it was asked for is lost."""
+ResponseHandler: TypeAlias = Callable[[BatchResult | ReadObject | TransactionResult | OutboundResult | None], None]
+"""Receives the worker's messages for one work item, or None if the worker was restarted and the work is lost."""
 
-MAX_CACHED: Final = 10_000
+MAX_CACHE_ENTRIES: Final = 10_000
 
 
-class Works:
-    """Of one node."""
+class WorkerClient:
+    """The node's client for its worker, which assigns work ids and tracks the states that the worker has cached."""
 
-    def __init__(self, worker: Worker, format: Callable[[], int]) -> None:
-        """`format` returns the cluster's format (`Group.format`), in which the worker's states are passed on."""
-        self._format: Final = format
+    def __init__(self, worker: Worker, cluster_format: Callable[[], int]) -> None:
+        """`cluster_format` returns the current `Group.format`. States from the worker are converted to that format."""
+        self._cluster_format: Final = cluster_format
         self.catalogue: Catalogue | None = None
-        """None until the worker has loaded the code.  What it is asked for before that waits."""
+        """None until the worker has loaded the code. Earlier work is not sent, and its handlers receive None after the
+        load.
+        """
         self.loaded: Final = asyncio.Event()
         self._worker: Final = worker
-        self._number = 0
-        self._heard: dict[int, Heard] = {}
-        self._cached: dict[ObjectName, tuple[int, int, int]] = {}
-        """For each object: the last work sent for it, then the revision and cache tag of the state that this work left
-        in the worker's cache.  The revision is 0 until that state is known to be the stored one."""
+        self._last_work_id = 0
+        self._handlers: dict[int, ResponseHandler] = {}
+        self._cache_entries: dict[ObjectName, tuple[int, int, int]] = {}
+        """For each object: the last work id sent for it, then the revision and cache tag of the state that this work
+        left in the worker's cache. The revision is 0 until that state is known to be the stored one.
+        """
 
     async def start(self) -> None:
-        await self._worker.start(self.heard)
+        await self._worker.start(self.on_message)
 
     async def stop(self) -> None:
         await self._worker.stop()
 
-    def count(self) -> int:
-        """How much is under way."""
-        return len(self._heard)
+    def in_flight_count(self) -> int:
+        """Return the number of work items in flight."""
+        return len(self._handlers)
 
-    def begin(self, heard: Heard) -> int:
-        """A number for new work, whose answers go to `heard`.  After the last one it is forgotten."""
-        self._number += 1
-        self._heard[self._number] = heard
-        return self._number
+    def register(self, handler: ResponseHandler) -> int:
+        """Return a new work id whose messages go to `handler`. The handler is removed after the final response."""
+        self._last_work_id += 1
+        self._handlers[self._last_work_id] = handler
+        return self._last_work_id
 
     def send(self, message: ToWorker) -> None:
         if self.catalogue is not None:
             self._worker.send(message)
 
-    def give_up(self, work: int) -> None:
-        """Nobody waits for it any more, if it still goes on."""
-        if self._heard.pop(work, None) is not None:
-            self.send(Stop(work))
+    def cancel(self, work_id: int) -> None:
+        """Cancel the work item if it is still in flight."""
+        if self._handlers.pop(work_id, None) is not None:
+            self.send(CancelWork(work_id))
 
-    def heard(self, message: FromWorker) -> None:
+    def on_message(self, message: FromWorker) -> None:
         if isinstance(message, Catalogue):
             self.catalogue = message
             self.loaded.set()
-            self._cached.clear()
-            lost, self._heard = self._heard, {}
-            for heard in lost.values():
-                heard(None)
+            self._cache_entries.clear()
+            lost_handlers, self._handlers = self._handlers, {}
+            for lost_handler in lost_handlers.values():
+                lost_handler(None)
             return
-        told = self._heard.get(message.work)
-        if told is not None:
-            if not isinstance(message, Read):
-                del self._heard[message.work]
-            told(message if self._format() >= 4 else _in_format_3(message))
+        handler = self._handlers.get(message.work_id)
+        if handler is not None:
+            if not isinstance(message, ReadObject):
+                del self._handlers[message.work_id]
+            handler(message if self._cluster_format() >= 4 else _to_format_3(message))
 
-    # --- calls, with a state that the worker may have already ----------------------------------
+    # --- method calls ------------------------------------------------------------------------------------
 
     def call(
-        self, target: ObjectName, row: Row | None, calls: tuple[Call, ...], done: Callable[[CallsDone | None], None]
-    ) -> None:
-        """Run calls on the state in `row`.  `done` gets the result, or None if the worker was restarted."""
-        work = self.begin(partial(self._called, target, row, calls, done))
-        revision, state = (0, None) if row is None else row
-        cache_tag = 0
-        cached = self._cached.pop(target, None)
-        if cached is None:
-            if len(self._cached) >= MAX_CACHED:
-                del self._cached[next(iter(self._cached))]
-        elif revision and cached[1] == revision:
-            state, cache_tag = None, cached[2]
-        self._cached[target] = (work, 0, 0)
-        self.send(Calls(work, target, revision, state, calls, cache_tag))
-
-    def _called(
         self,
         target: ObjectName,
         row: Row | None,
         calls: tuple[Call, ...],
-        done: Callable[[CallsDone | None], None],
-        answer: CallsDone | Read | RunDone | Sent | None,
+        on_result: Callable[[BatchResult | None], None],
     ) -> None:
-        if answer is None:
-            done(None)
-            return
-        assert isinstance(answer, CallsDone), answer
-        if answer.needs_state:
-            self._cached.pop(target, None)
-            self.call(target, row, calls, done)
-            return
-        if answer.state is None and row is not None:
-            self.note_cached(target, row[0], answer)
-        done(answer)
+        """Run calls on the state in `row`, which is sent only if the worker is not known to have it cached.
 
-    def note_cached(self, target: ObjectName, revision: int, done: CallsDone) -> None:
+        `on_result` receives the result, or None if the worker was restarted.
+        """
+        work_id = self.register(partial(self._on_batch_result, target, row, calls, on_result))
+        revision, state = (0, None) if row is None else row
+        cache_tag = 0
+        entry = self._cache_entries.pop(target, None)
+        if entry is None:
+            if len(self._cache_entries) >= MAX_CACHE_ENTRIES:
+                del self._cache_entries[next(iter(self._cache_entries))]
+        elif revision and entry[1] == revision:
+            state, cache_tag = None, entry[2]
+        self._cache_entries[target] = (work_id, 0, 0)
+        self.send(CallBatch(work_id, target, revision, state, calls, cache_tag))
+
+    def _on_batch_result(
+        self,
+        target: ObjectName,
+        row: Row | None,
+        calls: tuple[Call, ...],
+        on_result: Callable[[BatchResult | None], None],
+        result: BatchResult | ReadObject | TransactionResult | OutboundResult | None,
+    ) -> None:
+        if result is None:
+            on_result(None)
+            return
+        assert isinstance(result, BatchResult), result
+        if result.needs_state:
+            self._cache_entries.pop(target, None)
+            self.call(target, row, calls, on_result)
+            return
+        if result.state is None and row is not None:
+            self.record_cached_state(target, row[0], result)
+        on_result(result)
+
+    def record_cached_state(self, target: ObjectName, revision: int, result: BatchResult) -> None:
         """Record that the state which this execution left in the worker's cache is the stored state at `revision`."""
-        cached = self._cached.get(target)
-        # Later work for the same object replaces that state, so offering its tag would only cost a round trip.
-        if done.cache_tag and cached is not None and cached[0] == done.work:
-            self._cached[target] = (done.work, revision, done.cache_tag)
+        entry = self._cache_entries.get(target)
+        # Later work for the same object replaces that state, so sending its tag would only cost a round trip.
+        if result.cache_tag and entry is not None and entry[0] == result.work_id:
+            self._cache_entries[target] = (result.work_id, revision, result.cache_tag)
 
 
-def _in_format_3(message: CallsDone | Read | RunDone | Sent) -> CallsDone | Read | RunDone | Sent:
+def _to_format_3(
+    message: BatchResult | ReadObject | TransactionResult | OutboundResult,
+) -> BatchResult | ReadObject | TransactionResult | OutboundResult:
     """Return the message with states that the workers of the previous release can read."""
-    if isinstance(message, CallsDone) and message.state:
+    if isinstance(message, BatchResult) and message.state:
         return replace(message, state=without_shared_positions(message.state))
-    if isinstance(message, RunDone):
-        writes = [replace(each, state=each.state and without_shared_positions(each.state)) for each in message.writes]
+    if isinstance(message, TransactionResult):
+        writes = [
+            replace(write, state=write.state and without_shared_positions(write.state)) for write in message.writes
+        ]
         return replace(message, writes=tuple(writes))
     return message

@@ -1,10 +1,11 @@
-"""What a process gets of the work that waits for it: little at a time, and for each method the same time.
+"""Limits the backlog of a worker process, and shares its time fairly among methods.
 
-A process works on what it has in order.  Had it all that is asked for, a call would wait behind thousands of others
-that take a hundred times as long.  So it gets as much as keeps it busy for some milliseconds.  The rest waits here.
+A process handles its work in order. If it received all work immediately, a fast call could wait behind thousands of
+calls that each take a hundred times as long. It therefore receives only enough to stay busy for a few milliseconds, and
+the rest waits here.
 
-The method that has had the least of the process's time comes next (start-time fair queueing; Goyal, Vin, Cheng 1996).
-So quick calls of one method hardly notice how many slow calls of another one wait.
+The method that has used the least process time goes next (start-time fair queueing; Goyal, Vin and Cheng, 1996). Fast
+calls to one method are therefore barely affected by a backlog of slow calls to another.
 """
 
 from __future__ import annotations
@@ -13,119 +14,122 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
-from quorate.objects.protocol.messages import Calls, Run, Send
+from quorate.objects.protocol.messages import CallBatch, OutboundRequest, RunTransaction
 
-Work: TypeAlias = Calls | Run | Send
-Name: TypeAlias = tuple[str, str]
-"""(class, method), or ("", transaction)"""
+Work: TypeAlias = CallBatch | RunTransaction | OutboundRequest
+MethodName: TypeAlias = tuple[str, str]
+"""(class, method) for a call, or ("", name) for a transaction."""
 
-BUSY_S: Final = 0.01
-UNKNOWN_S: Final = BUSY_S
-"""What a method is taken to need before it ran for the first time: the process gets nothing else meanwhile."""
-STEPS_S: Final = 0.0005
-"""What a transaction counts where methods take turns."""
-BYTE_S: Final = 2e-8
-"""For each byte of arguments and states."""
+MAX_BACKLOG_S: Final = 0.01
+DEFAULT_COST_S: Final = MAX_BACKLOG_S
+"""The assumed cost of a method that has not run yet. It fills the backlog, so nothing else is dispatched meanwhile."""
+ASYNC_WORK_COST_S: Final = 0.0005
+"""The virtual time charged for a transaction or an outbound request."""
+COST_PER_BYTE_S: Final = 2e-8
+"""The estimated cost of each byte of arguments and state."""
 SMOOTHING: Final = 0.2
 MAX_METHODS: Final = 1_000
-"""That are remembered: callers may ask for any name."""
+"""Limits the number of tracked methods, because callers can request arbitrary names."""
 
 
-def name_of(work: Work, call: int = 0) -> Name:
-    """Of one of its calls."""
-    if isinstance(work, Calls):
-        return work.target.kind, work.calls[call].method
-    return "", work.transaction if isinstance(work, Run) else ""
+def method_name(work: Work, call_index: int = 0) -> MethodName:
+    """Return the name of the transaction, or of the method at `call_index` in a batch."""
+    if isinstance(work, CallBatch):
+        return work.target.type_name, work.calls[call_index].method
+    return "", work.transaction if isinstance(work, RunTransaction) else ""
 
 
-class _Method:
-    __slots__ = ("call_s", "had_s", "waiting")
+class _MethodQueue:
+    """The queued work and the cost estimate of one method or transaction."""
+
+    __slots__ = ("mean_call_s", "virtual_time_s", "waiting")
 
     def __init__(self) -> None:
-        self.call_s: float | None = None
-        """How long a call takes, about.  None: that is not known yet."""
-        self.had_s = 0.0
-        """The process's time, of which it has had so much.  Who had nothing for a while gets nothing back for it."""
+        self.mean_call_s: float | None = None
+        """A moving average of the duration of one call, or None before the first measurement."""
+        self.virtual_time_s = 0.0
+        """The process time charged to this method. An idle method accumulates no credit."""
         self.waiting: deque[Work] = deque()
 
 
-class Ration:
-    """Of one process."""
+class FairQueue:
+    """A fair queue that decides which work one worker process receives next, and when."""
 
     def __init__(self) -> None:
-        self._methods: dict[Name, _Method] = {}
-        self._turns: list[tuple[float, Name]] = []
-        """A heap of the methods of which work waits, by what they have had."""
-        self._had_s = 0.0
-        """What the method whose turn it was last had had by then."""
-        self._given: dict[int, tuple[_Method, int, float]] = {}
-        """What the process has: work -> its method, how many calls, and how long they will take.  That is 0 for what
-        mostly waits, and holds nobody up then: transactions, and requests to the world outside."""
-        self._given_s = 0.0
+        self._methods: dict[MethodName, _MethodQueue] = {}
+        self._ready_heap: list[tuple[float, MethodName]] = []
+        """A heap of the methods that have queued work, ordered by virtual time."""
+        self._virtual_time_s = 0.0
+        """The virtual start time of the most recently dispatched work."""
+        self._dispatched: dict[int, tuple[_MethodQueue, int, float]] = {}
+        """Maps each dispatched work id to its method, call count and estimated cost. The cost is 0 for transactions and
+        outbound requests, which mostly wait and do not block the process.
+        """
+        self._backlog_s = 0.0
 
     def add(self, work: Work) -> bool:
-        """Whether the process gets it now.  Else `next` will give it."""
-        name = name_of(work)
+        """Return True if the caller should send the work immediately. Otherwise, queue it for `pop`."""
+        name = method_name(work)
         method = self._methods.get(name)
         if method is None:
-            method = self._remember(name)
-        if not self._turns and self._given_s < BUSY_S:
-            self._give(method, work)
+            method = self._add_method(name)
+        if not self._ready_heap and self._backlog_s < MAX_BACKLOG_S:
+            self._dispatch(method, work)
             return True
         if not method.waiting:
-            method.had_s = max(method.had_s, self._had_s)
-            heappush(self._turns, (method.had_s, name))
+            method.virtual_time_s = max(method.virtual_time_s, self._virtual_time_s)
+            heappush(self._ready_heap, (method.virtual_time_s, name))
         method.waiting.append(work)
         return False
 
-    def next(self) -> Work | None:
-        """None where nothing waits, or the process has enough."""
-        if not self._turns or self._given_s >= BUSY_S:
+    def pop(self) -> Work | None:
+        """Return the next work to send, or None if nothing is queued or the process's backlog is full."""
+        if not self._ready_heap or self._backlog_s >= MAX_BACKLOG_S:
             return None
-        _, name = heappop(self._turns)
+        _, name = heappop(self._ready_heap)
         method = self._methods[name]
         work = method.waiting.popleft()
-        self._give(method, work)
+        self._dispatch(method, work)
         if method.waiting:
-            heappush(self._turns, (method.had_s, name))
+            heappush(self._ready_heap, (method.virtual_time_s, name))
         return work
 
-    def _remember(self, name: Name) -> _Method:
+    def _add_method(self, name: MethodName) -> _MethodQueue:
         if len(self._methods) >= MAX_METHODS:
             self._methods = {name: method for name, method in self._methods.items() if method.waiting}
-        method = self._methods[name] = _Method()
+        method = self._methods[name] = _MethodQueue()
         return method
 
-    def _give(self, method: _Method, work: Work) -> None:
-        calls, cost_s = 0, 0.0
-        if isinstance(work, Calls):
-            calls, size_bytes = len(work.calls), len(work.state or b"")
+    def _dispatch(self, method: _MethodQueue, work: Work) -> None:
+        call_count, cost_s = 0, 0.0
+        if isinstance(work, CallBatch):
+            call_count, size_bytes = len(work.calls), len(work.state or b"")
             for call in work.calls:
                 size_bytes += len(call.arguments)
-            known_s = UNKNOWN_S if method.call_s is None else calls * method.call_s
-            cost_s = max(known_s, size_bytes * BYTE_S)
-        self._had_s = max(self._had_s, method.had_s)
-        method.had_s = self._had_s + (cost_s or STEPS_S)
-        self._given[work.work] = method, calls, cost_s
-        self._given_s += cost_s
+            estimate_s = DEFAULT_COST_S if method.mean_call_s is None else call_count * method.mean_call_s
+            cost_s = max(estimate_s, size_bytes * COST_PER_BYTE_S)
+        self._virtual_time_s = max(self._virtual_time_s, method.virtual_time_s)
+        method.virtual_time_s = self._virtual_time_s + (cost_s or ASYNC_WORK_COST_S)
+        self._dispatched[work.work_id] = method, call_count, cost_s
+        self._backlog_s += cost_s
 
-    def has_given(self, work: int) -> bool:
-        return work in self._given
+    def is_dispatched(self, work_id: int) -> bool:
+        return work_id in self._dispatched
 
-    def answered(self, work: int, took_s: float = 0.0, state_bytes: int = 0) -> None:
-        """With a new state of this size.  Or nobody waits for it any more."""
-        given = self._given.pop(work, None)
-        if given is None:
+    def complete(self, work_id: int, duration_s: float = 0.0, state_bytes: int = 0) -> None:
+        """Remove finished or cancelled work from the backlog, and update the cost estimate of its method."""
+        entry = self._dispatched.pop(work_id, None)
+        if entry is None:
             return
-        method, calls, cost_s = given
-        self._given_s = self._given_s - cost_s if self._given else 0.0
-        if took_s and calls:
-            call_s = (took_s + state_bytes * BYTE_S) / calls
-            before_s = call_s if method.call_s is None else method.call_s
-            method.call_s = before_s + SMOOTHING * (call_s - before_s)
+        method, call_count, cost_s = entry
+        self._backlog_s = self._backlog_s - cost_s if self._dispatched else 0.0
+        if duration_s and call_count:
+            sample_s = (duration_s + state_bytes * COST_PER_BYTE_S) / call_count
+            old_mean_s = sample_s if method.mean_call_s is None else method.mean_call_s
+            method.mean_call_s = old_mean_s + SMOOTHING * (sample_s - old_mean_s)
 
-    def forget(self) -> None:
-        """The process was started again, and nothing waits for it."""
+    def clear(self) -> None:
+        """Discard all queued and dispatched work, but keep the cost estimates."""
         for method in self._methods.values():
             method.waiting.clear()
-        self._turns, self._given, self._given_s = [], {}, 0.0
+        self._ready_heap, self._dispatched, self._backlog_s = [], {}, 0.0

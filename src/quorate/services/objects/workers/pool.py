@@ -1,13 +1,13 @@
-"""User code in two processes, so that nobody waits for a method of others that takes long.
+"""Runs user code in a fast and a slow process, so that a slow method does not delay other calls.
 
-A method cannot be interrupted, and whatever was sent to its process behind it waits.  So if the process is at one
-method for long, the two change places: all else goes to the other one.  From then on, for a minute, calls of that
-method go to the slow process at once.
+A method cannot be interrupted, and everything sent to its process after it must wait. If the fast process stays in one
+method for too long, the two processes swap roles, and the other work moves to the new fast process. For the next
+minute, calls to that method go directly to the slow process.
 
-Each process gets little at a time (`ration`).
+A `FairQueue` keeps the backlog of each process small.
 
-Work that moves to the other process may be executed by both, and only one result is used.  This module does not track
-which process has cached which state: a process checks that itself, by `Calls.cache_tag`.
+Work that moves to the other process may be executed by both, and only one result is used. This module does not track
+which process has cached which state. Each process checks that itself, using `CallBatch.cache_tag`.
 """
 
 from __future__ import annotations
@@ -18,150 +18,154 @@ from functools import partial
 from typing import Final
 
 from quorate.objects.protocol.messages import (
-    Calls,
-    CallsDone,
+    BatchResult,
+    CallBatch,
+    CancelWork,
     Catalogue,
     FromWorker,
-    Read,
-    Send,
-    State,
-    Stop,
+    ObjectState,
+    OutboundRequest,
+    ReadObject,
     ToWorker,
 )
-from quorate.services.objects.workers.fair_queue import Name, Ration, Work, name_of
+from quorate.services.objects.workers.fair_queue import FairQueue, MethodName, Work, method_name
 from quorate.services.objects.workers.supervisor import Spawn, WorkerOptions, WorkerProcess, spawn_subprocess
 
-REMEMBERED_S: Final = 60.0
-ANEW_S: Final = 0.15
-"""If both processes are at something for long, the quick one is started anew after this time."""
+SLOW_METHOD_TTL_S: Final = 60.0
+RESTART_AFTER_S: Final = 0.15
+"""If the slow process is not free to take over, the fast one is restarted once a call has run this long."""
 
 
-class _Side:
-    """One of the processes."""
+class _Lane:
+    """One of the two worker processes, with its queue and the work assigned to it."""
 
-    def __init__(self, options: WorkerOptions, is_long: Callable[[_Side, int, int, float], None], spawn: Spawn) -> None:
-        self.process: Final = WorkerProcess(options, partial(is_long, self), spawn)
-        self.works: dict[int, Work] = {}
-        """What it is for, and has not answered: given to it, or still in the ration."""
-        self.ration: Final = Ration()
-        self.is_there = False
-        """Its code was loaded, once at least."""
-        self.long_work = 0
-        """What it was found to be at for long, last."""
+    def __init__(
+        self, options: WorkerOptions, on_slow_call: Callable[[_Lane, int, int, float], None], spawn: Spawn
+    ) -> None:
+        self.process: Final = WorkerProcess(options, partial(on_slow_call, self), spawn)
+        self.assigned: dict[int, Work] = {}
+        """The unfinished work assigned to this process, whether dispatched or still queued."""
+        self.queue: Final = FairQueue()
+        self.has_loaded = False
+        """Whether the process has loaded the code at least once."""
+        self.slow_work_id = 0
+        """The work item that was most recently reported as slow."""
 
-    def lose(self) -> list[Work]:
-        """All of its works."""
-        self.ration.forget()
-        lost, self.works = self.works, {}
-        return [*lost.values()]
+    def take_all(self) -> list[Work]:
+        """Remove and return all work assigned to this process."""
+        self.queue.clear()
+        assigned, self.assigned = self.assigned, {}
+        return [*assigned.values()]
 
 
 class WorkerPair:
-    """`quorate.objects.protocol.worker_api.Worker`."""
+    """A `Worker` with two processes, which isolates slow methods in one of them."""
 
     def __init__(self, options: WorkerOptions, spawn: Spawn = spawn_subprocess) -> None:
-        self._quick = _Side(options, self._is_long, spawn)
-        self._slow = _Side(options, self._is_long, spawn)
-        self._heard: Callable[[FromWorker], None] = lambda message: None
+        self._fast = _Lane(options, self._on_slow_call, spawn)
+        self._slow = _Lane(options, self._on_slow_call, spawn)
+        self._on_message: Callable[[FromWorker], None] = lambda message: None
         self._catalogue: Catalogue | None = None
-        self._slow_until_s: dict[Name, float] = {}
+        self._slow_until_s: dict[MethodName, float] = {}
 
-    async def start(self, heard: Callable[[FromWorker], None]) -> None:
-        self._heard = heard
-        self._quick.process.begin(partial(self._take, self._quick))
+    async def start(self, on_message: Callable[[FromWorker], None]) -> None:
+        self._on_message = on_message
+        self._fast.process.start_nowait(partial(self._on_process_message, self._fast))
 
     async def stop(self) -> None:
-        for side in (self._quick, self._slow):
-            await side.process.stop()
+        for lane in (self._fast, self._slow):
+            await lane.process.stop()
 
-    # --- the node's side ---------------------------------------------------------------------
+    # --- messages from the node ------------------------------------------------------------------------
 
     def send(self, message: ToWorker) -> None:
-        if isinstance(message, State) or isinstance(message, Stop):  # noqa: SIM101, a union is made each time
-            for side in (self._quick, self._slow):
-                if message.work in side.works:
-                    if isinstance(message, Stop):
-                        del side.works[message.work]
-                        side.ration.answered(message.work)
-                    side.process.send(message)
-                    self._feed(side)
+        if isinstance(message, ObjectState) or isinstance(message, CancelWork):  # noqa: SIM101, a union is made each time
+            for lane in (self._fast, self._slow):
+                if message.work_id in lane.assigned:
+                    if isinstance(message, CancelWork):
+                        del lane.assigned[message.work_id]
+                        lane.queue.complete(message.work_id)
+                    lane.process.send(message)
+                    self._fill_backlog(lane)
             return
-        self._give(message)
+        self._assign(message)
 
-    def _give(self, work: Work) -> None:
-        """To the process that it is for, once that one has little to do."""
-        side = self._quick
-        if self._slow_until_s and self._slow.is_there and self._is_slow(work):
-            side = self._slow
-        side.works[work.work] = work
-        if side.ration.add(work):
-            self._pass(side, work)
+    def _assign(self, work: Work) -> None:
+        """Assign work to the fast or the slow process, and send it as soon as that process's queue allows."""
+        lane = self._fast
+        if self._slow_until_s and self._slow.has_loaded and self._is_slow(work):
+            lane = self._slow
+        lane.assigned[work.work_id] = work
+        if lane.queue.add(work):
+            self._dispatch(lane, work)
 
-    def _feed(self, side: _Side) -> None:
-        while (work := side.ration.next()) is not None:
-            self._pass(side, work)
+    def _fill_backlog(self, lane: _Lane) -> None:
+        while (work := lane.queue.pop()) is not None:
+            self._dispatch(lane, work)
 
-    def _pass(self, side: _Side, work: Work) -> None:
-        if work.work not in side.works:
-            side.ration.answered(work.work)  # nobody waits for it any more
+    def _dispatch(self, lane: _Lane, work: Work) -> None:
+        if work.work_id not in lane.assigned:
+            lane.queue.complete(work.work_id)  # it was cancelled while queued
         else:
-            side.process.send(work)
+            lane.process.send(work)
 
     def _is_slow(self, work: Work) -> bool:
         now_s = asyncio.get_running_loop().time()
-        calls = range(len(work.calls) if isinstance(work, Calls) else 1)
-        return any(self._slow_until_s.get(name_of(work, call), 0.0) > now_s for call in calls)
+        call_indexes = range(len(work.calls) if isinstance(work, CallBatch) else 1)
+        return any(self._slow_until_s.get(method_name(work, call_index), 0.0) > now_s for call_index in call_indexes)
 
-    # --- the processes' side -----------------------------------------------------------------
+    # --- events from the processes ---------------------------------------------------------------------
 
-    def _take(self, side: _Side, message: FromWorker) -> None:
+    def _on_process_message(self, lane: _Lane, message: FromWorker) -> None:
         if isinstance(message, Catalogue):
-            self._loaded(side, message)
-        elif message.work in side.works:  # else the other one has it by now, or nobody waits
-            if not isinstance(message, Read):
-                del side.works[message.work]
-                if isinstance(message, CallsDone):
-                    side.ration.answered(message.work, message.took_s, len(message.state or b""))
+            self._on_loaded(lane, message)
+        elif message.work_id in lane.assigned:  # otherwise it was cancelled, or moved to the other process
+            if not isinstance(message, ReadObject):
+                del lane.assigned[message.work_id]
+                if isinstance(message, BatchResult):
+                    lane.queue.complete(message.work_id, message.duration_s, len(message.state or b""))
                 else:
-                    side.ration.answered(message.work)
-            self._heard(message)
-            self._feed(side)
+                    lane.queue.complete(message.work_id)
+            self._on_message(message)
+            self._fill_backlog(lane)
 
-    def _loaded(self, side: _Side, catalogue: Catalogue) -> None:
-        """It was started, perhaps again: whatever it was at is lost."""
-        side.is_there = True
-        lost = side.lose()
+    def _on_loaded(self, lane: _Lane, catalogue: Catalogue) -> None:
+        """Handle the start or restart of a process, which has lost all of its work."""
+        lane.has_loaded = True
+        lost = lane.take_all()
         if self._catalogue is None or catalogue.digest != self._catalogue.digest:
             if self._catalogue is None:
-                self._slow.process.begin(partial(self._take, self._slow))
+                self._slow.process.start_nowait(partial(self._on_process_message, self._slow))
             self._catalogue = catalogue
-            self._quick.lose()
-            self._slow.lose()
-            self._heard(catalogue)  # and all is sent again
+            self._fast.take_all()
+            self._slow.take_all()
+            self._on_message(catalogue)  # the node then resends all work
             return
         for work in lost:
-            self._give(work)
+            self._assign(work)
 
-    def _is_long(self, side: _Side, work: int, call: int, ran_s: float) -> None:
-        held = side.works.get(work)
-        if held is not None:
-            self._slow_until_s[name_of(held, call)] = asyncio.get_running_loop().time() + REMEMBERED_S
-        side.long_work = work
-        if side is self._quick and self._slow.is_there:
-            if not self._slow.works and not self._slow.process.is_stuck:
-                self._change_places()
-            elif ran_s >= ANEW_S:
-                side.process.start_anew()
+    def _on_slow_call(self, lane: _Lane, work_id: int, call_index: int, elapsed_s: float) -> None:
+        work = lane.assigned.get(work_id)
+        if work is not None:
+            self._slow_until_s[method_name(work, call_index)] = asyncio.get_running_loop().time() + SLOW_METHOD_TTL_S
+        lane.slow_work_id = work_id
+        if lane is self._fast and self._slow.has_loaded:
+            if not self._slow.assigned and not self._slow.process.is_stuck:
+                self._swap_lanes()
+            elif elapsed_s >= RESTART_AFTER_S:
+                lane.process.restart()
 
-    def _change_places(self) -> None:
-        """The quick process is stuck, and the other one has nothing to do."""
-        stuck = self._quick
-        self._quick, self._slow = self._slow, stuck
-        given = {work for work in stuck.works if stuck.ration.has_given(work)}
-        for work in stuck.lose():
+    def _swap_lanes(self) -> None:
+        """Make the idle slow process the fast one, and move the work that is blocked in the other process to it."""
+        stuck = self._fast
+        self._fast, self._slow = self._slow, stuck
+        dispatched = {work for work in stuck.assigned if stuck.queue.is_dispatched(work)}
+        for work in stuck.take_all():
             # An outbound request continues in a thread.  A slow method would be routed back to the same process.
-            if work.work == stuck.long_work or (work.work in given and (isinstance(work, Send) or self._is_slow(work))):
-                stuck.works[work.work] = work
+            if work.work_id == stuck.slow_work_id or (
+                work.work_id in dispatched and (isinstance(work, OutboundRequest) or self._is_slow(work))
+            ):
+                stuck.assigned[work.work_id] = work
             else:
-                stuck.process.send(Stop(work.work))
-                self._give(work)
+                stuck.process.send(CancelWork(work.work_id))
+                self._assign(work)

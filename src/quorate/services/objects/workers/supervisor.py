@@ -1,4 +1,9 @@
-"""The worker as a process beside the node: started, watched, and started again."""
+"""Starts a worker process, enforces its time limit, and restarts it when it exits.
+
+The supervisor polls the process's `ProgressMarker`, and kills the process if the marker stops changing. After a timeout
+or a crash, the marker identifies the work item that was running. Only that item fails, and the others are sent again to
+the new process.
+"""
 
 from __future__ import annotations
 
@@ -17,54 +22,54 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.objects.protocol.messages import (
-    Calls,
-    CallsDone,
+    BatchResult,
+    CallBatch,
+    CancelWork,
     Catalogue,
     FromWorker,
     Problem,
-    Read,
-    Run,
-    RunDone,
-    Stop,
+    ReadObject,
+    RunTransaction,
     ToWorker,
+    TransactionResult,
 )
 from quorate.objects.protocol.pipe import Pipe
-from quorate.objects.protocol.progress_marker import EXIT_ANEW, Mark
+from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.runtime.log_config import LogConfig
 
 _log = logging.getLogger(__name__)
 
-KILLED: Final = "ProcessKilled"
-FROM_OUTSIDE: Final = (-signal.SIGKILL, -signal.SIGTERM)
-"""Exit codes.  An operator does that, or a system without memory."""
-LOOKS_IN_LIMIT: Final = 4
-LONG_S: Final = 0.04
-"""For one method: whoever waits behind it should not have to."""
-LOOK_S: Final = 0.02
-"""While the process has something to do."""
-FIRST_PAUSE_S: Final = 0.25
-LONGEST_PAUSE_S: Final = 5.0
-"""Between two starts of code that cannot be loaded."""
+PROCESS_KILLED: Final = "ProcessKilled"
+EXTERNAL_KILL_CODES: Final = (-signal.SIGKILL, -signal.SIGTERM)
+"""Exit codes that indicate a kill by an operator or the out-of-memory killer, and not a fault of the running call."""
+POLLS_PER_TIME_LIMIT: Final = 4
+SLOW_CALL_S: Final = 0.04
+"""A call that runs this long is reported as slow, so that other work need not wait behind it."""
+BUSY_POLL_INTERVAL_S: Final = 0.02
+"""How often the progress marker is polled while work is in flight."""
+INITIAL_BACKOFF_S: Final = 0.25
+MAX_BACKOFF_S: Final = 5.0
+"""The maximum delay between attempts to start a worker whose code cannot be loaded."""
 
 
 @dataclass(frozen=True)
 class WorkerOptions:
-    """What the user's code may take."""
+    """The code file, resource limits and logging settings of a worker process."""
 
     code: Path
-    limit_s: float = 5.0
-    """For one method, or one step of a transaction between two of its objects."""
+    time_limit_s: float = 5.0
+    """The time limit for one method call, or for one step of a transaction between two awaits."""
     memory_bytes: int = 1 << 30
     log: LogConfig = field(default_factory=LogConfig)
-    """As the node's."""
+    """The same logging settings as the node's."""
     node: int = 0
 
     @cached_property
     def source(self) -> bytes:
-        """Of the code, as it was when it was needed first.  Raises OSError.
+        """The content of the code file when it was first needed. Raises `OSError` if the file is unreadable.
 
-        Whoever edits the file has not yet started the nodes again.  Until then no process may have other classes than
-        the others, whose fields would not fit.
+        It is cached so that edits take effect only when the node restarts. Otherwise, a restarted worker could load
+        different classes than the other workers, and their fields would not match.
         """
         return self.code.read_bytes()
 
@@ -84,11 +89,11 @@ class ChildProcess(Protocol):
         """Kill the process and everything that it started."""
         ...
 
-    def read_mark(self) -> tuple[int, int, int]:
-        """Return what the process last wrote to its `Mark`.  This also works after the process has ended."""
+    def read_progress(self) -> tuple[int, int, int]:
+        """Return what the process last wrote to its `ProgressMarker`. This also works after the process has ended."""
         ...
 
-    def starved_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         """Return the total time for which the process has waited for a CPU, or 0 if the system does not report it."""
         ...
 
@@ -98,11 +103,11 @@ Spawn: TypeAlias = Callable[[WorkerOptions, Pipe], Awaitable[ChildProcess]]
 
 
 class _Subprocess:
-    """A `ChildProcess` of the operating system."""
+    """A `ChildProcess` backed by a real operating system process."""
 
-    def __init__(self, process: asyncio.subprocess.Process, mark: Mark) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, marker: ProgressMarker) -> None:
         self._process = process
-        self._mark = mark
+        self._marker = marker
 
     async def wait(self) -> int:
         return await self._process.wait()
@@ -115,10 +120,10 @@ class _Subprocess:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
-    def read_mark(self) -> tuple[int, int, int]:
-        return self._mark.read()
+    def read_progress(self) -> tuple[int, int, int]:
+        return self._marker.read()
 
-    def starved_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         try:
             return int(Path(f"/proc/{self._process.pid}/schedstat").read_text().split()[1]) / 1e9
         except (OSError, ValueError, IndexError):
@@ -127,131 +132,138 @@ class _Subprocess:
 
 async def spawn_subprocess(options: WorkerOptions, pipe: Pipe) -> ChildProcess:
     """Start `quorate.objects.worker.main` and connect the pipe to it.  Raises OSError."""
-    here, there = socket.socketpair()
+    node_socket, worker_socket = socket.socketpair()
     with contextlib.ExitStack() as on_error:
-        on_error.callback(here.close)
-        with there, tempfile.TemporaryFile() as mark_file, tempfile.TemporaryFile() as source:
-            mark_file.write(bytes(Mark.SIZE))  # writing to a sparse file would crash the worker once the disk is full
-            mark_file.flush()
-            mark = Mark(mark_file.fileno())
-            source.write(options.source)
-            source.seek(0)
+        on_error.callback(node_socket.close)
+        with worker_socket, tempfile.TemporaryFile() as marker_file, tempfile.TemporaryFile() as source_file:
+            marker_file.write(
+                bytes(ProgressMarker.SIZE)
+            )  # writing to a sparse file would crash the worker once the disk is full
+            marker_file.flush()
+            marker = ProgressMarker(marker_file.fileno())
+            source_file.write(options.source)
+            source_file.seek(0)
             # -P: a module in the current directory must not shadow one of ours.
             command = (sys.executable, "-P", "-m", "quorate.objects.worker.main", str(options.code))
             arguments = (
-                *(there.fileno(), mark_file.fileno(), options.limit_s, options.memory_bytes),
+                *(worker_socket.fileno(), marker_file.fileno(), options.time_limit_s, options.memory_bytes),
                 *(options.log.level, options.log.format, options.node),
             )
             process = await asyncio.create_subprocess_exec(
                 *command,
                 *map(str, arguments),
-                stdin=source,
-                pass_fds=(there.fileno(), mark_file.fileno()),
+                stdin=source_file,
+                pass_fds=(worker_socket.fileno(), marker_file.fileno()),
                 start_new_session=True,
             )
-        child = _Subprocess(process, mark)
+        child = _Subprocess(process, marker)
         on_error.callback(child.close)
-        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=here)
+        await asyncio.get_running_loop().create_connection(lambda: pipe, sock=node_socket)
         on_error.pop_all()
     return child
 
 
 class WorkerProcess:
-    """`quorate.objects.protocol.worker_api.Worker`."""
+    """A `Worker` that runs one supervised process, and restarts it after a crash or timeout."""
 
     def __init__(
         self,
         options: WorkerOptions,
-        is_long: Callable[[int, int, float], None] = lambda work, call, ran_s: None,
+        on_slow_call: Callable[[int, int, float], None] = lambda work_id, call_index, elapsed_s: None,
         spawn: Spawn = spawn_subprocess,
     ) -> None:
-        """`is_long` is told what the process is at for long, again and again: a piece of work, the number of the call
-        in it, and how long it has run, without the time for which it had no processor."""
+        """Create the supervisor without starting the process.
+
+        `on_slow_call` is called repeatedly while a slow call runs. It receives the work id, the index of the call in
+        its batch, and the elapsed seconds, excluding time spent waiting for a CPU.
+        """
         self._options = options
-        self._is_long = is_long
+        self._on_slow_call = on_slow_call
         self._spawn = spawn
-        self._heard: Callable[[FromWorker], None] = lambda message: None
+        self._on_message: Callable[[FromWorker], None] = lambda message: None
         self._pipe: Pipe | None = None
-        self._running: asyncio.Task[None] | None = None
+        self._supervisor_task: asyncio.Task[None] | None = None
         self._process: ChildProcess | None = None
-        self._is_given_up = False
+        self._restart_requested = False
         self.is_stuck = False
-        """At one method, for long."""
-        self._under_way: dict[int, Calls | Run] = {}
-        self._idle: asyncio.Future[None] | None = None
-        """Set while nothing was under way, until something is."""
+        """Whether the process is currently running a slow call."""
+        self._in_flight: dict[int, CallBatch | RunTransaction] = {}
+        self._work_arrived: asyncio.Future[None] | None = None
+        """Created while no work is in flight. It wakes up the polling loop when work is sent."""
         self._suspects: frozenset[str] = frozenset()
-        """Requests that were under way when the process ended last, and nobody knew why."""
+        """The request ids that were in flight the last time the process ended without a known culprit."""
         self._has_loaded = False
 
-    async def start(self, heard: Callable[[FromWorker], None]) -> None:
-        self.begin(heard)
+    async def start(self, on_message: Callable[[FromWorker], None]) -> None:
+        self.start_nowait(on_message)
 
-    def begin(self, heard: Callable[[FromWorker], None]) -> None:
-        """`start`, for whoever cannot wait."""
-        self._heard = heard
-        self._running = asyncio.create_task(self._keep_running())
+    def start_nowait(self, on_message: Callable[[FromWorker], None]) -> None:
+        """Do the same as `start`, from synchronous code."""
+        self._on_message = on_message
+        self._supervisor_task = asyncio.create_task(self._restart_loop())
 
     def send(self, message: ToWorker) -> None:
-        """While the process starts, nothing is sent: its first message has the node send all again."""
+        """Send a message, or drop it while the process is starting. Its `Catalogue` makes the node resend all work."""
         if self._pipe is None or not self._has_loaded:
             return
-        if isinstance(message, Calls) or isinstance(message, Run):  # noqa: SIM101, a union is made each time
-            self._under_way[message.work] = message
-            if self._idle is not None:
-                self._idle.set_result(None)
-                self._idle = None
-        elif isinstance(message, Stop):
-            self._under_way.pop(message.work, None)
+        if isinstance(message, CallBatch) or isinstance(message, RunTransaction):  # noqa: SIM101, a union is made each time
+            self._in_flight[message.work_id] = message
+            if self._work_arrived is not None:
+                self._work_arrived.set_result(None)
+                self._work_arrived = None
+        elif isinstance(message, CancelWork):
+            self._in_flight.pop(message.work_id, None)
         self._pipe.send(message)
 
     async def stop(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
+        if self._supervisor_task is not None:
+            self._supervisor_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._running
+                await self._supervisor_task
 
-    def start_anew(self) -> None:
-        """End the process, whatever it is at.  Nobody is blamed."""
+    def restart(self) -> None:
+        """Kill and restart the process without failing any work item."""
         if self._process is not None:
-            self._is_given_up = True
+            self._restart_requested = True
             self._process.kill()
 
-    def _take(self, message: FromWorker) -> None:
+    def _on_pipe_message(self, message: FromWorker) -> None:
         if isinstance(message, Catalogue):
             self._has_loaded = True
-        elif not isinstance(message, Read):
-            self._under_way.pop(message.work, None)
-        self._heard(message)
+        elif not isinstance(message, ReadObject):
+            self._in_flight.pop(message.work_id, None)
+        self._on_message(message)
 
-    async def _keep_running(self) -> None:
-        pause_s = FIRST_PAUSE_S
+    async def _restart_loop(self) -> None:
+        backoff_s = INITIAL_BACKOFF_S
         while True:
-            work = 0
+            work_id = 0
             try:
-                why, work = await self._run()
+                problem, work_id = await self._run_once()
             except OSError as error:
-                # No process, memory or file is to be had, for now.
+                # The system is temporarily out of processes, memory or file descriptors.
                 self._has_loaded = False
-                why = Problem("failed", type(error).__name__, f"no process can be started: {error}")
+                problem = Problem("failed", type(error).__name__, f"cannot start a worker process: {error}")
             if self._has_loaded:
-                pause_s = FIRST_PAUSE_S
-                if why is not None:
-                    self._blame(0 if why.name == KILLED else work, why)
-            elif why is not None:
-                _log.error("the code %s cannot be served: %s; see above", self._options.code, why.message)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                backoff_s = INITIAL_BACKOFF_S
+                if problem is not None:
+                    self._fail_culprit(0 if problem.name == PROCESS_KILLED else work_id, problem)
+            elif problem is not None:
+                _log.error(
+                    "cannot serve the code in %s: %s; see the messages above", self._options.code, problem.message
+                )
+                await asyncio.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
-    async def _run(self) -> tuple[Problem | None, int]:
+    async def _run_once(self) -> tuple[Problem | None, int]:
         """Run one process until it ends.  Return the failure, if it failed, and the work that it was executing."""
-        self._has_loaded = self._is_given_up = self.is_stuck = False
-        self._under_way.clear()
-        pipe = Pipe(FromWorker, self._take, lambda: None)
+        self._has_loaded = self._restart_requested = self.is_stuck = False
+        self._in_flight.clear()
+        pipe = Pipe(FromWorker, self._on_pipe_message, lambda: None)
         process = await self._spawn(self._options, pipe)
         self._pipe, self._process = pipe, process
         try:
-            return await self._supervise(process), process.read_mark()[1]
+            return await self._supervise(process), process.read_progress()[1]
         finally:
             self._pipe = self._process = None
             pipe.close()
@@ -259,75 +271,78 @@ class WorkerProcess:
 
     async def _supervise(self, process: ChildProcess) -> Problem | None:
         """Wait until the process ends, and kill it at the time limit.  Return None if no call is at fault."""
-        limit_s = self._options.limit_s
-        ended = asyncio.ensure_future(process.wait())
-        if not await self._watch(ended, process):
-            _log.warning("the user's code did not let go for %g s: it is stopped", limit_s)
+        time_limit_s = self._options.time_limit_s
+        exited = asyncio.ensure_future(process.wait())
+        if not await self._monitor(exited, process):
+            _log.warning("user code ran for %g s without returning; killing the worker process", time_limit_s)
             process.kill()
-            await ended
-            return Problem("too_long", "TooLong", f"it took longer than {limit_s:g} s, and was stopped")
-        code = await ended
-        if code == EXIT_ANEW or self._is_given_up:
+            await exited
+            return Problem("too_long", "TooLong", f"the call ran for more than {time_limit_s:g} s and was stopped")
+        exit_code = await exited
+        if exit_code == EXIT_RESTART or self._restart_requested:
             return None
-        name = KILLED if code in FROM_OUTSIDE else "ProcessEnded"
-        return Problem("failed", name, f"it ended the process that it ran in ({_how(code)})")
+        name = PROCESS_KILLED if exit_code in EXTERNAL_KILL_CODES else "ProcessEnded"
+        return Problem("failed", name, f"the worker process exited during the call ({_describe_exit(exit_code)})")
 
-    async def _watch(self, ended: asyncio.Future[int], process: ChildProcess) -> bool:
-        """Until the process has ended: True.  False where it does not go on any more."""
+    async def _monitor(self, exited: asyncio.Future[int], process: ChildProcess) -> bool:
+        """Poll the process. Return True when it exits, or False if it makes no progress within the time limit."""
         loop = asyncio.get_running_loop()
-        last, since_s, starved_s = process.read_mark(), loop.time(), 0.0
-        while not ended.done():
-            await self._pause(ended)
-            now = process.read_mark()
-            _, work, call = now
-            if now != last or not self._has_loaded:
-                last, since_s, self.is_stuck = now, loop.time(), False
-                starved_s = process.starved_s() if work else 0.0
-            elif loop.time() - since_s >= self._options.limit_s:
+        last_progress, since_s, initial_cpu_wait_s = process.read_progress(), loop.time(), 0.0
+        while not exited.done():
+            await self._wait_for_next_poll(exited)
+            progress = process.read_progress()
+            _, work_id, call_index = progress
+            if progress != last_progress or not self._has_loaded:
+                last_progress, since_s, self.is_stuck = progress, loop.time(), False
+                initial_cpu_wait_s = process.cpu_wait_s() if work_id else 0.0
+            elif loop.time() - since_s >= self._options.time_limit_s:
                 return False
-            elif work and (ran_s := loop.time() - since_s - process.starved_s() + starved_s) >= LONG_S:
+            elif (
+                work_id
+                and (elapsed_s := loop.time() - since_s - process.cpu_wait_s() + initial_cpu_wait_s) >= SLOW_CALL_S
+            ):
                 self.is_stuck = True
-                self._is_long(work, call, ran_s)
+                self._on_slow_call(work_id, call_index, elapsed_s)
         return True
 
-    async def _pause(self, ended: asyncio.Future[int]) -> None:
-        """Until it is time to look at the process again."""
-        pause_s = self._options.limit_s / LOOKS_IN_LIMIT
-        until: list[asyncio.Future[Any]] = [ended]
-        if self._under_way:
-            pause_s = min(pause_s, LOOK_S)
+    async def _wait_for_next_poll(self, exited: asyncio.Future[int]) -> None:
+        """Sleep until the next poll is due, the process exits, or an idle process receives work."""
+        interval_s = self._options.time_limit_s / POLLS_PER_TIME_LIMIT
+        wakeups: list[asyncio.Future[Any]] = [exited]
+        if self._in_flight:
+            interval_s = min(interval_s, BUSY_POLL_INTERVAL_S)
         else:
-            self._idle = asyncio.get_running_loop().create_future()
-            until.append(self._idle)
-        await asyncio.wait(until, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+            self._work_arrived = asyncio.get_running_loop().create_future()
+            wakeups.append(self._work_arrived)
+        await asyncio.wait(wakeups, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED)
 
-    def _blame(self, work: int, why: Problem) -> None:
-        """Tell of what the code was at.  Whatever else was under way is sent again by the node."""
+    def _fail_culprit(self, work_id: int, problem: Problem) -> None:
+        """Fail the work item that ended the process. The node resends all other work that was in flight."""
         suspects, self._suspects = self._suspects, frozenset()
-        if work not in self._under_way:
-            work = self._guess(suspects, why)
-        message = self._under_way.get(work)
-        if isinstance(message, Calls):
-            self._heard(CallsDone(work, (), problem=why))
-        elif isinstance(message, Run):
-            self._heard(RunDone(work, problem=why))
+        if work_id not in self._in_flight:
+            work_id = self._guess_culprit(suspects, problem)
+        message = self._in_flight.get(work_id)
+        if isinstance(message, CallBatch):
+            self._on_message(BatchResult(work_id, (), problem=problem))
+        elif isinstance(message, RunTransaction):
+            self._on_message(TransactionResult(work_id, problem=problem))
 
-    def _guess(self, suspects: frozenset[str], why: Problem) -> int:
-        """What it was at, where the mark does not say.  0: nobody shall be blamed yet."""
-        requests = {work: _request_of(message) for work, message in self._under_way.items()}
-        self._suspects = frozenset(requests.values())
-        for work, request in requests.items():
-            if request and request in suspects:
-                return work  # it was there both times
-        if why.name == KILLED:
+    def _guess_culprit(self, suspects: frozenset[str], problem: Problem) -> int:
+        """Guess which work item ended the process when the marker does not identify it. Return 0 to fail none yet."""
+        request_ids = {work_id: _request_id_of(message) for work_id, message in self._in_flight.items()}
+        self._suspects = frozenset(request_ids.values())
+        for work_id, request_id in request_ids.items():
+            if request_id and request_id in suspects:
+                return work_id  # it was also in flight during the previous crash
+        if problem.name == PROCESS_KILLED:
             return 0
-        # A task that a transaction has started: the oldest one is as good a guess as any.
-        return next((work for work, message in self._under_way.items() if isinstance(message, Run)), 0)
+        # The cause may be an asyncio task that a transaction started. The oldest transaction is as good a guess as any.
+        return next((work_id for work_id, message in self._in_flight.items() if isinstance(message, RunTransaction)), 0)
 
 
-def _request_of(message: Calls | Run) -> str:
-    return message.request if isinstance(message, Run) else message.calls[0].request
+def _request_id_of(message: CallBatch | RunTransaction) -> str:
+    return message.request_id if isinstance(message, RunTransaction) else message.calls[0].request_id
 
 
-def _how(code: int) -> str:
-    return signal.Signals(-code).name if code < 0 else f"exit code {code}"
+def _describe_exit(exit_code: int) -> str:
+    return signal.Signals(-exit_code).name if exit_code < 0 else f"exit code {exit_code}"

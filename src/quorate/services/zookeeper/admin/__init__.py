@@ -1,1 +1,4 @@
-"""Four-letter commands, and the console's view of ZooKeeper data."""
+"""Operator interfaces of the ZooKeeper service: four-letter commands and the console's data browser.
+
+Start with `four_letter` or `browse`. `delete` performs the writes that the data browser offers.
+"""

@@ -1,7 +1,7 @@
-"""znodes, sessions and watches, and the locks and elections that clients make of them, for people to see.
+"""The console's data browser for ZooKeeper, which lists znodes, sessions, watches, locks and elections.
 
-Recipes are known by the names of their znodes, which are ephemeral and numbered: those of kazoo, Curator and Quorate's
-own client.  Who has the lowest number has the lock.
+Recipes are recognized by the names that kazoo, Curator and Quorate's own client give to their ephemeral sequential
+znodes. The znode with the lowest sequence number holds the lock.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ from typing import Final
 
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
-    MAX_KEYS,
-    MAX_LINES,
-    MAX_PLACES,
+    MAX_CLAIMS_PER_QUEUE,
+    MAX_KEYS_PER_SESSION,
     MAX_SESSIONS,
     MAX_VALUE_BYTES,
-    PAGE,
-    Entries,
+    MAX_WAIT_QUEUES,
+    PAGE_SIZE,
+    Claim,
     Entry,
-    Item,
-    Line,
-    Place,
+    EntryPage,
+    KeyDetails,
     Session,
-    Sessions,
+    SessionOverview,
+    WaitQueue,
     Watch,
     as_text,
 )
 from quorate.services.zookeeper.admin.delete import close_session, delete
 from quorate.services.zookeeper.server.connection import Connection
-from quorate.services.zookeeper.server.watches import Watches
+from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.protocol import STAT
 
-NAMES_AT_ONCE: Final = 2_000
-MAX_CLAIMS: Final = 50_000
-KINDS: Final[Mapping[bytes, str]] = MappingProxyType(
+SCAN_BATCH_SIZE: Final = 2_000
+MAX_SCANNED_EPHEMERALS: Final = 50_000
+RECIPE_BY_MARKER: Final[Mapping[bytes, str]] = MappingProxyType(
     {
         b"__lock__": "lock",
         b"lock-": "lock",
@@ -53,152 +53,167 @@ KINDS: Final[Mapping[bytes, str]] = MappingProxyType(
         b"lease-": "semaphore",
     }
 )
-"""What stands before the number -> what it is: kazoo's names, and Curator's."""
-READERS: Final = (b"__rlock__", b"__READ__")
-_CLAIM: Final = re.compile(rb"(.*)/[^/]*?(" + b"|".join(KINDS) + rb")(\d{10})", re.DOTALL)
+"""Maps the text before the sequence number, as kazoo and Curator write it, to the kind of recipe."""
+READ_LOCK_MARKERS: Final = (b"__rlock__", b"__READ__")
+_CLAIM_PATH: Final = re.compile(rb"(.*)/[^/]*?(" + b"|".join(RECIPE_BY_MARKER) + rb")(\d{10})", re.DOTALL)
 
 
-class ZnodeShowcase:
-    """`quorate.services.common.browse.Showcase`."""
+class ZnodeBrowser:
+    """Shows znodes, locks, sessions and watches in the web console, and lets operators delete znodes or release locks.
 
-    def __init__(self, store: Store, watches: Watches[Connection], create_connection: Callable[[], Connection]) -> None:
+    It implements `quorate.services.common.browse.DataBrowser`.
+    """
+
+    def __init__(
+        self, store: Store, watches: WatchManager[Connection], create_connection: Callable[[], Connection]
+    ) -> None:
         self._store = store
         self._watches = watches
         self._create_connection = create_connection
 
     # --- znodes ------------------------------------------------------------------------------
 
-    async def entries(self, folder: bytes, start: bytes, search: bytes) -> Entries:
-        """A folder is the path of a znode with a slash behind it."""
-        parent = folder.rstrip(b"/")
-        names = await (self._search(parent, start, search) if search else self._children(parent, start))
-        found = Entries([])
-        for name in names[:PAGE]:
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+        """Return one page of children or search results. `directory` is a znode path with a trailing slash."""
+        parent = directory.rstrip(b"/")
+        names = await (self._search(parent, start, search) if search else self._list_children(parent, start))
+        page = EntryPage([])
+        for name in names[:PAGE_SIZE]:
             path = parent + b"/" + name
             znode = self._store.tree.get(path)
             if znode is not None:
-                found.entries.append(Entry(as_text(name), as_text(path), len(znode.children)))
-        if len(names) > PAGE:
-            found.next = as_text(names[PAGE])
-        return found
+                page.entries.append(Entry(as_text(name), as_text(path), len(znode.children)))
+        if len(names) > PAGE_SIZE:
+            page.next = as_text(names[PAGE_SIZE])
+        return page
 
-    async def _children(self, parent: bytes, start: bytes) -> list[bytes]:
-        """The first names from `start` on, and one more than a page has."""
+    async def _list_children(self, parent: bytes, start: bytes) -> list[bytes]:
+        """Return the first `PAGE_SIZE + 1` child names from `start` on, in sorted order."""
         znode = self._store.tree.get(parent)
         children = iter(() if znode is None else [*znode.children])
-        best: list[bytes] = []
-        while names := [*islice(children, NAMES_AT_ONCE)]:
-            best = nsmallest(PAGE + 1, [*best, *(name for name in names if name >= start)])
+        smallest: list[bytes] = []
+        while names := [*islice(children, SCAN_BATCH_SIZE)]:
+            smallest = nsmallest(PAGE_SIZE + 1, [*smallest, *(name for name in names if name >= start)])
             await asyncio.sleep(0)
-        return best
+        return smallest
 
     async def _search(self, parent: bytes, start: bytes, search: bytes) -> list[bytes]:
-        """Paths below the parent, in an order of their own."""
-        found: list[bytes] = []
-        waiting, looked_at = [b""], 0
-        while waiting and len(found) <= PAGE:
-            below = waiting.pop()
-            znode = self._store.tree.get(parent + below)
+        """Return the sorted relative paths below `parent` that contain `search`, stopping once more than a page is
+        found.
+        """
+        matches: list[bytes] = []
+        stack, scanned = [b""], 0
+        while stack and len(matches) <= PAGE_SIZE:
+            relative_path = stack.pop()
+            znode = self._store.tree.get(parent + relative_path)
             for name, child in [] if znode is None else [*znode.children.items()]:
-                looked_at += 1
-                path = below + b"/" + name
+                scanned += 1
+                path = relative_path + b"/" + name
                 if search in path and path[1:] >= start:
-                    found.append(path[1:])
+                    matches.append(path[1:])
                 if child.children:
-                    waiting.append(path)
-                if looked_at % NAMES_AT_ONCE == 0:
+                    stack.append(path)
+                if scanned % SCAN_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
-        return sorted(found)
+        return sorted(matches)
 
-    async def item(self, path: bytes, with_value: bool) -> Item | None:
+    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
         znode = self._store.tree.get(path)
         if znode is None:
             return None
-        created, modified, created_ms, modified_ms, version, _, _, owner, _, count, _ = STAT.unpack(znode.stat)
-        facts: dict[str, int | str] = {
+        czxid, mzxid, created_ms, modified_ms, version, _, _, owner, _, num_children, _ = STAT.unpack(znode.stat)
+        metadata: dict[str, int | str] = {
             "modified_ms": modified_ms,
             "created_ms": created_ms,
-            "modified_zxid": f"{modified:x}",
-            "created_zxid": f"{created:x}",
+            "modified_zxid": f"{mzxid:x}",
+            "created_zxid": f"{czxid:x}",
             "version": version,
-            "children": count,
+            "children": num_children,
         }
         if owner:
-            facts["session"] = _id(owner)
+            metadata["session"] = _format_session_id(owner)
         value = _data(znode)
-        return Item(as_text(path), len(value), as_text(value[:MAX_VALUE_BYTES]) if with_value else None, facts)
+        return KeyDetails(as_text(path), len(value), as_text(value[:MAX_VALUE_BYTES]) if with_value else None, metadata)
 
     async def delete(self, path: bytes) -> str | None:
         return await delete(self._create_connection, path)
 
     # --- locks and elections -----------------------------------------------------------------
 
-    async def lines(self) -> list[Line]:
-        lines: dict[bytes, list[tuple[int, bytes, bytes]]] = {}
-        """Path -> (number, mark, path of the claim)."""
-        looked_at = 0
+    async def wait_queues(self) -> list[WaitQueue]:
+        claims_by_parent: dict[bytes, list[tuple[int, bytes, bytes]]] = {}
+        """Parent path -> (sequence number, marker, path) of each claim."""
+        scanned = 0
         for paths in [*self._store.tree.ephemerals.values()]:
-            for path in islice([*paths], MAX_CLAIMS - looked_at):
-                looked_at += 1
-                if looked_at % NAMES_AT_ONCE == 0:
+            for path in islice([*paths], MAX_SCANNED_EPHEMERALS - scanned):
+                scanned += 1
+                if scanned % SCAN_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
-                if (found := _CLAIM.fullmatch(path)) is not None:
-                    lines.setdefault(found[1], []).append((int(found[3]), found[2], path))
-        return [self._line(path, sorted(claims)) for path, claims in islice(sorted(lines.items()), MAX_LINES)]
+                if (match := _CLAIM_PATH.fullmatch(path)) is not None:
+                    claims_by_parent.setdefault(match[1], []).append((int(match[3]), match[2], path))
+        return [
+            self._build_wait_queue(path, sorted(claims))
+            for path, claims in islice(sorted(claims_by_parent.items()), MAX_WAIT_QUEUES)
+        ]
 
     async def unlock(self, path: bytes, token: int) -> str | None:
-        # kazoo's and Curator's locks do not watch their own znode.  They only notice the end of their session.
-        owner = self._owner(path, token)
+        # The locks of kazoo and Curator do not watch their own znode. They only notice that their session has ended.
+        owner = self._claim_owner(path, token)
         if not owner:
             return HOLDER_CHANGED
         return await close_session(
-            self._create_connection, self._store, owner, lambda: self._owner(path, token) == owner
+            self._create_connection, self._store, owner, lambda: self._claim_owner(path, token) == owner
         )
 
-    def _owner(self, path: bytes, token: int) -> int:
+    def _claim_owner(self, path: bytes, token: int) -> int:
         """Return the session of the claim that was created at zxid `token`, or 0 if there is no such claim."""
         znode = self._store.tree.get(path)
-        if znode is None or _CLAIM.fullmatch(path) is None:
+        if znode is None or _CLAIM_PATH.fullmatch(path) is None:
             return 0
         zxid, _, _, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
         return int(owner) if zxid == token else 0
 
-    def _line(self, path: bytes, claims: list[tuple[int, bytes, bytes]]) -> Line:
-        marks = [mark for _, mark, _ in claims]
-        kind = "rwlock" if any(mark in READERS for mark in marks) else KINDS[marks[0]]
+    def _build_wait_queue(self, path: bytes, claims: list[tuple[int, bytes, bytes]]) -> WaitQueue:
+        markers = [marker for _, marker, _ in claims]
+        kind = "rwlock" if any(marker in READ_LOCK_MARKERS for marker in markers) else RECIPE_BY_MARKER[markers[0]]
         holders = len(claims) if kind == "semaphore" else 1
         if kind == "rwlock":
-            holders = max(sum(1 for _ in takewhile(lambda mark: mark in READERS, marks)), 1)
-        places = []
-        for _, _, claim in claims[:MAX_PLACES]:
-            if (znode := self._store.tree.get(claim)) is not None:
+            holders = max(sum(1 for _ in takewhile(lambda marker: marker in READ_LOCK_MARKERS, markers)), 1)
+        listed_claims = []
+        for _, _, claim_path in claims[:MAX_CLAIMS_PER_QUEUE]:
+            if (znode := self._store.tree.get(claim_path)) is not None:
                 zxid, _, created_ms, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
-                who = as_text(_data(znode)[:200])
-                places.append(Place(who, as_text(claim), zxid, _id(owner), created_ms))
-        return Line(kind, as_text(path), as_text(path), places, holders, len(claims))
+                description = as_text(_data(znode)[:200])
+                listed_claims.append(
+                    Claim(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
+                )
+        return WaitQueue(kind, as_text(path), as_text(path), listed_claims, holders, len(claims))
 
     # --- sessions and watches ----------------------------------------------------------------
 
-    async def sessions(self) -> Sessions:
+    async def sessions(self) -> SessionOverview:
         sessions, ephemerals = self._store.sessions, self._store.tree.ephemerals
-        shown = []
+        listed = []
         for session in islice(sessions.values(), MAX_SESSIONS):
             paths = ephemerals.get(session.session_id, {})
-            some = [*map(as_text, sorted(islice(paths, MAX_KEYS)))]
-            shown.append(Session(_id(session.session_id), session.timeout_ms, some, len(paths), session.owner))
+            keys = [*map(as_text, sorted(islice(paths, MAX_KEYS_PER_SESSION)))]
+            listed.append(
+                Session(_format_session_id(session.session_id), session.timeout_ms, keys, len(paths), session.owner)
+            )
         tables = self._watches.tables
-        watched: Counter[bytes] = Counter()
+        watcher_counts: Counter[bytes] = Counter()
         for table in tables:
             for path, watchers in islice(table.by_path.items(), MAX_SESSIONS):
-                watched[path] += len(watchers)
+                watcher_counts[path] += len(watchers)
         recursive = tables[-1].by_path
         watches = [
-            Watch(as_text(path), path in recursive, clients) for path, clients in watched.most_common(MAX_SESSIONS)
+            Watch(as_text(path), path in recursive, clients)
+            for path, clients in watcher_counts.most_common(MAX_SESSIONS)
         ]
-        return Sessions(shown, len(sessions), watches)
+        return SessionOverview(listed, len(sessions), watches)
 
 
-def _id(session: int) -> str:
+def _format_session_id(session: int) -> str:
     return f"0x{session & 0xFFFFFFFFFFFFFFFF:x}"
 
 

@@ -13,21 +13,21 @@ from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import pack_buffer
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest, Op
 
-PATIENCE_S: Final = 10.0
-SESSION_MS: Final = 10_000
+TIMEOUT_S: Final = 10.0
+SESSION_TIMEOUT_MS: Final = 10_000
 _ANY_VERSION: Final = (-1).to_bytes(4, "big", signed=True)
 
 
-class _Inside:
-    """A transport whose other end is in this process: what the door writes can be awaited."""
+class _LoopbackTransport:
+    """An in-memory transport that lets code in this process await the frames that a server connection writes."""
 
     def __init__(self) -> None:
         self._received = bytearray()
-        self._came = asyncio.Event()
+        self._readable = asyncio.Event()
         self._is_closed = False
 
-    async def frame(self) -> bytes:
-        """The next one, without its length; empty where the door has hung up."""
+    async def read_frame(self) -> bytes:
+        """Return the next frame without its length prefix, or empty bytes if the frontend closed the connection."""
         while True:
             length = int.from_bytes(self._received[:4], "big")
             if len(self._received) >= 4 + length > 4:
@@ -36,17 +36,17 @@ class _Inside:
                 return frame
             if self._is_closed:
                 return b""
-            self._came.clear()
-            await self._came.wait()
+            self._readable.clear()
+            await self._readable.wait()
 
-    # --- asyncio.Transport, as far as connections use it ---------------------------------------
+    # --- the part of asyncio.Transport that connections use ----------------------------------------------
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return ("console", 0) if name == "peername" else default
 
     def write(self, data: bytes) -> None:
         self._received += data
-        self._came.set()
+        self._readable.set()
 
     def writelines(self, parts: list[bytes]) -> None:
         self.write(b"".join(parts))
@@ -65,30 +65,32 @@ class _Inside:
 
     def close(self) -> None:
         self._is_closed = True
-        self._came.set()
+        self._readable.set()
 
     abort = close
 
 
 async def delete(create_connection: Callable[[], Connection], path: bytes) -> str | None:
-    """Why not, if it was not deleted."""
-    inside, connection = _Inside(), create_connection()
-    connection.connection_made(cast(asyncio.Transport, inside))
+    """Delete a znode in a temporary session. Return `None` on success, otherwise the reason."""
+    transport, connection = _LoopbackTransport(), create_connection()
+    connection.connection_made(cast(asyncio.Transport, transport))
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            connection.data_received(pack_buffer(ConnectRequest(0, SESSION_MS, 0, bytes(PASSWORD_BYTES)).encode()))
-            if not await inside.frame():
-                return "no leader takes writes now"
-            request = _head(1, Op.DELETE) + pack_buffer(path) + _ANY_VERSION
-            connection.data_received(pack_buffer(request) + pack_buffer(_head(2, Op.CLOSE_SESSION)))
-            reply = await inside.frame()
-            await inside.frame()
+        async with asyncio.timeout(TIMEOUT_S):
+            connection.data_received(
+                pack_buffer(ConnectRequest(0, SESSION_TIMEOUT_MS, 0, bytes(PASSWORD_BYTES)).encode())
+            )
+            if not await transport.read_frame():
+                return "no leader is accepting writes; try again"
+            request = _request_header(1, Op.DELETE) + pack_buffer(path) + _ANY_VERSION
+            connection.data_received(pack_buffer(request) + pack_buffer(_request_header(2, Op.CLOSE_SESSION)))
+            reply = await transport.read_frame()
+            await transport.read_frame()
             if len(reply) < 16:
-                return "whether it was deleted is unknown: the leader was lost meanwhile"
+                return "the leader was lost, so the znode may or may not have been deleted"
             code = ErrorCode(int.from_bytes(reply[12:16], "big", signed=True))
             return None if code is ErrorCode.OK else code.name.lower().replace("_", " ")
     except TimeoutError:
-        return "there was no answer in time; it may still be deleted"
+        return "the request timed out; the znode may still be deleted"
     finally:
         connection.connection_lost(None)
 
@@ -110,25 +112,25 @@ async def close_session(
     session = store.sessions.get(session_id)
     if session is None or not is_holder():
         return HOLDER_CHANGED
-    inside, connection = _Inside(), create_connection()
-    connection.connection_made(cast(asyncio.Transport, inside))
+    transport, connection = _LoopbackTransport(), create_connection()
+    connection.connection_made(cast(asyncio.Transport, transport))
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             connect = ConnectRequest(0, session.timeout_ms, session_id, session.password)
             connection.data_received(pack_buffer(connect.encode()))
-            if not await inside.frame():
+            if not await transport.read_frame():
                 return "the cluster has no leader; try again"
-            # The takeover went through the log, so this node is up to date, and the client cannot write meanwhile.
+            # The takeover went through the log, so this node is up to date and the client can no longer write.
             if not is_holder():
                 return HOLDER_CHANGED
-            connection.data_received(pack_buffer(_head(1, Op.CLOSE_SESSION)))
-            await inside.frame()
+            connection.data_received(pack_buffer(_request_header(1, Op.CLOSE_SESSION)))
+            await transport.read_frame()
             return "the session may still be open: check the lock, and try again" if is_holder() else None
     except TimeoutError:
-        return "there was no answer in time; the lock may still be released"
+        return "the request timed out; the lock may still be released"
     finally:
         connection.connection_lost(None)
 
 
-def _head(xid: int, op: Op) -> bytes:
+def _request_header(xid: int, op: Op) -> bytes:
     return xid.to_bytes(4, "big") + int(op).to_bytes(4, "big", signed=True)

@@ -1,11 +1,11 @@
-"""Four-letter words: the questions that operators and load balancers ask a ZooKeeper server in plain text.
+"""ZooKeeper's four-letter commands, such as `ruok` and `mntr`, which report server status as plain text.
 
-A client sends four letters instead of a connect request and gets text, then the end of the
-connection.  The text follows ZooKeeper 3.8 line by line where a line exists there, so that
-existing scripts and exporters can read it.
+An operator or load balancer sends four letters in place of a connect request. The server responds with text and closes
+the connection. Every line that also exists in ZooKeeper 3.8 has the same format, so existing scripts and exporters can
+parse it.
 
-Anybody may ask, and a long list would keep everybody else waiting.  So lists end after
-`LISTED_MOST` entries, and say so; the numbers above them are of all.
+Any client can send these commands, and a long list would delay all other clients. Lists are therefore truncated after
+`MAX_LIST_ENTRIES` entries, with a final line that says so. The totals above them count all entries.
 
 Source: the `server/command` package, `ServerStats` and `ZooKeeperServer` of ZooKeeper 3.8.
 """
@@ -21,20 +21,20 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate._version import __version__
-from quorate.services.api import DoorConfig, Group
+from quorate.services.api import FrontendConfig, Group
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
-from quorate.services.zookeeper.server.stats import Counters
-from quorate.services.zookeeper.server.watches import Watches
+from quorate.services.zookeeper.server.stats import ServerStats
+from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
 
 PROTOCOL_VERSION: Final = "3.8.0"
-"""The ZooKeeper release whose protocol is spoken; clients decide by it what they may use."""
+"""The ZooKeeper release whose protocol is implemented. Clients use it to decide which features are available."""
 FULL_VERSION: Final = f"{PROTOCOL_VERSION}-quorate-{__version__}, built on 1970-01-01 00:00 UTC"
-"""Scripts expect a build date, and the reproducible one is this."""
-LISTED_MOST: Final = 10_000
-LISTED_CHARACTERS_MOST: Final = 4 << 20
+"""Scripts expect a build date. A fixed date keeps builds reproducible."""
+MAX_LIST_ENTRIES: Final = 10_000
+MAX_LIST_CHARACTERS: Final = 4 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,30 +43,30 @@ class ServerView:
 
     store: Store
     group: Group
-    config: DoorConfig
-    watches: Watches[Connection]
-    counters: Counters
+    config: FrontendConfig
+    watches: WatchManager[Connection]
+    counters: ServerStats
     connections: ConnectionRegistry
     session_timeouts: SessionTimeouts
     opened_ms: int
     """When the frontend began to accept connections."""
 
-    def replies(self) -> int:
+    def packets_sent(self) -> int:
         """Return the number of responses and watch events that were sent to clients."""
         return self.counters.requests - self.connections.outstanding() + self.counters.events
 
 
-def answer(word: bytes, server: ServerView) -> str:
-    """The text for one of `WORDS`."""
-    if word in _ALWAYS:
-        return _ALWAYS[word](server)
+def run_command(word: bytes, server: ServerView) -> str:
+    """Return the output of `word`, which must be one of `COMMANDS`."""
+    if word in _ALWAYS_AVAILABLE:
+        return _ALWAYS_AVAILABLE[word](server)
     if not _mode(server):
         return "This ZooKeeper instance is not currently serving requests\n"
-    return _SERVING[word](server)
+    return _REQUIRES_LEADER[word](server)
 
 
 def _mode(server: ServerView) -> str:
-    """leader, follower or standalone; empty where no leader is known, and the server does not serve."""
+    """Return "leader", "follower" or "standalone", or "" if no leader is known and the server is not serving."""
     leader = server.group.leadership.leader
     if leader is None:
         return ""
@@ -75,27 +75,29 @@ def _mode(server: ServerView) -> str:
     return "leader" if leader == server.group.node_id else "follower"
 
 
-def _list(lines: Iterable[str]) -> str:
-    """At most so many of these lines, and of their characters."""
+def _join_limited(lines: Iterable[str]) -> str:
+    """Join the lines, truncating the list at `MAX_LIST_ENTRIES` lines or `MAX_LIST_CHARACTERS` characters."""
     listed: list[str] = []
-    room = LISTED_CHARACTERS_MOST
+    remaining = MAX_LIST_CHARACTERS
     for line in lines:
-        room -= len(line)
-        if len(listed) == LISTED_MOST or room < 0:
+        remaining -= len(line)
+        if len(listed) == MAX_LIST_ENTRIES or remaining < 0:
             listed.append("... and more\n")
             break
         listed.append(line)
     return "".join(listed)
 
 
-def _list_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> str:
-    """Each head, and its members below it."""
-    return _list(
-        chain.from_iterable(chain([f"{head}\n"], (f"\t{each}\n" for each in members)) for head, members in groups)
+def _format_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> str:
+    """Format each heading, followed by its indented members."""
+    return _join_limited(
+        chain.from_iterable(
+            chain([f"{heading}\n"], (f"\t{member}\n" for member in members)) for heading, members in groups
+        )
     )
 
 
-# --- about the server ---------------------------------------------------------------------------
+# --- server status ----------------------------------------------------------------------------------------
 
 
 def _srvr(server: ServerView) -> str:
@@ -103,17 +105,17 @@ def _srvr(server: ServerView) -> str:
 
 
 def _stat(server: ServerView) -> str:
-    clients = _list(f" {_describe(client)})\n" for client in server.connections)
+    clients = _join_limited(f" {_describe_connection(client)})\n" for client in server.connections)
     return f"Zookeeper version: {FULL_VERSION}\nClients:\n{clients}\n{_statistics(server)}"
 
 
 def _statistics(server: ServerView) -> str:
-    counters, totals = server.counters, server.store.summary()
+    counters, totals = server.counters, server.store.stats()
     latency = f"{counters.latency_min_ms}/{counters.latency_average_ms():.4f}/{counters.latency_max_ms}"
     return (
         f"Latency min/avg/max: {latency}\n"
         f"Received: {counters.requests}\n"
-        f"Sent: {server.replies()}\n"
+        f"Sent: {server.packets_sent()}\n"
         f"Connections: {len(server.connections)}\n"
         f"Outstanding: {server.connections.outstanding()}\n"
         f"Zxid: 0x{totals['zxid']:x}\n"
@@ -123,15 +125,15 @@ def _statistics(server: ServerView) -> str:
 
 
 def _mntr(server: ServerView) -> str:
-    mode, counters, totals = _mode(server), server.counters, server.store.summary()
-    lines: dict[str, object] = {
+    mode, counters, totals = _mode(server), server.counters, server.store.stats()
+    metrics: dict[str, object] = {
         "version": FULL_VERSION,
         "server_state": mode,
         "avg_latency": f"{counters.latency_average_ms():.4f}",
         "max_latency": counters.latency_max_ms,
         "min_latency": counters.latency_min_ms,
         "packets_received": counters.requests,
-        "packets_sent": server.replies(),
+        "packets_sent": server.packets_sent(),
         "num_alive_connections": len(server.connections),
         "outstanding_requests": server.connections.outstanding(),
         "uptime": server.group.now_ms() - server.opened_ms,
@@ -140,18 +142,18 @@ def _mntr(server: ServerView) -> str:
         "ephemerals_count": totals["ephemerals"],
         "approximate_data_size": totals["data_bytes"],
         "global_sessions": totals["sessions"],
-        # Of those that one server keeps to itself there are none.
+        # ZooKeeper's local sessions are not supported. All sessions are global.
         "local_sessions": 0,
         "last_zxid": totals["zxid"],
-        # Less the one with which the others are counted.
+        # Exclude the descriptor that `listdir` itself opens.
         "open_file_descriptor_count": len(os.listdir("/dev/fd")) - 1,
         "max_file_descriptor_count": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
     }
     if mode == "leader":
         group = server.group.describe()
-        lines["synced_followers"] = len({*group["caught_up"]} & {*group["voters"]})
-        lines["synced_non_voting_followers"] = len({*group["caught_up"]} & {*group["learners"]})
-    return "".join(f"zk_{name}\t{value}\n" for name, value in lines.items())
+        metrics["synced_followers"] = len({*group["caught_up"]} & {*group["voters"]})
+        metrics["synced_non_voting_followers"] = len({*group["caught_up"]} & {*group["learners"]})
+    return "".join(f"zk_{name}\t{value}\n" for name, value in metrics.items())
 
 
 def _envi(server: ServerView) -> str:
@@ -160,55 +162,56 @@ def _envi(server: ServerView) -> str:
 
 def _conf(server: ServerView) -> str:
     config = server.config
-    lines = {
+    settings = {
         "clientPort": config.port,
         "clientPortAddress": config.host,
         "maxClientCnxns": config.max_connections,
         "minSessionTimeout": server.session_timeouts.min_ms,
         "maxSessionTimeout": server.session_timeouts.max_ms,
         "serverId": server.group.node_id,
-        "adminEndpoint": config.admin,
-        "jute.maxbuffer": config.max_frame_bytes,
+        "adminEndpoint": config.admin_address,
+        "jute.maxbuffer": config.max_request_bytes,
         "maxRequestsInFlight": config.max_requests_in_flight,
-        "maxUnreadBytes": config.max_unread_bytes,
+        "maxUnreadBytes": config.max_output_buffer_bytes,
     }
-    return "".join(f"{name}={value}\n" for name, value in lines.items())
+    return "".join(f"{name}={value}\n" for name, value in settings.items())
 
 
-# --- about its clients ----------------------------------------------------------------------------
+# --- connections, sessions and watches ----------------------------------------------------------------------
 
 
-def _describe(client: Connection) -> str:
-    """Without the closing bracket."""
-    waiting = len(client.in_flight)
-    return f"/{client.peer}[1](queued={waiting},recved={client.received},sent={client.received - waiting}"
+def _describe_connection(client: Connection) -> str:
+    """Describe a connection in ZooKeeper's format. The caller adds the closing parenthesis."""
+    queued = len(client.in_flight)
+    return f"/{client.peer}[1](queued={queued},recved={client.request_count},sent={client.request_count - queued}"
 
 
 def _cons(server: ServerView) -> str:
-    return _list(
-        f" {_describe(client)}" + (f",sid=0x{client.session:x},to={client.timeout_ms})\n" if client.session else ")\n")
+    return _join_limited(
+        f" {_describe_connection(client)}"
+        + (f",sid=0x{client.session:x},to={client.timeout_ms})\n" if client.session else ")\n")
         for client in server.connections
     )
 
 
 def _dump(server: ServerView) -> str:
     sessions, ephemerals = server.store.sessions, server.store.tree.ephemerals
-    owned = (
-        (f"0x{session:x}:", (path.decode() for path in sorted(islice(paths, LISTED_MOST))))
+    paths_by_session = (
+        (f"0x{session:x}:", (path.decode() for path in sorted(islice(paths, MAX_LIST_ENTRIES))))
         for session, paths in ephemerals.items()
     )
     return (
         f"SessionTracker dump:\nGlobal Sessions({len(sessions)}):\n"
-        + _list(f"0x{session.session_id:x}\t{session.timeout_ms}ms\n" for session in sessions.values())
+        + _join_limited(f"0x{session.session_id:x}\t{session.timeout_ms}ms\n" for session in sessions.values())
         + f"ephemeral nodes dump:\nSessions with Ephemerals ({len(ephemerals)}):\n"
-        + _list_groups(owned)
+        + _format_groups(paths_by_session)
         + f"Connections dump:\nConnections ({len(server.connections)}):\n"
-        + _list(f"\tip: /{client.peer} sessionId: 0x{client.session:x}\n" for client in server.connections)
+        + _join_limited(f"\tip: /{client.peer} sessionId: 0x{client.session:x}\n" for client in server.connections)
     )
 
 
 def _wchs(server: ServerView) -> str:
-    """A path counts once for each kind of watch on it."""
+    """Summarize the watches. A path is counted once for each kind of watch on it."""
     tables = server.watches.tables
     watchers = dict.fromkeys(watcher for table in tables for watcher in table.by_watcher)
     paths = sum(len(table.by_path) for table in tables)
@@ -216,7 +219,7 @@ def _wchs(server: ServerView) -> str:
 
 
 def _wchc(server: ServerView) -> str:
-    return _list_groups(
+    return _format_groups(
         (f"0x{client.session:x}", (path.decode(errors="replace") for path in paths))
         for table in server.watches.tables
         for client, paths in table.by_watcher.items()
@@ -224,16 +227,16 @@ def _wchc(server: ServerView) -> str:
 
 
 def _wchp(server: ServerView) -> str:
-    return _list_groups(
+    return _format_groups(
         (path.decode(errors="replace"), (f"0x{client.session:x}" for client in clients))
         for table in server.watches.tables
         for path, clients in table.by_path.items()
     )
 
 
-_Answer = Callable[[ServerView], str]
+_Command = Callable[[ServerView], str]
 
-_ALWAYS: Final[Mapping[bytes, _Answer]] = MappingProxyType(
+_ALWAYS_AVAILABLE: Final[Mapping[bytes, _Command]] = MappingProxyType(
     {
         b"ruok": lambda server: "imok",
         b"isro": lambda server: "rw" if _mode(server) else "null",
@@ -241,7 +244,7 @@ _ALWAYS: Final[Mapping[bytes, _Answer]] = MappingProxyType(
         b"conf": _conf,
     }
 )
-_SERVING: Final[Mapping[bytes, _Answer]] = MappingProxyType(
+_REQUIRES_LEADER: Final[Mapping[bytes, _Command]] = MappingProxyType(
     {
         b"srvr": _srvr,
         b"stat": _stat,
@@ -253,4 +256,4 @@ _SERVING: Final[Mapping[bytes, _Answer]] = MappingProxyType(
         b"wchp": _wchp,
     }
 )
-WORDS: Final = _ALWAYS.keys() | _SERVING.keys()
+COMMANDS: Final = _ALWAYS_AVAILABLE.keys() | _REQUIRES_LEADER.keys()

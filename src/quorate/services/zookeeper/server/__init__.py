@@ -1,1 +1,5 @@
-"""Client connections, sessions, watches and request handling."""
+"""The parts of the ZooKeeper frontend that handle client connections, requests, sessions and watches.
+
+Start with `connection`, which parses requests and orders replies. `handlers` answers reads, `submitter` submits writes,
+and `session_manager` opens and expires sessions.
+"""

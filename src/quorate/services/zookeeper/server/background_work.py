@@ -1,6 +1,6 @@
-"""What a door does in steps (`costs.py`), between which the loop turns: long answers, and tidying up.
+"""Runs the frontend's long tasks, such as large replies and watch cleanup, in steps between other requests.
 
-A long answer is of the moment in which it was asked for.  Whatever else its connection is to be sent waits behind it.
+A large reply reflects the state at the time of the request. Later output on the same connection waits behind it.
 """
 
 from __future__ import annotations
@@ -12,82 +12,83 @@ from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.jute import pack_strings
 
-SHARE: Final = 500
-"""Of one piece of work, before the next one's turn comes: a millisecond, if 1 is a path that is looked up."""
-WORK_IN_TURN: Final = 1500
-NAMES_AT_ONCE: Final = 1_000
-"""Packed in one step."""
-LISTS_KEPT: Final = 8
+WORK_PER_TASK: Final = 500
+"""Work units that one task gets before the next task runs. One unit is a path lookup, so this is about 1 ms."""
+WORK_PER_ITERATION: Final = 1500
+NAME_BATCH_SIZE: Final = 1_000
+"""Number of child names that are encoded in one step."""
+MAX_CACHED_LISTS: Final = 8
 
 
-class LongWork:
-    """All of one door's, a share of each in turn."""
+class BackgroundTasks:
+    """Runs a frontend's incremental tasks round-robin, within a work budget per event loop iteration."""
 
-    __slots__ = ("_waiting",)
+    __slots__ = ("_tasks",)
 
     def __init__(self) -> None:
-        self._waiting: deque[Steps[None]] = deque()
+        self._tasks: deque[Steps[None]] = deque()
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._tasks)
 
-    def begin(self, steps: Steps[None]) -> None:
-        """Do the first step now, and what it leaves in later turns."""
+    def start(self, steps: Steps[None]) -> None:
+        """Run the first step now, and queue the task if it has not finished."""
         if next(steps, None) is not None:
-            self._waiting.append(steps)
+            self._tasks.append(steps)
 
     def advance(self) -> None:
-        room = WORK_IN_TURN
-        while self._waiting and room > 0:
-            steps = self._waiting.popleft()
-            share = SHARE
+        """Run queued tasks until the budget of this iteration is used up."""
+        budget = WORK_PER_ITERATION
+        while self._tasks and budget > 0:
+            steps = self._tasks.popleft()
+            task_budget = WORK_PER_TASK
             for work in steps:
-                share -= work
-                if share <= 0:
-                    self._waiting.append(steps)
+                task_budget -= work
+                if task_budget <= 0:
+                    self._tasks.append(steps)
                     break
-            room -= SHARE - share
+            budget -= WORK_PER_TASK - task_budget
 
 
 class _ChildList:
-    """The names of a znode's children, being packed."""
+    """Incrementally encodes the names of a znode's children for a getChildren reply."""
 
-    __slots__ = ("_left", "_parts", "packed")
+    __slots__ = ("_parts", "_remaining", "packed")
 
     def __init__(self, znode: Znode) -> None:
-        self._left = [*znode.children]
-        self._parts = [len(self._left).to_bytes(4, "big")]
+        self._remaining = [*znode.children]
+        self._parts = [len(self._remaining).to_bytes(4, "big")]
         self.packed: bytes | None = None
 
-    def pack_more(self) -> None:
-        self._parts.append(pack_strings(self._left[-NAMES_AT_ONCE:])[4:])
-        del self._left[-NAMES_AT_ONCE:]
-        if not self._left:
+    def pack_next_batch(self) -> None:
+        self._parts.append(pack_strings(self._remaining[-NAME_BATCH_SIZE:])[4:])
+        del self._remaining[-NAME_BATCH_SIZE:]
+        if not self._remaining:
             self.packed = b"".join(self._parts)
             self._parts.clear()
 
 
-class ChildLists:
-    """Long lists of children are packed once for all who ask, until a child comes or goes."""
+class ChildListCache:
+    """Caches the encoded child lists of large znodes, so that all readers share one until the children change."""
 
     __slots__ = ("_lists",)
 
     def __init__(self) -> None:
         self._lists: dict[tuple[bytes, bytes], _ChildList] = {}
-        """By the znode's path and pzxid, the latest last."""
+        """Keyed by the znode's path and pzxid, least recently used first."""
 
     def pack(self, path: bytes, znode: Znode) -> Steps[bytes]:
-        """The record of a getChildren reply, as of this call.  What is returned is the same object for all."""
+        """Encode the znode's current children for a getChildren reply. All callers get the same `bytes` object."""
         key = path, znode.stat[-8:]
-        listed = self._lists.pop(key, None) or _ChildList(znode)
-        self._lists[key] = listed
-        if len(self._lists) > LISTS_KEPT:
+        child_list = self._lists.pop(key, None) or _ChildList(znode)
+        self._lists[key] = child_list
+        if len(self._lists) > MAX_CACHED_LISTS:
             del self._lists[next(iter(self._lists))]
-        return _packing(listed)
+        return _pack_in_steps(child_list)
 
 
-def _packing(listed: _ChildList) -> Steps[bytes]:
-    while listed.packed is None:
-        listed.pack_more()
-        yield NAMES_AT_ONCE // 6
-    return listed.packed
+def _pack_in_steps(child_list: _ChildList) -> Steps[bytes]:
+    while child_list.packed is None:
+        child_list.pack_next_batch()
+        yield NAME_BATCH_SIZE // 6
+    return child_list.packed

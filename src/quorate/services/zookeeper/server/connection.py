@@ -1,19 +1,18 @@
-"""One client connection: frames in, replies out, in order.
+"""Handles one ZooKeeper client connection: parses its requests and sends the replies in request order.
 
-A connection reads frames only as long as it may act on them.  Writes go to the group as they
-come, many at a time.  A read is answered from the local store at once, unless writes of the
-same connection are unanswered: then parsing stops at the read and goes on when the last of
-them is answered, so that the read sees exactly the writes before it and none behind it.
-Replies therefore leave in the order of the requests without any queue of replies.
+A connection parses a request only when it can act on it. Writes are submitted to the group as they arrive, and many can
+be in flight. A read is answered immediately from the local store, unless the connection has writes in flight. In that
+case, parsing pauses at the read until the last write is answered, so the read sees all earlier writes of the connection
+and no later ones. Replies are therefore in request order without a reply queue.
 
-Long answers are made in steps (`background_work.py`); nothing is written meanwhile, so that what comes
-later stays behind them.
+Large replies are built in steps (see `background_work`). Nothing is written to the socket in the meantime, so later
+output stays behind them.
 
-Whatever stops the parsing is a bit in `stalled`; bytes that arrive meanwhile wait in
-`backlog`, and beyond `BACKLOG_BYTES` the socket is not read.
+Each reason to pause parsing is a bit in `pause_reasons`. Bytes that arrive during a pause are buffered in `backlog`,
+and the socket is no longer read once the backlog exceeds `MAX_BACKLOG_BYTES`.
 
-Nothing here writes to a socket: replies gather in `out`, and the door flushes every
-connection once per turn of the loop.
+Replies are not written immediately. They accumulate in `output`, which the scheduler flushes once per event loop
+iteration.
 """
 
 from __future__ import annotations
@@ -25,39 +24,41 @@ from functools import partial
 from struct import Struct
 from typing import Final, Protocol, cast
 
-from quorate.net.server.error_reporting import report_contained
+from quorate.net.server.error_reporting import report_contained_error
 from quorate.runtime.steps import Steps
-from quorate.security.principal import ANYBODY, OBSERVER_DENIED, principal_of
+from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE, principal_of
 from quorate.services.api import LARGE_COMMAND_BYTES
 from quorate.services.zookeeper.server.context import ServerContext
-from quorate.services.zookeeper.server.handlers import FORWARDED, LOCAL, LongReply, RequestFailed
+from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import Scheduler
 from quorate.services.zookeeper.store.commands import COMMAND_HEADER
-from quorate.services.zookeeper.store.tree import NotYet
+from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, Reader
 from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse
 
-FRAME_HEAD: Final = Struct(">iii")
+FRAME_HEADER: Final = Struct(">iii")
 """Length, xid, operation."""
-FRAME_HEAD_AND_LENGTH: Final = Struct(">iiii")
-"""The same, and the length of the path with which most records begin."""
-REPLY_HEAD: Final = Struct(">iiqi")
+FRAME_HEADER_AND_PATH_LENGTH: Final = Struct(">iiii")
+"""The frame header, followed by the length of the path that starts most records."""
+REPLY_FRAME_HEADER: Final = Struct(">iiqi")
 """Length, xid, zxid, error."""
 REPLY_HEADER_BYTES: Final = 16
 
-SMALLEST_CONNECT_BYTES: Final = 28
-LARGEST_CONNECT_BYTES: Final = 256
-BACKLOG_BYTES: Final = 64 << 10
-LARGE_BYTES: Final = 16 << 10
-"""Replies of this size are not copied to be written together."""
-REQUEST_CHARGE_BYTES: Final = 200
-"""A reply costs as much time as so many bytes, however short it is."""
-TURN_BYTES: Final = 256 << 10
-"""Replies made in one go; what the client asked beyond them waits until these are written."""
+MIN_CONNECT_BYTES: Final = 28
+MAX_CONNECT_BYTES: Final = 256
+MAX_BACKLOG_BYTES: Final = 64 << 10
+LARGE_REPLY_BYTES: Final = 16 << 10
+"""Replies of at least this size are passed to the transport separately, to avoid copying them."""
+REQUEST_COST_BYTES: Final = 200
+"""The fixed cost of one request, expressed as the number of reply bytes that take the same time."""
+REPLY_BUDGET_BYTES: Final = 256 << 10
+"""After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
 
 
-class Phase(enum.Enum):
+class ConnectionState(enum.Enum):
+    """The lifecycle state of a ZooKeeper client connection, from the handshake until it is closed."""
+
     HANDSHAKE = "waiting for the connect request"
     OPENING = "waiting for the session"
     OPEN = "serving"
@@ -66,32 +67,35 @@ class Phase(enum.Enum):
     CLOSED = "gone"
 
 
-class Stall:
-    """Why a connection does not parse what it has received.  Plain bits: a flag of `enum` costs a microsecond."""
+class PauseReason:
+    """Bit flags for the reasons why a connection has paused parsing its requests.
 
-    BEHIND_WRITES: Final = 1
-    """A read waits for the connection's own writes, or as many requests as allowed are in flight."""
-    BARRIER: Final = 2
-    """A sync, or the session's creation or attachment, is under way."""
-    MORE: Final = 4
-    """A turn's worth of replies is made."""
-    CONGESTED: Final = 8
-    """The group asked doors to stop reading."""
-    UNREAD: Final = 16
-    """The client does not read its replies."""
-    ENDING: Final = 32
-    """The session is closed, or the connection is; whatever the client sends after that is not looked at."""
-    CHANGING: Final = 64
-    """The store is amid a command that changes what the client asks for."""
-    ANSWERING: Final = 128
-    """An answer is made in steps.  Nothing is written before it is there."""
+    They are plain integers because an operation on an `enum.Flag` costs a microsecond.
+    """
+
+    PENDING_WRITES: Final = 1
+    """A read is waiting for the connection's earlier writes, or no more writes may be in flight."""
+    SYNC_OR_CONNECT: Final = 2
+    """A sync, or the creation or attachment of the session, is in progress."""
+    BUDGET_EXHAUSTED: Final = 4
+    """The connection has used up its budget for this event loop iteration."""
+    OVERLOADED: Final = 8
+    """The group is overloaded, so the frontend has stopped reading."""
+    SLOW_CLIENT: Final = 16
+    """The client is not reading its replies fast enough."""
+    CLOSING: Final = 32
+    """The session or the connection is closing. Further requests are ignored."""
+    STORE_BUSY: Final = 64
+    """The next request reads data that a partly applied command is changing."""
+    BUILDING_REPLY: Final = 128
+    """A reply is being built in steps. Nothing is flushed until it is complete."""
 
 
-_PAUSING: Final = Stall.CONGESTED | Stall.UNREAD
+_STOPS_READING: Final = PauseReason.OVERLOADED | PauseReason.SLOW_CLIENT
 
 
-class Write:
-    """A request that went to the group: the waiter that comes back with its result."""
+class PendingWrite:
+    """A client's write request that was submitted to the replication group and is waiting for its result."""
 
     __slots__ = ("connection", "reply", "xid")
 
@@ -99,7 +103,7 @@ class Write:
         self.connection = connection
         self.xid = xid
         self.reply: bytes | None = None
-        """Set where the outcome was known before that of an earlier write of the connection."""
+        """The encoded reply, if the write was rejected while an earlier write of the connection was still in flight."""
 
 
 class ConnectionHost(Protocol):
@@ -111,49 +115,52 @@ class ConnectionHost(Protocol):
     def connection_lost(self, connection: Connection) -> None:
         """Release the resources of a closed connection."""
 
-    def leaving(self, connection: Connection) -> None:
-        """Abort this connection unless it closes by itself soon."""
+    def connection_closing(self, connection: Connection) -> None:
+        """Start the timeout after which a closing connection is aborted."""
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
-        """Create or attach the session that a connect request asks for."""
+        """Create or attach the session named in a connect request."""
 
-    def defer_large_write(self, command: bytes, write: Write) -> None:
+    def defer_large_write(self, command: bytes, write: PendingWrite) -> None:
         """Queue a write behind the large writes that are in flight."""
 
-    def answer_word(self, word: bytes) -> bytes | None:
+    def run_four_letter_command(self, word: bytes) -> bytes | None:
         """Return the response to a four-letter command, or None if `word` is not one."""
 
 
 class Connection(asyncio.Protocol):
-    """See the module.  The door owns all of them and is the only caller besides the transport."""
+    """The server side of one ZooKeeper client connection, which parses requests and sends replies in order.
+
+    The frontend owns all connections. See the module docstring for the ordering rules.
+    """
 
     __slots__ = (
         "backlog",
+        "command_prefix",
         "context",
-        "generation",
-        "has_large",
-        "held_bytes",
+        "epoch",
+        "has_large_reply",
+        "has_queued_input",
+        "held_input_bytes",
         "host",
         "identities",
         "in_flight",
+        "is_flush_scheduled",
+        "is_reading",
         "needed_bytes",
-        "out",
+        "output",
+        "pause_reasons",
         "peer",
-        "phase",
-        "pings",
-        "prefix",
+        "pending_pings",
         "principal",
-        "queued",
-        "reading",
-        "received",
+        "request_count",
         "scheduler",
         "session",
-        "stalled",
+        "state",
         "timeout_ms",
         "transport",
-        "unread_bytes",
+        "unsent_baseline_bytes",
         "unsent_bytes",
-        "waits",
     )
 
     transport: asyncio.Transport
@@ -162,39 +169,43 @@ class Connection(asyncio.Protocol):
         self.context = context
         self.scheduler = scheduler
         self.host = host
-        self.phase = Phase.HANDSHAKE
+        self.state = ConnectionState.HANDSHAKE
         self.peer = ""
-        self.principal = ANYBODY
+        self.principal = ANONYMOUS
         self.session = 0
-        self.generation = 0
+        self.epoch = 0
         self.timeout_ms = 0
-        self.prefix = b""
-        """Session and generation, as every command of this connection begins."""
-        self.in_flight: deque[Write] = deque()
+        self.command_prefix = b""
+        """The encoded session id and epoch, which start every command of this connection."""
+        self.in_flight: deque[PendingWrite] = deque()
         self.backlog = bytearray()
         self.needed_bytes = 0
-        """Parsing makes no sense before the backlog has so many bytes."""
-        self.stalled = 0
-        self.reading = True
-        self.waits = False
-        """For its turn (`quorate.net.server.input_scheduler`)."""
-        self.out: list[bytes] = []
-        self.has_large = False
-        """Some of `out` is LARGE_BYTES or more."""
-        self.queued = False
-        """The door will flush it in this turn."""
-        self.unread_bytes = 0
-        """What was unsent when the client last read something; a single reply may be larger than any limit."""
+        """Parsing cannot make progress until the backlog has this many bytes."""
+        self.pause_reasons = 0
+        self.is_reading = True
+        self.has_queued_input = False
+        """Whether the connection is queued in the input scheduler (`quorate.net.server.input_scheduler`)."""
+        self.output: list[bytes] = []
+        self.has_large_reply = False
+        """Whether `output` contains a reply of at least `LARGE_REPLY_BYTES`."""
+        self.is_flush_scheduled = False
+        """Whether the connection is in the scheduler's flush queue."""
+        self.unsent_baseline_bytes = 0
+        """The size of the write buffer when the client last made progress. The limit applies to growth beyond this
+        size, because a single reply may be larger than any limit.
+        """
         self.unsent_bytes = 0
-        """Replies that it does not read now ..."""
-        self.held_bytes = 0
-        """... and what it has brought, if that is much: both are counted in `context.unsent`."""
-        self.pings = 0
-        self.received = 0
+        """Size of the replies that a slow client has not read yet."""
+        self.held_input_bytes = 0
+        """Size of a large backlog or a deferred write. This and `unsent_bytes` count against the shared output
+        budget.
+        """
+        self.pending_pings = 0
+        self.request_count = 0
         self.identities: dict[tuple[bytes, bytes], None] = {}
         """(scheme, user) of each auth packet."""
 
-    # --- the transport's side ------------------------------------------------------------
+    # --- transport callbacks -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -204,95 +215,101 @@ class Connection(asyncio.Protocol):
         self.host.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.phase is not Phase.CLOSED:
-            self.phase = Phase.CLOSED
+        if self.state is not ConnectionState.CLOSED:
+            self.state = ConnectionState.CLOSED
             self.in_flight.clear()
             self.backlog.clear()
-            self.out.clear()
-            self.context.turns.forget(self)
+            self.output.clear()
+            self.context.input_scheduler.remove(self)
             self.host.connection_lost(self)
 
     def eof_received(self) -> bool:
-        return self.context.turns.close_soon(self.transport)
+        return self.context.input_scheduler.close_soon(self.transport)
 
     def pause_writing(self) -> None:
-        self.unread_bytes = self.transport.get_write_buffer_size()
-        self._account(self.unread_bytes, self.held_bytes)
-        self.stall(Stall.UNREAD)
+        self.unsent_baseline_bytes = self.transport.get_write_buffer_size()
+        self._update_buffered_bytes(self.unsent_baseline_bytes, self.held_input_bytes)
+        self.pause(PauseReason.SLOW_CLIENT)
 
-    def fall_behind(self) -> None:
-        """See `net.server.output_budget`."""
-        self.fail("unsent", "is the slowest one, and too much is held for all of them")
+    def on_budget_exceeded(self) -> None:
+        """Abort the connection because the shared buffer limit is exceeded (see `quorate.net.server.output_budget`)."""
+        self.fail("unsent", "is the slowest client, and the total buffer limit for all clients is exceeded")
 
     def resume_writing(self) -> None:
-        self._account(0, self.held_bytes)
-        self.unstall(Stall.UNREAD)
+        self._update_buffered_bytes(0, self.held_input_bytes)
+        self.unpause(PauseReason.SLOW_CLIENT)
 
-    def _account(self, unsent_bytes: int, held_bytes: int) -> None:
-        self.unsent_bytes, self.held_bytes = unsent_bytes, held_bytes
-        self.context.unsent.note(self, unsent_bytes + held_bytes)
+    def _update_buffered_bytes(self, unsent_bytes: int, held_input_bytes: int) -> None:
+        self.unsent_bytes, self.held_input_bytes = unsent_bytes, held_input_bytes
+        self.context.output_budget.update(self, unsent_bytes + held_input_bytes)
 
     def data_received(self, data: bytes) -> None:
-        if self.context.turns.admit(self, data):
-            self.serve(data)
+        if self.context.input_scheduler.admit(self, data):
+            self.process_input(data)
 
-    def serve(self, data: bytes) -> None:
+    def process_input(self, data: bytes) -> None:
         if self.session:
-            self.context.touches.heard[self.session] = None
+            self.context.keepalives.active[self.session] = None
         backlog = self.backlog
-        if backlog or self.stalled:
+        if backlog or self.pause_reasons:
             backlog += data
-            if len(backlog) > BACKLOG_BYTES:
-                self._account(self.unsent_bytes, len(backlog))
-            if self.stalled or len(backlog) < self.needed_bytes:
-                self.adjust_reading()
+            if len(backlog) > MAX_BACKLOG_BYTES:
+                self._update_buffered_bytes(self.unsent_bytes, len(backlog))
+            if self.pause_reasons or len(backlog) < self.needed_bytes:
+                self.update_reading()
                 return
             data = bytes(backlog)
             backlog.clear()
-            if self.held_bytes:
-                self._account(self.unsent_bytes, 0)
+            if self.held_input_bytes:
+                self._update_buffered_bytes(self.unsent_bytes, 0)
         self._parse(data)
 
     # --- parsing -------------------------------------------------------------------------
 
     def _parse(self, data: bytes) -> None:
-        if self.phase is Phase.OPEN:
-            at = self._serve(data)
-        elif self.phase is Phase.HANDSHAKE:
-            at = self._shake_hands(data)
-        elif self.phase is Phase.MOVED:
-            at = self._refuse(data)
+        if self.state is ConnectionState.OPEN:
+            offset = self._parse_requests(data)
+        elif self.state is ConnectionState.HANDSHAKE:
+            offset = self._parse_handshake(data)
+        elif self.state is ConnectionState.MOVED:
+            offset = self._reject_next_request(data)
         else:
             return
-        if at < len(data) and self.is_served():
-            self.backlog[:0] = data[at:] if at else data
-        if self.stalled:
-            self.adjust_reading()
+        if offset < len(data) and self.is_active():
+            self.backlog[:0] = data[offset:] if offset else data
+        if self.pause_reasons:
+            self.update_reading()
 
-    def is_served(self) -> bool:
-        """False once the connection is being closed."""
-        return self.phase is not Phase.CLOSING and self.phase is not Phase.CLOSED
+    def is_active(self) -> bool:
+        """Return whether the connection is neither closing nor closed."""
+        return self.state is not ConnectionState.CLOSING and self.state is not ConnectionState.CLOSED
 
-    def _shake_hands(self, data: bytes) -> int:
+    def _parse_handshake(self, data: bytes) -> int:
         self.needed_bytes = 4
         if len(data) < 4:
             return 0
         word = data[:4]
-        if (answer := self.host.answer_word(word)) is not None:
-            self.out.append(answer)
+        if (response := self.host.run_four_letter_command(word)) is not None:
+            self.output.append(response)
             self.close()
             return 4
         if self.principal.is_observer:
             if (audit := self.context.config.audit) is not None:
-                audit.refuse("zookeeper", self.principal, self.peer, "connect", OBSERVER_DENIED)
-            self.fail("observer", f"may not open a session: {OBSERVER_DENIED}")
+                audit.record_denial("zookeeper", self.principal, self.peer, "connect", OBSERVER_DENIED_MESSAGE)
+            self.fail("observer", f"may not open a session: {OBSERVER_DENIED_MESSAGE}")
             return 0
         length = int.from_bytes(word, "big", signed=True)
-        if not SMALLEST_CONNECT_BYTES <= length <= LARGEST_CONNECT_BYTES:
+        if not MIN_CONNECT_BYTES <= length <= MAX_CONNECT_BYTES:
             if all(32 <= byte < 127 or byte in b"\r\n\t" for byte in word):
-                self.fail("text", f"opens with {word!r}: neither a connect request nor a four-letter word of ours")
+                self.fail(
+                    "text",
+                    f"started with {word!r}, which is neither a connect request nor a supported four-letter command",
+                )
             else:
-                self.fail("handshake", f"opens with a frame of {length} bytes, which cannot be a connect request")
+                self.fail(
+                    "handshake",
+                    f"started with a frame of {length} bytes, which is not a valid size for a connect request",
+                )
             return 0
         self.needed_bytes = 4 + length
         if len(data) < 4 + length:
@@ -303,367 +320,401 @@ class Connection(asyncio.Protocol):
             self.fail("handshake", f"sent a connect request that cannot be decoded: {error}")
             return 0
         self.needed_bytes = 0
-        self.phase = Phase.OPENING
-        self.stalled |= Stall.BARRIER
+        self.state = ConnectionState.OPENING
+        self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
         self.host.open_session(self, request)
         return 4 + length
 
-    def _serve(self, data: bytes) -> int:
-        """Act on the requests in `data`; returns where it stopped.  The hot path: getData and writes stay inline."""
+    def _parse_requests(self, data: bytes) -> int:
+        """Handle the requests in `data`, and return the offset of the first unprocessed byte.
+
+        This is the hot path, so getData and writes are handled inline, with literal operation codes: 4 is getData, 11
+        is ping, 14 is multi and -11 is closeSession.
+        """
         context = self.context
-        find = context.store.tree.read
+        read_znode = context.store.tree.read
         zxid = context.store.zxid
         in_flight, pipeline = self.in_flight, context.pipeline
-        push = self.out.append
-        max_frame_bytes = context.config.max_frame_bytes
-        head_of = FRAME_HEAD.unpack_from
-        head_and_length_of = FRAME_HEAD_AND_LENGTH.unpack_from
+        append_output = self.output.append
+        max_frame_bytes = context.config.max_request_bytes
+        unpack_header = FRAME_HEADER.unpack_from
+        unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size = len(data)
-        at = made_bytes = count = 0
+        offset = produced_bytes = count = 0
         self.needed_bytes = 0
         while True:
-            if size - at >= 16:
-                length, xid, op, path_bytes = head_and_length_of(data, at)
-            elif size - at >= 12:
-                length, xid, op = head_of(data, at)
+            if size - offset >= 16:
+                length, xid, op, path_bytes = unpack_header_and_length(data, offset)
+            elif size - offset >= 12:
+                length, xid, op = unpack_header(data, offset)
                 path_bytes = -1
             else:
-                self._expect_more(data, at)
+                self._handle_incomplete_frame(data, offset)
                 break
-            end = at + 4 + length
+            end = offset + 4 + length
             if end > size or length < 8 or length > max_frame_bytes:
-                self._expect_more(data, at)
+                self._handle_incomplete_frame(data, offset)
                 break
             if op == 4 and not in_flight and path_bytes == length - 13:
                 try:
-                    znode = find(data[at + 16 : end - 1])
-                except NotYet:
-                    self._wait_for_change()
+                    znode = read_znode(data[offset + 16 : end - 1])
+                except StoreBusy:
+                    self._wait_for_store()
                     break
                 if znode is None:
-                    push(REPLY_HEAD.pack(16, xid, zxid, -101))
-                    made_bytes += 20
+                    append_output(REPLY_FRAME_HEADER.pack(16, xid, zxid, -101))
+                    produced_bytes += 20
                 else:
-                    if data[end - 1] and not context.watches.watch_data(data[at + 16 : end - 1], self):
+                    if data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
                         self.reply(xid, ErrorCode.THROTTLED_OP)
                     else:
-                        content = znode.data_buffer
-                        reply_bytes = 84 + len(content)
-                        push(REPLY_HEAD.pack(reply_bytes, xid, zxid, 0))
-                        push(content)
-                        push(znode.stat)
-                        made_bytes += reply_bytes
-            elif op in FORWARDED:
+                        data_buffer = znode.data_buffer
+                        reply_bytes = 84 + len(data_buffer)
+                        append_output(REPLY_FRAME_HEADER.pack(reply_bytes, xid, zxid, 0))
+                        append_output(data_buffer)
+                        append_output(znode.stat)
+                        produced_bytes += reply_bytes
+            elif op in WRITE_OPS:
                 pending = len(in_flight)
-                if pending >= pipeline.min_in_flight and not pipeline.has_room(pending, pipeline.commands):
-                    self.stalled |= Stall.BEHIND_WRITES
+                if pending >= pipeline.min_in_flight and not pipeline.has_capacity(pending, pipeline.commands):
+                    self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
-                write = Write(self, xid)
+                write = PendingWrite(self, xid)
                 in_flight.append(write)
-                pipeline.commands.append(self.prefix + data[at + 8 : end])
+                pipeline.commands.append(self.command_prefix + data[offset + 8 : end])
                 pipeline.waiters.append(write)
                 if op == -11 or length >= LARGE_COMMAND_BYTES or (op == 14 and not pipeline.reserve_multi(length)):
-                    self._stop_behind(write, op)
+                    self._pause_after_write(write, op)
             elif op == 11:
-                # Also in front of unanswered writes: a ping's reply has no place in the order of the others.
+                # A ping may overtake writes in flight, because its reply is not ordered with the other replies.
                 self._ping()
             elif in_flight:
-                self.stalled |= Stall.BEHIND_WRITES
+                self.pause_reasons |= PauseReason.PENDING_WRITES
                 break
             else:
-                made_bytes += self._answer(xid, op, data[at + 12 : end])
-                if self.stalled & Stall.CHANGING:
+                produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
+                if self.pause_reasons & PauseReason.STORE_BUSY:
                     break
             count += 1
-            at = end
-            if self.stalled:
+            offset = end
+            if self.pause_reasons:
                 break
-            if made_bytes > TURN_BYTES:
-                self.stalled |= Stall.MORE
+            if produced_bytes > REPLY_BUDGET_BYTES:
+                self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 break
-        self.has_large |= made_bytes > count * LARGE_BYTES
-        self.scheduler.made_bytes += made_bytes + count * REQUEST_CHARGE_BYTES
-        self.received += count
+        self.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
+        self.scheduler.produced_bytes += produced_bytes + count * REQUEST_COST_BYTES
+        self.request_count += count
         context.counters.requests += count
-        if not self.queued:
+        if not self.is_flush_scheduled:
             self.scheduler.schedule(self)
-        return at
+        return offset
 
-    def _stop_behind(self, write: Write, op: int) -> None:
-        """The newest write ends the session, or has to wait among the large ones."""
+    def _pause_after_write(self, write: PendingWrite, op: int) -> None:
+        """Pause parsing after a write that closes the session or must be deferred to the queue of large writes."""
         if op == -11:
-            self.stalled |= Stall.ENDING
+            self.pause_reasons |= PauseReason.CLOSING
             return
-        self.stalled |= Stall.BEHIND_WRITES
+        self.pause_reasons |= PauseReason.PENDING_WRITES
         command = self.context.pipeline.commands.pop()
         self.context.pipeline.waiters.pop()
         self.host.defer_large_write(command, write)
-        self._account(self.unsent_bytes, len(command))
+        self._update_buffered_bytes(self.unsent_bytes, len(command))
 
     def _ping(self) -> None:
-        self.pings += 1
-        self.context.touches.ping(self.session)
-        if self.pings > self.context.config.max_requests_in_flight:
-            self.stalled |= Stall.ENDING
-            self.fail("pings", f"sent {self.pings} pings and waited for no answer")
+        self.pending_pings += 1
+        self.context.keepalives.record_ping(self.session)
+        if self.pending_pings > self.context.config.max_requests_in_flight:
+            self.pause_reasons |= PauseReason.CLOSING
+            self.fail("pings", f"has {self.pending_pings} unanswered pings, which is too many")
 
-    def _expect_more(self, data: bytes, at: int) -> None:
-        """A frame is not whole, or is none: say how many bytes it needs, or close."""
-        if len(data) - at < 4:
+    def _handle_incomplete_frame(self, data: bytes, offset: int) -> None:
+        """Record how many bytes an incomplete frame needs, or abort the connection if its length is invalid."""
+        if len(data) - offset < 4:
             self.needed_bytes = 4
             return
-        length = int.from_bytes(data[at : at + 4], "big", signed=True)
+        length = int.from_bytes(data[offset : offset + 4], "big", signed=True)
         if length < 8:
-            self.fail("frame", f"sent a frame of {length} bytes: a request has at least 8")
-        elif length > self.context.config.max_frame_bytes:
-            self.fail("frame", f"sent a frame of {length} bytes: the limit is {self.context.config.max_frame_bytes}")
+            self.fail("frame", f"sent a frame of {length} bytes, but the minimum is 8")
+        elif length > self.context.config.max_request_bytes:
+            self.fail(
+                "frame", f"sent a frame of {length} bytes, but the limit is {self.context.config.max_request_bytes}"
+            )
         else:
             self.needed_bytes = 4 + length
 
-    def _answer(self, xid: int, op: int, record: bytes) -> int:
-        """A request off the hot path, with no write of this connection in flight.  Returns the bytes of its reply."""
-        handler = LOCAL.get(op)
+    def _handle_local(self, xid: int, op: int, record: bytes) -> int:
+        """Run the handler of a local request while no write is in flight. Return the size of the reply, or 0 if
+        deferred.
+        """
+        handler = LOCAL_HANDLERS.get(op)
         if handler is None:
-            self.context.log_once("operation", "%s asked for operation %d, which is not supported", self.peer, op)
+            self.context.log_throttled("operation", "%s requested unsupported operation %d", self.peer, op)
             return self.reply(xid, ErrorCode.UNIMPLEMENTED)
         try:
             body = handler(self, xid, Reader(record))
-        except RequestFailed as failure:
+        except RequestError as failure:
             return self.reply(xid, failure.code)
-        except NotYet:
-            self._wait_for_change()
+        except StoreBusy:
+            self._wait_for_store()
             return 0
         except JuteError as error:
-            self.context.log_once("record", "%s sent a record of operation %d that is none: %s", self.peer, op, error)
+            self.context.log_throttled(
+                "record", "%s sent a malformed record for operation %d: %s", self.peer, op, error
+            )
             return self.reply(xid, ErrorCode.MARSHALLING_ERROR)
         if isinstance(body, bytes):
             return self.reply(xid, ErrorCode.OK, body)
         if body is not None:
-            self.stalled |= Stall.ANSWERING
-            place = len(self.out)
-            self.out.append(b"")
-            self.scheduler.begin(self._answer_in_steps(xid, self.context.store.zxid, place, body))
-            if not self.stalled & Stall.ANSWERING:
-                # There at once: others have asked for the same.
-                return sum(map(len, self.out[place:]))
+            self.pause_reasons |= PauseReason.BUILDING_REPLY
+            output_index = len(self.output)
+            self.output.append(b"")
+            self.scheduler.start_task(self._reply_in_steps(xid, self.context.store.zxid, output_index, body))
+            if not self.pause_reasons & PauseReason.BUILDING_REPLY:
+                # The reply was completed in the first step, for example from a cached child list.
+                return sum(map(len, self.output[output_index:]))
         return 0
 
-    def _answer_in_steps(self, xid: int, zxid: int, place: int, steps: Steps[LongReply]) -> Steps[None]:
-        """The reply goes to its place in `out`: what came after that, events also, the client gets behind it."""
+    def _reply_in_steps(self, xid: int, zxid: int, output_index: int, steps: Steps[ReplyParts]) -> Steps[None]:
+        """Build a reply and put it in its reserved slot in `output`, ahead of any later replies and events."""
         try:
-            while self.is_served():
+            while self.is_active():
                 yield next(steps)
-        except StopIteration as end:
-            if self.is_served():
-                ahead, *record = end.value
+        except StopIteration as stop:
+            if self.is_active():
+                preceding_frames, *record = stop.value
                 size = REPLY_HEADER_BYTES + sum(map(len, record))
-                self.out[place : place + 1] = (ahead, REPLY_HEAD.pack(size, xid, zxid, ErrorCode.OK), *record)
-                self.has_large |= size >= LARGE_BYTES
-        self.unstall(Stall.ANSWERING)
+                self.output[output_index : output_index + 1] = (
+                    preceding_frames,
+                    REPLY_FRAME_HEADER.pack(size, xid, zxid, ErrorCode.OK),
+                    *record,
+                )
+                self.has_large_reply |= size >= LARGE_REPLY_BYTES
+        self.unpause(PauseReason.BUILDING_REPLY)
         self.scheduler.schedule(self)
 
-    def _refuse(self, data: bytes) -> int:
-        """The session has moved to another connection: say so to the next request, in its turn, and close."""
+    def _reject_next_request(self, data: bytes) -> int:
+        """After the session has moved, wait for the writes in flight, fail the next request with SESSION_MOVED and
+        close.
+        """
         if self.in_flight:
-            self.stalled |= Stall.BEHIND_WRITES
+            self.pause_reasons |= PauseReason.PENDING_WRITES
             return 0
         if len(data) < 12:
             self.needed_bytes = 12
             return 0
-        self._say_moved(FRAME_HEAD.unpack_from(data)[1])
+        self._close_with_session_moved(FRAME_HEADER.unpack_from(data)[1])
         return len(data)
 
-    def _say_moved(self, xid: int) -> None:
-        """Close with SESSION_MOVED, and no zxid in the header.
+    def _close_with_session_moved(self, xid: int) -> None:
+        """Reply with SESSION_MOVED and zxid 0, then close the connection.
 
-        A client asks its next server only for events after the last zxid that it was shown (setWatches).  This
-        connection no longer sends any, so it must not show one.
+        In setWatches, a client asks its next server only for events after the last zxid that it saw. This connection no
+        longer sends events, so it must not advance that zxid.
         """
-        self.out.append(REPLY_HEAD.pack(REPLY_HEADER_BYTES, xid, 0, ErrorCode.SESSION_MOVED))
+        self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES, xid, 0, ErrorCode.SESSION_MOVED))
         self.scheduler.schedule(self)
         self.close()
 
     # --- replies -------------------------------------------------------------------------
 
     def reply(self, xid: int, code: int, body: bytes = b"") -> int:
-        """Queue a reply that shows the store as it is now.  Returns its size in bytes."""
-        self.out.append(REPLY_HEAD.pack(REPLY_HEADER_BYTES + len(body), xid, self.context.store.zxid, code))
-        self.out.append(body)
-        self.has_large |= len(body) >= LARGE_BYTES
+        """Queue a reply with the store's current zxid, and return its size in bytes."""
+        self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES + len(body), xid, self.context.store.zxid, code))
+        self.output.append(body)
+        self.has_large_reply |= len(body) >= LARGE_REPLY_BYTES
         self.scheduler.schedule(self)
         return REPLY_HEADER_BYTES + 4 + len(body)
 
     def reply_pings(self) -> None:
-        """The leader vouches for the session."""
-        for _ in range(self.pings):
+        """Reply to all pending pings, after the leader has confirmed the session."""
+        for _ in range(self.pending_pings):
             self.reply(PING_XID, ErrorCode.OK)
-        self.pings = 0
+        self.pending_pings = 0
 
     def sync(self, xid: int, body: bytes) -> None:
-        """Nothing behind a sync is looked at before the group's barrier is passed."""
-        self.stalled |= Stall.BARRIER
-        self.context.group.barrier(partial(self._finish_sync, xid, body))
+        """Reply to a sync once this node has reached the read index. Parsing is paused until then."""
+        self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
+        self.context.group.read_index(partial(self._finish_sync, xid, body))
 
-    def _finish_sync(self, xid: int, body: bytes, passed: bool) -> None:
-        if self.phase is Phase.MOVED:
-            self._say_moved(xid)
-        elif self.phase is Phase.OPEN and passed:
+    def _finish_sync(self, xid: int, body: bytes, is_confirmed: bool) -> None:
+        if self.state is ConnectionState.MOVED:
+            self._close_with_session_moved(xid)
+        elif self.state is ConnectionState.OPEN and is_confirmed:
             self.reply(xid, ErrorCode.OK, body)
-            self.unstall(Stall.BARRIER)
-        elif self.phase is Phase.OPEN:
-            self.fail("sync", "asked for a sync, which no leader answered")
+            self.unpause(PauseReason.SYNC_OR_CONNECT)
+        elif self.state is ConnectionState.OPEN:
+            self.fail("sync", "requested a sync, but no leader confirmed the read index")
 
-    def finish_out_of_turn(self, write: Write, code: int) -> None:
-        """A write was refused.  Earlier writes may still be unanswered; then its reply waits for theirs."""
-        # A connection that gets no events any more shows no zxid either (`_say_moved`).  Nor does a reply that
-        # waits: the replies before it will show a higher one, and clients remember the last that they were shown.
-        waits = bool(self.in_flight) and self.in_flight[0] is not write
-        zxid = 0 if waits or self.phase is Phase.MOVED else self.context.store.zxid
-        write.reply = REPLY_HEAD.pack(REPLY_HEADER_BYTES, write.xid, zxid, code)
-        self.finish_ready()
+    def reject_write(self, write: PendingWrite, code: int) -> None:
+        """Fail a write with `code`. If earlier writes are still in flight, the reply is held until they complete."""
+        # Send zxid 0 if the session has moved (see `_close_with_session_moved`) or if the reply is held. The replies
+        # ahead of a held one will have higher zxids, and clients remember the last zxid that they saw.
+        is_deferred = bool(self.in_flight) and self.in_flight[0] is not write
+        zxid = 0 if is_deferred or self.state is ConnectionState.MOVED else self.context.store.zxid
+        write.reply = REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES, write.xid, zxid, code)
+        self.release_ready_replies()
 
-    def finish_ready(self) -> None:
-        """Move the replies that waited for an earlier one, as far as they may go now."""
+    def release_ready_replies(self) -> None:
+        """Move held replies to `output`, up to the first write that is still waiting for its result."""
         in_flight = self.in_flight
         while in_flight and (reply := in_flight[0].reply) is not None:
-            self.out.append(reply)
+            self.output.append(reply)
             in_flight.popleft()
         if not in_flight:
-            self.unstall(Stall.BEHIND_WRITES)
+            self.unpause(PauseReason.PENDING_WRITES)
         self.scheduler.schedule(self)
 
-    # --- the session -----------------------------------------------------------------------
+    # --- session -------------------------------------------------------------------------------------
 
-    def open(self, session: int, generation: int, timeout_ms: int, password: bytes, with_flag: bool) -> None:
-        """The session is created, or attached here: greet the client and serve what it has sent meanwhile."""
+    def open(self, session: int, epoch: int, timeout_ms: int, password: bytes, has_read_only: bool) -> None:
+        """Bind the connection to its new or attached session, send the connect response and resume parsing."""
         self.session = session
-        self.generation = generation
+        self.epoch = epoch
         self.timeout_ms = timeout_ms
-        self.prefix = COMMAND_HEADER.pack(session, generation, 0)[:16]
-        self.phase = Phase.OPEN
-        self._greet(ConnectResponse(timeout_ms, session, password, False if with_flag else None))
-        self.unstall(Stall.BARRIER)
+        self.command_prefix = COMMAND_HEADER.pack(session, epoch, 0)[:16]
+        self.state = ConnectionState.OPEN
+        self._send_connect_response(ConnectResponse(timeout_ms, session, password, False if has_read_only else None))
+        self.unpause(PauseReason.SYNC_OR_CONNECT)
 
-    def reject(self, with_flag: bool) -> None:
-        """There is no such session (any more): timeout 0 tells the client that it has expired."""
-        self._greet(ConnectResponse(0, 0, bytes(16), False if with_flag else None))
+    def reject_session(self, has_read_only: bool) -> None:
+        """Send a connect response with timeout 0, which tells the client that its session has expired, and close."""
+        self._send_connect_response(ConnectResponse(0, 0, bytes(16), False if has_read_only else None))
         self.close()
 
-    def _greet(self, response: ConnectResponse) -> None:
+    def _send_connect_response(self, response: ConnectResponse) -> None:
         frame = response.encode()
-        self.out += (len(frame).to_bytes(4, "big"), frame)
+        self.output += (len(frame).to_bytes(4, "big"), frame)
         self.scheduler.schedule(self)
 
-    def moved(self) -> None:
-        """The session was attached through another connection: writes under way get their results, no more."""
-        if self.phase is Phase.OPEN:
-            self.phase = Phase.MOVED
+    def on_session_moved(self) -> None:
+        """Stop serving requests because another connection has attached the session. Writes in flight still get
+        replies.
+        """
+        if self.state is ConnectionState.OPEN:
+            self.state = ConnectionState.MOVED
             self.session = 0
-            self.host.leaving(self)
+            self.host.connection_closing(self)
 
-    # --- stalling ----------------------------------------------------------------------------
+    # --- pausing ---------------------------------------------------------------------------------------
 
-    def stall(self, why: int) -> None:
-        self.stalled |= why
-        self.adjust_reading()
+    def pause(self, reason: int) -> None:
+        self.pause_reasons |= reason
+        self.update_reading()
 
-    def unstall(self, why: int) -> None:
-        """The door will go on parsing in this turn, once all changes that were applied are delivered."""
-        if self.stalled & why:
-            self.stalled &= ~why
-            if not self.stalled:
+    def unpause(self, reason: int) -> None:
+        """Clear a pause reason. If none remains, the scheduler resumes parsing after all applied changes are
+        delivered.
+        """
+        if self.pause_reasons & reason:
+            self.pause_reasons &= ~reason
+            if not self.pause_reasons:
                 self.scheduler.resumable.append(self)
                 self.scheduler.schedule(self)
 
-    def _wait_for_change(self) -> None:
-        self.stalled |= Stall.CHANGING
-        self.scheduler.after_change.append(self._read_on)
+    def _wait_for_store(self) -> None:
+        self.pause_reasons |= PauseReason.STORE_BUSY
+        self.scheduler.store_waiters.append(self._on_store_ready)
 
-    def _read_on(self) -> None:
-        self.stalled &= ~Stall.CHANGING
+    def _on_store_ready(self) -> None:
+        self.pause_reasons &= ~PauseReason.STORE_BUSY
         self.resume()
 
     def resume(self) -> None:
-        """Go on with what arrived meanwhile."""
-        if self.stalled or self.phase is Phase.CLOSED:
+        """Parse the requests that were buffered during the pause."""
+        if self.pause_reasons or self.state is ConnectionState.CLOSED:
             return
-        if self.held_bytes:
-            self._account(self.unsent_bytes, 0)
+        if self.held_input_bytes:
+            self._update_buffered_bytes(self.unsent_bytes, 0)
         if len(self.backlog) >= max(self.needed_bytes, 1):
-            size = max(self.needed_bytes, BACKLOG_BYTES)
+            size = max(self.needed_bytes, MAX_BACKLOG_BYTES)
             data = bytes(self.backlog[:size])
             del self.backlog[:size]
             try:
                 self._parse(data)
             except Exception as error:
                 self.abort()
-                report_contained(error)
+                report_contained_error(error)
                 return
-            if len(self.backlog) >= max(self.needed_bytes, 1) and not self.stalled and self.is_served():
-                # Others have their turn first.
-                self.stalled |= Stall.MORE
+            if len(self.backlog) >= max(self.needed_bytes, 1) and not self.pause_reasons and self.is_active():
+                # Let other connections run first.
+                self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 self.scheduler.schedule(self)
-        self.adjust_reading()
+        self.update_reading()
 
-    def adjust_reading(self) -> None:
-        """Stop reading the socket while nothing may be parsed and enough is waiting; start again after that."""
-        stalled = self.stalled
-        want = not (self.waits or stalled & _PAUSING or (stalled and len(self.backlog) > BACKLOG_BYTES))
-        if want is not self.reading and self.phase is not Phase.CLOSED and not self.transport.is_closing():
-            self.reading = want
-            if want:
+    def update_reading(self) -> None:
+        """Pause reading from the socket under backpressure or while the backlog is full, and resume it otherwise."""
+        pause_reasons = self.pause_reasons
+        should_read = not (
+            self.has_queued_input
+            or pause_reasons & _STOPS_READING
+            or (pause_reasons and len(self.backlog) > MAX_BACKLOG_BYTES)
+        )
+        if (
+            should_read is not self.is_reading
+            and self.state is not ConnectionState.CLOSED
+            and not self.transport.is_closing()
+        ):
+            self.is_reading = should_read
+            if should_read:
                 self.transport.resume_reading()
             else:
                 self.transport.pause_reading()
 
-    # --- leaving -----------------------------------------------------------------------------
+    # --- flushing and closing --------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write all replies in one go.  Called by the door at the end of a turn."""
-        self.queued = False
-        if self.stalled & Stall.ANSWERING:
+        """Write all queued output in one call. The scheduler calls this at the end of an event loop iteration."""
+        self.is_flush_scheduled = False
+        if self.pause_reasons & PauseReason.BUILDING_REPLY:
             return
-        out = self.out
-        if self.phase is Phase.CLOSED:
-            # Not all of its watches are forgotten yet (`Watches.forget`).
-            out.clear()
-        if out:
+        output = self.output
+        if self.state is ConnectionState.CLOSED:
+            # Watches are removed incrementally, so a closed connection may still receive events.
+            output.clear()
+        if output:
             transport = self.transport
-            if self.stalled & Stall.UNREAD and transport.get_write_buffer_size() < self.unsent_bytes:
-                # The client is reading, only slower than its events arrive. `context.unsent` still bounds the backlog.
-                self.unread_bytes = transport.get_write_buffer_size()
-            if self.has_large:
-                self.has_large = False
-                transport.writelines(out)
+            if self.pause_reasons & PauseReason.SLOW_CLIENT and transport.get_write_buffer_size() < self.unsent_bytes:
+                # The client is reading, only more slowly than its events arrive. The shared output budget still bounds
+                # the buffer.
+                self.unsent_baseline_bytes = transport.get_write_buffer_size()
+            if self.has_large_reply:
+                self.has_large_reply = False
+                transport.writelines(output)
             else:
-                transport.write(b"".join(out))
-            out.clear()
-            if self.stalled & Stall.UNREAD:
-                unread_bytes = transport.get_write_buffer_size()
-                self._account(unread_bytes, self.held_bytes)
-                if unread_bytes - self.unread_bytes > self.context.config.max_unread_bytes:
-                    self.fail("unread", f"has not read {unread_bytes} bytes of replies")
-        if self.phase is Phase.CLOSING:
+                transport.write(b"".join(output))
+            output.clear()
+            if self.pause_reasons & PauseReason.SLOW_CLIENT:
+                buffered_bytes = transport.get_write_buffer_size()
+                self._update_buffered_bytes(buffered_bytes, self.held_input_bytes)
+                if buffered_bytes - self.unsent_baseline_bytes > self.context.config.max_output_buffer_bytes:
+                    self.fail("unread", f"has not read {buffered_bytes} bytes of replies")
+        if self.state is ConnectionState.CLOSING:
             self.transport.close()
-        elif self.stalled & Stall.MORE:
-            self.unstall(Stall.MORE)
+        elif self.pause_reasons & PauseReason.BUDGET_EXHAUSTED:
+            self.unpause(PauseReason.BUDGET_EXHAUSTED)
 
     def close(self) -> None:
-        """Close once the replies made so far are written."""
-        if self.is_served():
-            self.phase = Phase.CLOSING
-            self.host.leaving(self)
+        """Close the connection after the queued replies are written."""
+        if self.is_active():
+            self.state = ConnectionState.CLOSING
+            self.host.connection_closing(self)
             self.scheduler.schedule(self)
 
-    def fail(self, kind: str, what: str) -> None:
-        """The client did what it must not, or cannot be served: log it and close at once, replies or not."""
-        if self.phase is not Phase.CLOSED:
-            self.context.log_once(kind, "closing %s: it %s", self.peer, what)
+    def fail(self, kind: str, reason: str) -> None:
+        """Log a protocol violation or another reason why the client cannot be served, and abort the connection.
+
+        Args:
+            kind: The category by which the log message is rate-limited.
+            reason: A phrase that follows "it" in the log message, such as "sent an invalid frame".
+        """
+        if self.state is not ConnectionState.CLOSED:
+            self.context.log_throttled(kind, "closing %s: it %s", self.peer, reason)
             self.abort()
 
     def abort(self) -> None:
-        """Close at once, without what has not been written."""
-        self.out.clear()
-        if self.phase is not Phase.CLOSED:
-            self.phase = Phase.CLOSING
+        """Close the connection immediately, discarding unwritten output."""
+        self.output.clear()
+        if self.state is not ConnectionState.CLOSED:
+            self.state = ConnectionState.CLOSING
             self.transport.abort()

@@ -6,25 +6,25 @@ import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from quorate.services.zookeeper.server.connection import Connection, Phase
+from quorate.services.zookeeper.server.connection import Connection, ConnectionState
 from quorate.services.zookeeper.server.context import ServerContext
 
-HANDSHAKE_MS: Final = 10_000
-LEAVING_MS: Final = 5_000
-"""A connection that should close is cut off after this, should its client not read what is left."""
+HANDSHAKE_TIMEOUT_MS: Final = 10_000
+CLOSE_TIMEOUT_MS: Final = 5_000
+"""A closing connection is aborted after this time if its client does not read the remaining replies."""
 
 
 class ConnectionRegistry:
-    """The open connections, oldest first. Enforces the connection limit and the handshake and close timeouts."""
+    """Tracks the open client connections, and enforces the connection limit and the handshake and close timeouts."""
 
     def __init__(self, context: ServerContext[Connection]) -> None:
         self._context = context
         self._connections: dict[Connection, None] = {}
         self._handshaking: dict[Connection, int] = {}
         """When each connection without a session was accepted, oldest first."""
-        self._leaving: dict[Connection, int] = {}
+        self._closing: dict[Connection, int] = {}
         """When each closing connection began to close, oldest first."""
-        self._all_gone: asyncio.Future[None] | None = None
+        self._all_closed: asyncio.Future[None] | None = None
 
     def __iter__(self) -> Iterator[Connection]:
         return iter(self._connections)
@@ -37,7 +37,7 @@ class ConnectionRegistry:
         self._connections[connection] = None
         limit = self._context.config.max_connections
         if len(self._connections) > limit:
-            connection.fail("connections", f"is one more than the {limit} that are allowed")
+            connection.fail("connections", f"exceeds the limit of {limit} connections")
             return
         self._handshaking[connection] = self._context.group.now_ms()
 
@@ -45,54 +45,54 @@ class ConnectionRegistry:
         """Unregister a closed connection."""
         self._connections.pop(connection, None)
         self._handshaking.pop(connection, None)
-        self._leaving.pop(connection, None)
-        if self._all_gone is not None and not self._connections and not self._all_gone.done():
-            self._all_gone.set_result(None)
+        self._closing.pop(connection, None)
+        if self._all_closed is not None and not self._connections and not self._all_closed.done():
+            self._all_closed.set_result(None)
 
     def finish_handshake(self, connection: Connection) -> None:
         """Cancel the connection's handshake timeout."""
         self._handshaking.pop(connection, None)
 
     def start_close_timeout(self, connection: Connection) -> None:
-        """Abort the connection unless it closes within `LEAVING_MS`."""
-        self._leaving.setdefault(connection, self._context.group.now_ms())
+        """Abort the connection unless it closes within `CLOSE_TIMEOUT_MS`."""
+        self._closing.setdefault(connection, self._context.group.now_ms())
 
     def abort_overdue(self, now_ms: int) -> None:
         """Abort the connections whose handshake timeout or close timeout has elapsed."""
-        self._drop_overdue(self._handshaking, now_ms - HANDSHAKE_MS, "did not open a session in time")
-        self._drop_overdue(self._leaving, now_ms - LEAVING_MS, "did not read its last replies")
+        self._abort_started_before(self._handshaking, now_ms - HANDSHAKE_TIMEOUT_MS, "did not open a session in time")
+        self._abort_started_before(self._closing, now_ms - CLOSE_TIMEOUT_MS, "did not read its last replies")
 
-    def _drop_overdue(self, since_ms: dict[Connection, int], latest_ms: int, what: str) -> None:
+    def _abort_started_before(self, since_ms: dict[Connection, int], cutoff_ms: int, reason: str) -> None:
         overdue = []
-        for connection, at_ms in since_ms.items():
-            if at_ms > latest_ms:
+        for connection, started_ms in since_ms.items():
+            if started_ms > cutoff_ms:
                 break
             overdue.append(connection)
         for connection in overdue:
             del since_ms[connection]
-            connection.fail("overdue", what)
+            connection.fail("overdue", reason)
 
-    def abort(self, connections: Iterable[Connection], why: str) -> None:
-        """Close now, without the replies that have not been written: they may be the ones that are missing."""
-        alive = [connection for connection in connections if connection.phase is not Phase.CLOSED]
-        if alive:
-            self._context.log_once("lost", "closing %d connections: %s", len(alive), why)
-        for connection in alive:
+    def abort(self, connections: Iterable[Connection], reason: str) -> None:
+        """Abort these connections without flushing their queued replies, and log the reason once."""
+        open_connections = [connection for connection in connections if connection.state is not ConnectionState.CLOSED]
+        if open_connections:
+            self._context.log_throttled("lost", "closing %d connections: %s", len(open_connections), reason)
+        for connection in open_connections:
             connection.abort()
 
     def outstanding(self) -> int:
-        """Requests that are not answered yet."""
+        """Return the number of writes in flight on all connections."""
         return sum(len(connection.in_flight) for connection in self._connections)
 
     async def wait_closed(self) -> None:
         """Wait until all connections are closed. Connections that are still open after one second are aborted."""
         if self._connections:
             loop = asyncio.get_running_loop()
-            self._all_gone = loop.create_future()
-            cut_off = loop.call_later(1, self._cut_off)
-            await self._all_gone
-            cut_off.cancel()
+            self._all_closed = loop.create_future()
+            abort_timer = loop.call_later(1, self._abort_all)
+            await self._all_closed
+            abort_timer.cancel()
 
-    def _cut_off(self) -> None:
+    def _abort_all(self) -> None:
         for connection in list(self._connections):
             connection.transport.abort()

@@ -1,8 +1,8 @@
-"""Which containers may go: the leader's door looks for those that have been empty for a while.
+"""Finds container znodes that have been empty for a while, so that the leader can delete them.
 
-ZooKeeper looks at all of them once a minute.  A container that lost its last child a moment
-before is deleted then, and a program that restarts finds the parent of its znode gone.  Here a
-container must have been empty for a whole round, and a round is a little work in each tick.
+ZooKeeper checks all containers once a minute. It may delete a container that lost its last child a moment earlier, so a
+program that restarts can find the parent of its znode missing. Here, a container must have been empty for a whole scan
+interval, and each scan is spread over many ticks.
 
 Source: `ContainerManager` of ZooKeeper 3.8.
 """
@@ -15,33 +15,35 @@ from typing import Final
 
 from quorate.services.zookeeper.store.store import Store
 
-ROUND_MS: Final = 30_000
-"""A round takes so long, or longer where there are very many containers."""
-LOOKED_AT_MOST: Final = 200
-"""Containers in one tick.  So many may also be deleted in one, and no more."""
+SCAN_INTERVAL_MS: Final = 30_000
+"""Minimum time between the starts of two scans. A scan of very many containers takes longer."""
+SCAN_BATCH_SIZE: Final = 200
+"""Maximum number of containers that are checked, and therefore deleted, in one tick."""
 
 
-class ContainerRounds:
-    """Goes round all containers, again and again."""
+class ContainerReaper:
+    """Periodically scans the container znodes, a batch at a time, for those that have stayed empty and can be
+    deleted.
+    """
 
-    __slots__ = ("_empty_since", "_left", "_next_ms", "_round_began", "round_ms")
+    __slots__ = ("_next_scan_ms", "_previous_scan_zxid", "_remaining", "_scan_zxid", "scan_interval_ms")
 
     def __init__(self) -> None:
-        self.round_ms = ROUND_MS
-        """A simulated cluster, which does not live long, has shorter ones."""
-        self._next_ms = 0
-        self._left: Iterator[bytes] = iter(())
-        """Paths that this round has not come to."""
-        self._round_began = 0
-        self._empty_since = 0
-        """The zxids at which this round and the one before began."""
+        self.scan_interval_ms = SCAN_INTERVAL_MS
+        """The simulator shortens this, because its clusters are short-lived."""
+        self._next_scan_ms = 0
+        self._remaining: Iterator[bytes] = iter(())
+        """The paths that the current scan has not reached yet."""
+        self._scan_zxid = 0
+        self._previous_scan_zxid = 0
+        """The zxid at which the previous scan started. Only containers that were empty by then are deleted."""
 
-    def find_spent(self, store: Store, now_ms: int) -> list[bytes]:
-        """Look at a few containers; those of them that may be deleted."""
-        paths = [*islice(self._left, LOOKED_AT_MOST)]
-        if not paths and now_ms >= self._next_ms:
-            self._next_ms = now_ms + self.round_ms
-            self._empty_since, self._round_began = self._round_began, store.zxid
-            self._left = iter([*store.tree.containers])
+    def find_deletable(self, store: Store, now_ms: int) -> list[bytes]:
+        """Check the next batch of containers, and return the paths of those that can be deleted."""
+        paths = [*islice(self._remaining, SCAN_BATCH_SIZE)]
+        if not paths and now_ms >= self._next_scan_ms:
+            self._next_scan_ms = now_ms + self.scan_interval_ms
+            self._previous_scan_zxid, self._scan_zxid = self._scan_zxid, store.zxid
+            self._remaining = iter([*store.tree.containers])
         emptied_at = store.tree.emptied_at
-        return [path for path in paths if (zxid := emptied_at(path)) is not None and zxid <= self._empty_since]
+        return [path for path in paths if (zxid := emptied_at(path)) is not None and zxid <= self._previous_scan_zxid]

@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 from typing import Final, Generic, TypeVar
 
-from quorate.net.server.output_budget import Unsent
-from quorate.net.server.standalone_input_scheduler import own_turns
+from quorate.net.server.output_budget import BufferBudget
+from quorate.net.server.standalone_input_scheduler import default_input_scheduler
 from quorate.runtime.log_throttle import LogLimiter
-from quorate.services.api import DoorConfig, Group
+from quorate.services.api import FrontendConfig, Group
 from quorate.services.common import keepalive_batches
-from quorate.services.zookeeper.server.background_work import ChildLists
-from quorate.services.zookeeper.server.stats import Counters
-from quorate.services.zookeeper.server.watches import Watches
-from quorate.services.zookeeper.server.write_throttle import Pipeline
+from quorate.services.zookeeper.server.background_work import ChildListCache
+from quorate.services.zookeeper.server.stats import ServerStats
+from quorate.services.zookeeper.server.watches import WatchManager
+from quorate.services.zookeeper.server.write_throttle import WritePipeline
 from quorate.services.zookeeper.store.store import Store
 
 LOG: Final = logging.getLogger("quorate.zookeeper")
@@ -27,24 +27,24 @@ class ServerContext(Generic[C]):
     `C` is the connection type. It is a parameter so that this module does not import `connection`.
     """
 
-    def __init__(self, store: Store, group: Group, config: DoorConfig) -> None:
+    def __init__(self, store: Store, group: Group, config: FrontendConfig) -> None:
         self.store = store
         self.group = group
         self.config = config
-        self.turns = config.turns or own_turns()
-        self.watches: Watches[C] = Watches()
-        self.touches = keepalive_batches.Touches()
-        self.counters = Counters()
-        self.pipeline = Pipeline(group, self.counters, config.max_requests_in_flight)
-        self.unsent = Unsent()
-        self.child_lists = ChildLists()
+        self.input_scheduler = config.input_scheduler or default_input_scheduler()
+        self.watches: WatchManager[C] = WatchManager()
+        self.keepalives = keepalive_batches.KeepAliveBatcher()
+        self.counters = ServerStats()
+        self.pipeline = WritePipeline(group, self.counters, config.max_requests_in_flight)
+        self.output_budget = BufferBudget()
+        self.child_lists = ChildListCache()
         self._log_limiter = LogLimiter()
 
-    def log_once(self, kind: str, message: str, *values: object) -> None:
-        """One log line, unless there were too many of its kind."""
-        dropped = self._log_limiter.allow(kind, self.group.now_ms())
-        if dropped is None:
+    def log_throttled(self, kind: str, message: str, *args: object) -> None:
+        """Log a warning, unless too many of this `kind` were logged recently."""
+        suppressed = self._log_limiter.allow(kind, self.group.now_ms())
+        if suppressed is None:
             return
-        if dropped:
-            LOG.warning("%d lines like the next one were left out", dropped)
-        LOG.warning(message, *values)
+        if suppressed:
+            LOG.warning("suppressed %d messages similar to the next one", suppressed)
+        LOG.warning(message, *args)

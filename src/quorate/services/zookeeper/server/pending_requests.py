@@ -1,24 +1,24 @@
-"""What the door gets back with the results of its commands."""
+"""The waiters that the ZooKeeper frontend submits with its commands and gets back with their results."""
 
 from __future__ import annotations
 
-from quorate.services.zookeeper.server.connection import Connection, Write
+from quorate.services.zookeeper.server.connection import Connection, PendingWrite
 
 
-class Opening:
-    """The waiter of a session's creation or attachment."""
+class PendingConnect:
+    """A client's connect request that is waiting for the command that creates or attaches its session."""
 
-    __slots__ = ("connection", "password", "session", "with_flag")
+    __slots__ = ("connection", "has_read_only", "password", "session")
 
-    def __init__(self, connection: Connection, session: int, password: bytes, with_flag: bool) -> None:
+    def __init__(self, connection: Connection, session: int, password: bytes, has_read_only: bool) -> None:
         self.connection = connection
         self.session = session
         self.password = password
-        self.with_flag = with_flag
+        self.has_read_only = has_read_only
 
 
-class Expiry:
-    """The waiter of a session's expiry."""
+class PendingExpiry:
+    """Identifies the session of an expiry command that the leader has proposed and whose result is outstanding."""
 
     __slots__ = ("session",)
 
@@ -26,5 +26,5 @@ class Expiry:
         self.session = session
 
 
-Waiter = Write | Opening | Expiry | None
-"""None where nobody waits."""
+Waiter = PendingWrite | PendingConnect | PendingExpiry | None
+"""`None` is used for commands whose result is not needed."""

@@ -1,7 +1,8 @@
-"""How many sessions a node takes.
+"""Limits the number of ZooKeeper sessions that clients can open on one node.
 
-A session outlives its connection until its timeout, and must not be ended sooner: it may hold a lock.  So a client that
-opens ever new ones could use up the room of all others.  Therefore a reserve is kept for hosts with few sessions.
+A session outlives its connection until it times out. It must not be ended earlier, because it may hold a lock. A client
+that keeps opening sessions could therefore use up the whole limit, so a reserve is kept for hosts that have few
+sessions.
 """
 
 from __future__ import annotations
@@ -12,54 +13,58 @@ from typing import Final
 from quorate.consensus.api.replica import NodeId
 from quorate.services.zookeeper.store.store import Store
 
-SESSIONS_FOR_EACH: Final = 2
-"""A node has at most so many sessions for each connection that it may have: clients come and go."""
-RESERVE: Final = 0.25
-"""Of that number, on top of it."""
-FEW_SESSIONS: Final = 60
-"""ZooKeeper lets one host have so many connections (`maxClientCnxns`)."""
+SESSIONS_PER_CONNECTION: Final = 2
+"""The session limit is this multiple of the connection limit, to allow for sessions whose clients have disconnected."""
+RESERVE_FRACTION: Final = 0.25
+"""The size of the reserve as a fraction of the limit. The reserve is in addition to the limit."""
+RESERVE_SESSIONS_PER_HOST: Final = 60
+"""A host with fewer sessions may use the reserve. This is ZooKeeper's default for `maxClientCnxns`."""
 
 
-class SessionRoom:
-    """Of one door."""
+class SessionLimit:
+    """Decides whether a client may open another session on this node, with a reserve for hosts that have few."""
 
     def __init__(self, store: Store, node: NodeId, max_connections: int) -> None:
         self._store = store
         self._node = node
-        self._most = SESSIONS_FOR_EACH * max_connections
+        self._max_sessions = SESSIONS_PER_CONNECTION * max_connections
         self._count = 0
-        """This node's sessions, as of the last `count`.  0 if the whole cluster had fewer than the limit."""
-        self._hosts: dict[int, str] = {}
-        """Session -> the host that opened it here."""
-        self._opened: Counter[str] = Counter()
+        """The number of this node's sessions at the last `recount`, or 0 if the whole cluster had fewer than the
+        limit.
+        """
+        self._host_by_session: dict[int, str] = {}
+        """The host that opened each session on this node."""
+        self._count_by_host: Counter[str] = Counter()
 
-    def takes(self, peer: str) -> bool:
-        """Whether the client at this `host:port` may open a session."""
-        has_few = self._opened[_host_of(peer)] < min(FEW_SESSIONS, self._most)
-        return self._count < self._most * (1 + RESERVE * has_few)
+    def can_open(self, peer: str) -> bool:
+        """Return whether the client at `peer` (`host:port`) may open a session."""
+        may_use_reserve = self._count_by_host[_host_of(peer)] < min(RESERVE_SESSIONS_PER_HOST, self._max_sessions)
+        return self._count < self._max_sessions * (1 + RESERVE_FRACTION * may_use_reserve)
 
-    def opened(self, session: int, peer: str) -> None:
-        if session not in self._hosts:
-            host = self._hosts[session] = _host_of(peer)
-            self._opened[host] += 1
+    def on_opened(self, session: int, peer: str) -> None:
+        if session not in self._host_by_session:
+            host = self._host_by_session[session] = _host_of(peer)
+            self._count_by_host[host] += 1
 
-    def ended(self, session: int) -> None:
-        host = self._hosts.pop(session, None)
+    def on_ended(self, session: int) -> None:
+        host = self._host_by_session.pop(session, None)
         if host is not None:
-            self._opened[host] -= 1
-            if not self._opened[host]:
-                del self._opened[host]
+            self._count_by_host[host] -= 1
+            if not self._count_by_host[host]:
+                del self._count_by_host[host]
 
-    def restored(self) -> None:
-        """A snapshot has replaced the store, and tells of no session that ended."""
-        for session in [session for session in self._hosts if session not in self._store.sessions]:
-            self.ended(session)
+    def on_restored(self) -> None:
+        """Discard the sessions that no longer exist after a snapshot replaced the store, which emits no session
+        events.
+        """
+        for session in [session for session in self._host_by_session if session not in self._store.sessions]:
+            self.on_ended(session)
 
-    def count(self) -> None:
-        """Count this node's sessions.  It may look at all sessions, so call it seldom."""
+    def recount(self) -> None:
+        """Count this node's sessions. This may scan all sessions, so call it infrequently."""
         sessions = self._store.sessions
-        is_near = len(sessions) >= self._most
-        self._count = sum(session.owner == self._node for session in sessions.values()) if is_near else 0
+        may_be_at_limit = len(sessions) >= self._max_sessions
+        self._count = sum(session.owner == self._node for session in sessions.values()) if may_be_at_limit else 0
 
 
 def _host_of(peer: str) -> str:

@@ -1,20 +1,20 @@
-"""What a door counts for srvr, stat and mntr."""
+"""The request counts and write latencies that the `srvr`, `stat` and `mntr` commands report."""
 
 from __future__ import annotations
 
 
-class Counters:
-    """Requests and events since the start, and the latency of a sample of the writes, in milliseconds.
+class ServerStats:
+    """Counts a frontend's requests and watch events, and samples the latency of its writes in milliseconds.
 
-    Commands of a door are answered in the order in which they were submitted, so the
-    latency of one is known without a time in each: note how many had been submitted and
-    when, and look again when so many are answered.  One is measured at a time.
+    Commands complete in the order in which they were submitted, so they need no individual timestamps. A sample records
+    the time and the number of commands submitted so far, and ends when that many have completed. Only one sample is in
+    progress at a time.
     """
 
     __slots__ = (
-        "_answered",
-        "_probe_ms",
-        "_probe_number",
+        "_completed",
+        "_sample_sequence",
+        "_sample_start_ms",
         "_submitted",
         "events",
         "latency_max_ms",
@@ -32,24 +32,24 @@ class Counters:
         self.latency_sum_ms = 0
         self.latency_samples = 0
         self._submitted = 0
-        self._answered = 0
-        self._probe_number = 0
-        self._probe_ms = 0
+        self._completed = 0
+        self._sample_sequence = 0
+        self._sample_start_ms = 0
 
-    def submitted(self, count: int, now_ms: int) -> None:
+    def record_submitted(self, count: int, now_ms: int) -> None:
         self._submitted += count
-        if self._probe_number <= self._answered:
-            self._probe_number = self._submitted
-            self._probe_ms = now_ms
+        if self._sample_sequence <= self._completed:
+            self._sample_sequence = self._submitted
+            self._sample_start_ms = now_ms
 
-    def answered(self, count: int, now_ms: int) -> None:
-        """Applied, refused or lost."""
-        before = self._answered
-        self._answered = before + count
-        if before < self._probe_number <= self._answered:
-            latency_ms = now_ms - self._probe_ms
-            first = self.latency_samples == 0
-            self.latency_min_ms = latency_ms if first else min(latency_ms, self.latency_min_ms)
+    def record_completed(self, count: int, now_ms: int) -> None:
+        """Record that `count` commands were applied, rejected or lost."""
+        previous = self._completed
+        self._completed = previous + count
+        if previous < self._sample_sequence <= self._completed:
+            latency_ms = now_ms - self._sample_start_ms
+            is_first_sample = self.latency_samples == 0
+            self.latency_min_ms = latency_ms if is_first_sample else min(latency_ms, self.latency_min_ms)
             self.latency_max_ms = max(latency_ms, self.latency_max_ms)
             self.latency_sum_ms += latency_ms
             self.latency_samples += 1

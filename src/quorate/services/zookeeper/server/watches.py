@@ -1,22 +1,19 @@
-"""The watches of one node: who waits for which change of which path.
+"""Tracks the ZooKeeper watches of one node and determines which connections to notify of each change.
 
-Most watches fire once.  *Data* watches are set by getData on a node that is there and by
-exists on any path; they fire on creation, deletion and change of data.  *Child* watches are
-set by getChildren; they fire when a child comes or goes, and when the node itself is deleted.
+Standard watches fire once. A *data* watch is set by getData on an existing znode, or by exists on any path. It fires
+when the znode is created or deleted, or its data changes. A *child* watch is set by getChildren. It fires when a child
+is created or deleted, or the znode itself is deleted.
 
-Two kinds are set by addWatch and stay until they are removed.  A *persistent* watch is told
-what a data and a child watch together would be.  A *recursive* one is told of creation,
-deletion and change of data of its path and of all below it.
+Two more kinds are set by addWatch and stay until they are removed. A *persistent* watch receives the events of both a
+data watch and a child watch. A *recursive* watch receives the create, delete and data events of its path and all
+descendants. A connection is notified once per change, however many of its watches fire.
 
-A connection is told once of each change, however many of its watches fire.
+A watch belongs to a connection, not to a session. After reconnecting, the client sets its watches again
+(`WatchManager.restore`). Watchers are opaque to this module and only need to be hashable. Dicts are used as ordered
+sets, so that watches always fire in the order in which they were set.
 
-A watch belongs to a connection, not to a session: when the connection is lost the client
-sets it again on the next one (`set_again`).  Watchers are opaque here; they need only be
-hashable.  Dictionaries stand in for sets so that watchers fire in the order in which they
-were set, on every run.
-
-Source: `WatchManager` and `DataTree` of ZooKeeper 3.9.  In 3.8 a connection can have only one
-kind of watch on a path: the newest replaces the others.
+Source: `WatchManager` and `DataTree` of ZooKeeper 3.9. In 3.8, a connection can have only one kind of watch on a path,
+and the newest replaces the others.
 """
 
 from __future__ import annotations
@@ -38,12 +35,12 @@ Event: TypeAlias = tuple[int, bytes]
 """(event type, path)"""
 
 
-WATCH_BYTES: Final = 600
-"""What a watch takes beside its path."""
+WATCH_OVERHEAD_BYTES: Final = 600
+"""Approximate memory that a watch uses in addition to its path."""
 
 
 class WatchKind(enum.IntEnum):
-    """What checkWatches and removeWatches ask about (`Watcher.WatcherType`)."""
+    """The kind of watch that a checkWatches or removeWatches request refers to (ZooKeeper's `Watcher.WatcherType`)."""
 
     CHILDREN = 1
     DATA = 2
@@ -52,50 +49,51 @@ class WatchKind(enum.IntEnum):
     RECURSIVE = 5
 
 
-class Load(Generic[W]):
-    """What watches take in memory, of each watcher and together.  More than is allowed are not set."""
+class WatchBudget(Generic[W]):
+    """Limits the memory that watches use, both per watcher and in total."""
 
-    __slots__ = ("_of", "_total", "most", "most_of_one")
+    __slots__ = ("_bytes_by_watcher", "_total_bytes", "max_total_bytes", "max_watcher_bytes")
 
     def __init__(self) -> None:
-        self.most = 512 << 20
-        self.most_of_one = 128 << 20
-        self._total = 0
-        self._of: dict[W, int] = {}
+        self.max_total_bytes = 512 << 20
+        self.max_watcher_bytes = 128 << 20
+        self._total_bytes = 0
+        self._bytes_by_watcher: dict[W, int] = {}
 
     def add(self, watcher: W, path: bytes) -> bool:
-        size = WATCH_BYTES + len(path)
-        of_one = self._of.get(watcher, 0) + size
-        if of_one > self.most_of_one or self._total + size > self.most:
+        """Account for a new watch. Return False, and change nothing, if it would exceed a limit."""
+        size = WATCH_OVERHEAD_BYTES + len(path)
+        watcher_bytes = self._bytes_by_watcher.get(watcher, 0) + size
+        if watcher_bytes > self.max_watcher_bytes or self._total_bytes + size > self.max_total_bytes:
             return False
-        self._of[watcher] = of_one
-        self._total += size
+        self._bytes_by_watcher[watcher] = watcher_bytes
+        self._total_bytes += size
         return True
 
     def remove(self, watcher: W, path: bytes) -> None:
-        size = WATCH_BYTES + len(path)
-        self._total -= size
-        self._of[watcher] -= size
-        if not self._of[watcher]:
-            del self._of[watcher]
+        size = WATCH_OVERHEAD_BYTES + len(path)
+        self._total_bytes -= size
+        self._bytes_by_watcher[watcher] -= size
+        if not self._bytes_by_watcher[watcher]:
+            del self._bytes_by_watcher[watcher]
 
 
-class PathTable(Generic[W]):
-    """Watchers by path and paths by watcher, always in step."""
+class WatchTable(Generic[W]):
+    """A two-way index of the watches of one kind, from paths to watchers and from watchers to paths."""
 
-    __slots__ = ("_load", "by_path", "by_watcher")
+    __slots__ = ("_budget", "by_path", "by_watcher")
 
-    def __init__(self, load: Load[W]) -> None:
+    def __init__(self, budget: WatchBudget[W]) -> None:
         self.by_path: dict[bytes, dict[W, None]] = {}
         self.by_watcher: dict[W, dict[bytes, None]] = {}
-        self._load = load
+        self._budget = budget
 
     def add(self, path: bytes, watcher: W) -> bool:
-        """False where there are too many."""
+        """Add a watch unless it already exists. Return False if the memory budget does not allow it."""
         paths = self.by_watcher.get(watcher)
         if paths is not None and path in paths:
             return True
-        if not self._load.add(watcher, path):
+        if not self._budget.add(watcher, path):
             return False
         if paths is None:
             paths = self.by_watcher[watcher] = {}
@@ -103,12 +101,12 @@ class PathTable(Generic[W]):
         self.by_path.setdefault(path, {})[watcher] = None
         return True
 
-    def take(self, path: bytes) -> Iterable[W]:
+    def pop_watchers(self, path: bytes) -> Iterable[W]:
         watchers = self.by_path.pop(path, None)
         if watchers is None:
             return ()
         for watcher in watchers:
-            self._forget_path(watcher, path)
+            self._remove_from_watcher(watcher, path)
         return watchers
 
     def discard(self, path: bytes, watcher: W) -> bool:
@@ -118,86 +116,86 @@ class PathTable(Generic[W]):
         del watchers[watcher]
         if not watchers:
             del self.by_path[path]
-        self._forget_path(watcher, path)
+        self._remove_from_watcher(watcher, path)
         return True
 
-    def holds(self, path: bytes, watcher: W) -> bool:
+    def contains(self, path: bytes, watcher: W) -> bool:
         return watcher in self.by_path.get(path, ())
 
-    def _forget_path(self, watcher: W, path: bytes) -> None:
-        self._load.remove(watcher, path)
+    def _remove_from_watcher(self, watcher: W, path: bytes) -> None:
+        self._budget.remove(watcher, path)
         paths = self.by_watcher[watcher]
         del paths[path]
         if not paths:
             del self.by_watcher[watcher]
 
 
-class Watches(Generic[W]):
-    """All watches of one node's connections."""
+class WatchManager(Generic[W]):
+    """Registers, fires and removes the data, child, persistent and recursive watches of a node's connections."""
 
     __slots__ = (
-        *("_child", "_data", "_persistent", "_recursive", "load"),
-        *("tables", "watch_children", "watch_data", "watch_persistently", "watch_recursively"),
+        *("_child", "_data", "_persistent", "_recursive", "budget"),
+        *("tables", "watch_children", "watch_data", "watch_persistent", "watch_recursive"),
     )
 
     def __init__(self) -> None:
-        self.load: Load[W] = Load()
-        self._data = PathTable(self.load)
-        self._child = PathTable(self.load)
-        self._persistent = PathTable(self.load)
-        self._recursive = PathTable(self.load)
+        self.budget: WatchBudget[W] = WatchBudget()
+        self._data = WatchTable(self.budget)
+        self._child = WatchTable(self.budget)
+        self._persistent = WatchTable(self.budget)
+        self._recursive = WatchTable(self.budget)
         self.tables = (self._data, self._child, self._persistent, self._recursive)
         self.watch_data: Callable[[bytes, W], bool] = self._data.add
-        """(path, watcher): as getData and exists do.  Setting it twice is setting it once.
+        """Sets a data watch for (path, watcher), as getData and exists do.
 
-        This and the next ones are False where there are too many, and then do nothing.
+        All four `watch_*` functions are idempotent. They return False and do nothing if the memory budget is exhausted.
         """
         self.watch_children: Callable[[bytes, W], bool] = self._child.add
-        """(path, watcher): as getChildren does."""
-        self.watch_persistently: Callable[[bytes, W], bool] = self._persistent.add
-        self.watch_recursively: Callable[[bytes, W], bool] = self._recursive.add
+        """Sets a child watch for (path, watcher), as getChildren does."""
+        self.watch_persistent: Callable[[bytes, W], bool] = self._persistent.add
+        self.watch_recursive: Callable[[bytes, W], bool] = self._recursive.add
 
     def is_empty(self) -> bool:
         return not any(table.by_path for table in self.tables)
 
     def count(self) -> int:
-        """Pairs of path and watcher, all tables together."""
+        """Return the number of (path, watcher) pairs in all tables."""
         return sum([len(paths) for table in self.tables for paths in table.by_watcher.values()])
 
     def fire(self, event_type: int, path: bytes) -> Iterable[W]:
-        """Who is to be told of this change, each once; their one-shot watches are gone afterwards."""
-        told = (self._child if event_type == NODE_CHILDREN_CHANGED else self._data).take(path)
-        also: Iterable[W] = self._child.take(path) if event_type == NODE_DELETED else ()
+        """Return the distinct watchers to notify of an event, and remove their one-time watches."""
+        watchers = (self._child if event_type == NODE_CHILDREN_CHANGED else self._data).pop_watchers(path)
+        extra_watchers: Iterable[W] = self._child.pop_watchers(path) if event_type == NODE_DELETED else ()
         if self._persistent.by_path or self._recursive.by_path:
-            also = [*also, *self._staying(event_type, path)]
-        return dict.fromkeys([*told, *also]) if also else told
+            extra_watchers = [*extra_watchers, *self._persistent_watchers(event_type, path)]
+        return dict.fromkeys([*watchers, *extra_watchers]) if extra_watchers else watchers
 
-    def _staying(self, event_type: int, path: bytes) -> Iterator[W]:
+    def _persistent_watchers(self, event_type: int, path: bytes) -> Iterator[W]:
         yield from self._persistent.by_path.get(path, ())
         if event_type == NODE_CHILDREN_CHANGED:
             return
         while path:
             yield from self._recursive.by_path.get(path, ())
-            # Up to the root, whose path alone ends with a slash.
+            # Move to the parent. The root is the only path that ends with a slash.
             path = b"" if path == b"/" else path[: path.rindex(b"/")] or b"/"
 
-    def forget(self, watcher: W) -> Steps[None]:
-        """The connection is gone.  Until this has ended, some of its watches may still fire."""
+    def remove_watcher(self, watcher: W) -> Steps[None]:
+        """Incrementally remove all watches of a closed connection. Some may still fire until this has finished."""
         for table in self.tables:
-            for number, path in enumerate([*table.by_watcher.get(watcher, ())], 1):
+            for removed, path in enumerate([*table.by_watcher.get(watcher, ())], 1):
                 table.discard(path, watcher)
-                if not number % 100:
+                if not removed % 100:
                     yield 50
 
     def has(self, kind: WatchKind, path: bytes, watcher: W) -> bool:
-        return any(table.holds(path, watcher) for table in self._of_kind(kind))
+        return any(table.contains(path, watcher) for table in self._tables_for(kind))
 
     def remove(self, kind: WatchKind, path: bytes, watcher: W) -> bool:
-        """False where there was no such watch."""
-        removed = [table.discard(path, watcher) for table in self._of_kind(kind)]
+        """Remove the watcher's watches of this kind on `path`. Return False if there were none."""
+        removed = [table.discard(path, watcher) for table in self._tables_for(kind)]
         return any(removed)
 
-    def _of_kind(self, kind: WatchKind) -> Iterable[PathTable[W]]:
+    def _tables_for(self, kind: WatchKind) -> Iterable[WatchTable[W]]:
         if kind is WatchKind.ANY:
             return self.tables
         return (
@@ -209,45 +207,47 @@ class Watches(Generic[W]):
             }[kind],
         )
 
-    def set_again(
+    def restore(
         self,
         watcher: W,
         seen_zxid: int,
-        zxids_of: Callable[[bytes], tuple[int, int] | None],
+        get_zxids: Callable[[bytes], tuple[int, int] | None],
         data: Iterable[bytes],
         exist: Iterable[bytes],
         child: Iterable[bytes],
     ) -> Steps[list[Event] | None]:
-        """Take over the watches of a client that was connected elsewhere until `seen_zxid`.
+        """Restore the watches of a client that has reconnected and has seen all changes up to `seen_zxid`.
 
-        `zxids_of(path)` is the (mzxid, pzxid) of a node that is there, else None.  Returns
-        the events that the client missed, in the order of its lists; those watches are
-        spent.  All others are set; None where they are too many.
+        `get_zxids(path)` returns the (mzxid, pzxid) of a znode, or `None` if it does not exist. A watch that missed an
+        event fires instead of being set.
+
+        Returns:
+            The missed events in the order of the client's lists, or `None` if the watches exceed the memory budget.
         """
         missed: list[Event] = []
-        fits = True
+        all_added = True
         for path in data:
-            zxids = zxids_of(path)
+            zxids = get_zxids(path)
             if zxids is None:
                 missed.append((NODE_DELETED, path))
             elif zxids[0] > seen_zxid:
                 missed.append((NODE_DATA_CHANGED, path))
             else:
-                fits = self._data.add(path, watcher) and fits
+                all_added = self._data.add(path, watcher) and all_added
             yield 1
         for path in exist:
-            if zxids_of(path) is None:
-                fits = self._data.add(path, watcher) and fits
+            if get_zxids(path) is None:
+                all_added = self._data.add(path, watcher) and all_added
             else:
                 missed.append((NODE_CREATED, path))
             yield 1
         for path in child:
-            zxids = zxids_of(path)
+            zxids = get_zxids(path)
             if zxids is None:
                 missed.append((NODE_DELETED, path))
             elif zxids[1] > seen_zxid:
                 missed.append((NODE_CHILDREN_CHANGED, path))
             else:
-                fits = self._child.add(path, watcher) and fits
+                all_added = self._child.add(path, watcher) and all_added
             yield 1
-        return missed if fits else None
+        return missed if all_added else None

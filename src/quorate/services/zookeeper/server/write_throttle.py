@@ -1,7 +1,8 @@
-"""How much work a door has under way.  The next write of any client, on any node, waits behind all of it.
+"""Limits the writes that a ZooKeeper frontend has in flight, so that one client cannot delay all others.
 
-Reading a write costs far less than applying it, so clients that do not wait for answers could pile up seconds of work.
-Once the pipeline is full, each connection may have only a few writes in flight, and multis wait as large writes do.
+The next write of any client, on any node, waits behind all writes in flight. Parsing a write is far cheaper than
+applying it, so clients that pipeline their requests could queue seconds of work. Once the pipeline is full, each
+connection may have only a few writes in flight, and multis are queued like large writes.
 """
 
 from __future__ import annotations
@@ -11,21 +12,21 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorate.services.api import Group, Waiter
-from quorate.services.zookeeper.server.stats import Counters
+from quorate.services.zookeeper.server.stats import ServerStats
 
 MAX_OPERATIONS: Final = 2_048
-"""Two full entries: one is applied while the next is replicated."""
+"""Two full log entries, so that one is applied while the next is replicated."""
 IN_FLIGHT_WHEN_FULL: Final = 8
-OPERATION_BYTES: Final = 32
-"""A multi counts as one operation for so many bytes.  The door does not decode it."""
+BYTES_PER_OPERATION: Final = 32
+"""The frontend does not decode a multi, so it counts one operation per this many bytes."""
 
 
-class Pipeline:
-    """Holds the commands of the next submission and counts the operations that are in flight."""
+class WritePipeline:
+    """Collects a frontend's commands for the next submission, and limits the number of operations in flight."""
 
-    def __init__(self, group: Group, counters: Counters, max_in_flight: int) -> None:
+    def __init__(self, group: Group, counters: ServerStats, max_in_flight: int) -> None:
         self.min_in_flight = min(IN_FLIGHT_WHEN_FULL, max_in_flight)
-        """A connection may always have so many writes in flight."""
+        """A connection may have this many writes in flight even if the pipeline is full."""
         self.commands: list[bytes] = []
         """The commands that will be submitted at the end of this event-loop iteration."""
         self.waiters: list[Waiter] = []
@@ -35,38 +36,40 @@ class Pipeline:
         self._max_in_flight = max_in_flight
         self._operations = 0
         self._submitted = 0
-        self._answered = 0
-        self._in_new_multis = 0
-        self._in_multis: deque[tuple[int, int]] = deque()
-        """Per submission with multis: (the number of its last command, their operations)."""
+        self._completed = 0
+        self._pending_multi_operations = 0
+        self._multi_operations: deque[tuple[int, int]] = deque()
+        """(sequence number of the last command, operations in multis) for each submission in flight that contains
+        multis.
+        """
 
-    def has_room(self, in_flight: int, gathered: list[bytes]) -> bool:
-        """Whether a connection may go beyond `min_in_flight`.  `gathered`: commands for the next submission."""
-        return in_flight < self._max_in_flight and self._operations + len(gathered) < MAX_OPERATIONS
+    def has_capacity(self, in_flight: int, pending_commands: list[bytes]) -> bool:
+        """Return whether a connection with `in_flight` writes may add another beyond `min_in_flight`."""
+        return in_flight < self._max_in_flight and self._operations + len(pending_commands) < MAX_OPERATIONS
 
     def reserve_multi(self, size_bytes: int) -> bool:
-        """Count a multi for the next submission.  False if it has to wait."""
+        """Count a multi toward the next submission. Return False if the pipeline is full and the multi must wait."""
         if self._operations >= MAX_OPERATIONS:
             return False
-        self._in_new_multis += size_bytes // OPERATION_BYTES
-        self._operations += size_bytes // OPERATION_BYTES
+        self._pending_multi_operations += size_bytes // BYTES_PER_OPERATION
+        self._operations += size_bytes // BYTES_PER_OPERATION
         return True
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], generation: int | None = None) -> None:
-        """Count the commands, and give them to `Group.submit`."""
+    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+        """Count the commands as in flight, and pass them to `Group.submit`."""
         count = len(commands)
-        self._counters.submitted(count, self._group.now_ms())
+        self._counters.record_submitted(count, self._group.now_ms())
         self._submitted += count
         self._operations += count
-        if self._in_new_multis:
-            self._in_multis.append((self._submitted, self._in_new_multis))
-            self._in_new_multis = 0
-        self._group.submit(commands, waiters, generation)
+        if self._pending_multi_operations:
+            self._multi_operations.append((self._submitted, self._pending_multi_operations))
+            self._pending_multi_operations = 0
+        self._group.submit(commands, waiters, term)
 
-    def answered(self, count: int) -> None:
-        """So many commands were applied, refused or lost."""
-        self._counters.answered(count, self._group.now_ms())
-        self._answered += count
+    def record_completed(self, count: int) -> None:
+        """Record that `count` commands were applied, rejected or lost."""
+        self._counters.record_completed(count, self._group.now_ms())
+        self._completed += count
         self._operations -= count
-        while self._in_multis and self._in_multis[0][0] <= self._answered:
-            self._operations -= self._in_multis.popleft()[1]
+        while self._multi_operations and self._multi_operations[0][0] <= self._completed:
+            self._operations -= self._multi_operations.popleft()[1]

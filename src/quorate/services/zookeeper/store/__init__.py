@@ -1,1 +1,5 @@
-"""The deterministic state machine of the ZooKeeper service."""
+"""The deterministic state machine of the ZooKeeper service: the znode tree and the session table.
+
+Start with `store`, which applies the commands that `commands` defines. `tree` implements the operations on znodes,
+`multi` implements transactions, and `snapshot` saves and restores the state.
+"""

@@ -1,11 +1,11 @@
-"""Access control lists: checked and shared, not enforced.
+"""Validates and interns the access control lists (ACLs) of znodes. ACLs are stored but not enforced.
 
-A znode holds its list as the bytes of a jute vector, ready for getACL.  Few lists are
-used by many znodes, so equal ones are one object.  The table of them is only a cache: it
-may be emptied at any time without a change of the replicated state.
+A znode stores its ACL as an encoded Jute vector, ready for a getACL reply. Many znodes use the same few ACLs, so equal
+ACLs share one object. The table of shared objects is only a cache, and clearing it does not change the replicated
+state.
 
-`auth` entries are stored as given.  ZooKeeper replaces them by the identities of the
-connection, which only a door knows; a door that authenticates does so before it proposes.
+`auth` entries are stored as given. ZooKeeper replaces them with the identities of the connection, which only the
+frontend knows. A frontend that authenticates clients must do that before it proposes the command.
 """
 
 from __future__ import annotations
@@ -14,66 +14,68 @@ import ipaddress
 from typing import Final
 
 from quorate.wire.zookeeper.jute import Reader
-from quorate.wire.zookeeper.protocol import ANYONE, AccessRule, pack_acl, read_acl
+from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl, read_acl
 
-_CACHED_LISTS_MOST: Final = 4096
-_CACHED_LIST_BYTES_MOST: Final = 1024
+_MAX_CACHED_ACLS: Final = 4096
+_MAX_CACHED_ACL_BYTES: Final = 1024
 
-OPEN_ACL: Final = pack_acl(ANYONE)
-READ_ONLY_ACL: Final = pack_acl((AccessRule(1, b"world", b"anyone"),))
+OPEN_ACL: Final = pack_acl(OPEN_ACL_UNSAFE)
+READ_ONLY_ACL: Final = pack_acl((AclEntry(1, b"world", b"anyone"),))
 
 
 class AclCache:
-    """Checked lists by the bytes that a client sent."""
+    """Maps the encoded ACLs that clients send to validated, deduplicated copies that znodes share."""
 
-    __slots__ = ("_known",)
+    __slots__ = ("_cache",)
 
     def __init__(self) -> None:
-        self._known: dict[bytes, bytes] = {}
+        self._cache: dict[bytes, bytes] = {}
 
-    def known(self, sent: bytes) -> bytes | None:
-        """The shared list for the bytes of a whole vector, or None where these bytes have not been checked yet."""
-        return self._known.get(sent)
+    def lookup(self, raw: bytes) -> bytes | None:
+        """Return the interned ACL for an encoded vector, or `None` if it is not cached."""
+        return self._cache.get(raw)
 
     def read(self, reader: Reader) -> bytes | None:
-        """Take a vector of ACL; the shared list, or None where it is INVALID_ACL.  Raises JuteError."""
-        start = reader.at
-        rules = read_acl(reader)
-        if not rules or not all(map(_is_valid, rules)):
+        """Read and validate an ACL. Return the interned copy, or `None` for INVALID_ACL. Raise `JuteError` if
+        malformed.
+        """
+        start = reader.offset
+        entries = read_acl(reader)
+        if not entries or not all(map(_is_valid, entries)):
             return None
-        return self._share(reader.data[start : reader.at], pack_acl(tuple(dict.fromkeys(rules))))
+        return self._insert(reader.data[start : reader.offset], pack_acl(tuple(dict.fromkeys(entries))))
 
-    def share(self, checked: bytes) -> bytes:
-        """The shared object for a list that was checked before."""
-        return self._known.get(checked) or self._share(checked, checked)
+    def intern(self, validated: bytes) -> bytes:
+        """Return the shared copy of an ACL that has already been validated."""
+        return self._cache.get(validated) or self._insert(validated, validated)
 
-    def _share(self, sent: bytes, checked: bytes) -> bytes:
-        shared = self._known.get(checked, checked)
-        if len(sent) <= _CACHED_LIST_BYTES_MOST:
-            if len(self._known) >= _CACHED_LISTS_MOST:
-                self._known.clear()
-            self._known[sent] = self._known[shared] = shared
-        return shared
+    def _insert(self, raw: bytes, validated: bytes) -> bytes:
+        interned = self._cache.get(validated, validated)
+        if len(raw) <= _MAX_CACHED_ACL_BYTES:
+            if len(self._cache) >= _MAX_CACHED_ACLS:
+                self._cache.clear()
+            self._cache[raw] = self._cache[interned] = interned
+        return interned
 
 
-def _is_valid(rule: AccessRule) -> bool:
-    """PrepRequestProcessor.fixupACL, with the schemes that a ZooKeeper server has unless more are configured."""
-    match rule.scheme:
+def _is_valid(entry: AclEntry) -> bool:
+    """Validate an entry as `PrepRequestProcessor.fixupACL` does, with ZooKeeper's default schemes."""
+    match entry.scheme:
         case b"world":
-            return rule.identity == b"anyone"
+            return entry.identity == b"anyone"
         case b"auth":
             return True
         case b"digest":
-            # String.split drops empty parts at the end: `user:` has one part.
-            return len(rule.identity.rstrip(b":").split(b":")) == 2
+            # Java's `String.split` drops trailing empty parts, so `user:` has only one part.
+            return len(entry.identity.rstrip(b":").split(b":")) == 2
         case b"ip":
-            return _is_address(rule.identity)
+            return _is_ip_or_cidr(entry.identity)
         case _:
             return False
 
 
-def _is_address(identity: bytes) -> bool:
-    """An IP address, or one and the number of its bits that count, such as 10.0.0.0/8."""
+def _is_ip_or_cidr(identity: bytes) -> bool:
+    """Return whether `identity` is an IP address with an optional prefix length, such as 10.0.0.0/8."""
     address, slash, bits = identity.partition(b"/")
     try:
         parsed = ipaddress.ip_address(address.decode("ascii"))

@@ -1,11 +1,10 @@
-"""Commands: what the door proposes and the store applies.
+"""Encodes the commands that the ZooKeeper frontend proposes and the store applies.
 
-A command is a header and a body.  The header names the session, the generation of its
-owner (so that a former owner's commands, still on their way when the session moves, come
-to nothing) and the operation.  For a client's write the body is the request's record
-exactly as the client sent it: nothing is decoded twice and nothing encoded again.
+A command consists of a header and a body. The header contains the session id, the session epoch and the operation. The
+epoch fences off commands that were still in flight when the session moved to another connection. The body of a client's
+write is the request record exactly as the client sent it, so nothing is decoded twice or encoded again.
 
-Everything random (session ids, passwords) is drawn before a command is made.
+Random values, such as session ids and passwords, are generated before the command is built.
 """
 
 from __future__ import annotations
@@ -17,20 +16,20 @@ from quorate.wire.zookeeper.jute import pack_buffer
 from quorate.wire.zookeeper.protocol import Op
 
 COMMAND_HEADER: Final = Struct(">qqi")
-"""session id, owner generation, operation."""
+"""session id, session epoch, operation."""
 
 ATTACH: Final = -100
-"""A session's client came back, maybe to another node.  Not an operation of ZooKeeper's protocol."""
+"""Resumes a session whose client has reconnected, possibly to another node. This is not a ZooKeeper operation."""
 EXPIRE: Final = -101
-"""The leader heard nothing from a session for its timeout.  Not an operation of ZooKeeper's protocol."""
+"""Ends a session that has timed out on the leader. This is not a ZooKeeper operation."""
 
 SESSION_OPENED: Final = 100
 SESSION_ENDED: Final = 101
-"""Events that are for doors alone: a session was created or attached, or was closed or expired.
+"""Internal event types: a session was created or attached (opened), or was closed or expired (ended).
 
-In the place of a path they have the session id, 8 bytes.  Every door needs them, also for
-commands of other nodes: to close connections whose session is elsewhere or gone, and, beside
-the leader, to keep the clock of sessions.
+These events carry the 8-byte session id in place of a path, and are never sent to clients. Every frontend needs them,
+even for commands of other nodes, to close connections whose session has moved or ended. The leader also uses them to
+update its expiry queue.
 """
 
 _INT: Final = Struct(">i")
@@ -38,64 +37,67 @@ _SESSION_ID: Final = Struct(">q")
 _SESSION_REPLY: Final = Struct(">iq")
 
 
-def write(session_id: int, generation: int, op: int, body: bytes) -> bytes:
-    """A client's create, delete, setData, setACL, multi or create2; `body` is the request's jute record."""
-    return COMMAND_HEADER.pack(session_id, generation, op) + body
+def write(session_id: int, epoch: int, op: int, body: bytes) -> bytes:
+    """Encode a client's create, create2, delete, setData, setACL or multi. `body` is the request's Jute record."""
+    return COMMAND_HEADER.pack(session_id, epoch, op) + body
 
 
 def create_session(session_id: int, timeout_ms: int, password: bytes, owner: int) -> bytes:
-    """A new session on node `owner`.  Its generation is the zxid of the result.
+    """Encode a command that creates a session on node `owner`. The zxid of the result becomes the session epoch.
 
-    BAD_ARGUMENTS where the id is 0 or taken or the password is not PASSWORD_BYTES long.
+    The command fails with BAD_ARGUMENTS if the id is 0 or in use, or if the password is not `PASSWORD_BYTES` long.
     """
     body = _INT.pack(timeout_ms) + pack_buffer(password) + _INT.pack(owner)
     return COMMAND_HEADER.pack(session_id, 0, Op.CREATE_SESSION) + body
 
 
 def attach(session_id: int, password: bytes, timeout_ms: int, owner: int) -> bytes:
-    """Move the session to node `owner`, with a new timeout.  Its generation becomes the zxid of the result.
+    """Encode a command that moves a session to node `owner` and sets its timeout.
 
-    SESSION_EXPIRED where there is no such session, AUTH_FAILED where the password is another.
+    The zxid of the result becomes the session epoch. The command fails with SESSION_EXPIRED if the session does not
+    exist, and with AUTH_FAILED if the password is wrong.
     """
     body = pack_buffer(password) + _INT.pack(timeout_ms) + _INT.pack(owner)
     return COMMAND_HEADER.pack(session_id, 0, ATTACH) + body
 
 
-def close_session(session_id: int, generation: int) -> bytes:
-    """The client closes its session: its ephemeral znodes are deleted, all in one zxid."""
-    return COMMAND_HEADER.pack(session_id, generation, Op.CLOSE_SESSION)
+def close_session(session_id: int, epoch: int) -> bytes:
+    """Encode a client's request to close its session, which deletes all its ephemeral znodes under one zxid."""
+    return COMMAND_HEADER.pack(session_id, epoch, Op.CLOSE_SESSION)
 
 
-def expire_session(session_id: int, generation: int) -> bytes:
-    """As close_session, by the leader, with the generation that it saw expire: an attach in between saves it."""
-    return COMMAND_HEADER.pack(session_id, generation, EXPIRE)
+def expire_session(session_id: int, epoch: int) -> bytes:
+    """Encode the leader's command to end a session that timed out in `epoch`. It fails if the client reattaches
+    first.
+    """
+    return COMMAND_HEADER.pack(session_id, epoch, EXPIRE)
 
 
 def delete_container(path: bytes) -> bytes:
-    """A container whose last child is gone may go, too; for the leader, in no session's name.
+    """Encode the leader's command to delete an empty container. The command belongs to no session.
 
-    NOT_EMPTY where it has a child again, or is not there any more.
+    It fails with NOT_EMPTY if the container has a child again or no longer exists.
     """
     return COMMAND_HEADER.pack(0, 0, Op.DELETE_CONTAINER) + pack_buffer(path)
 
 
-def pack_session_reply(timeout_ms: int, generation: int) -> bytes:
-    """The result body of create_session and attach."""
-    return _SESSION_REPLY.pack(timeout_ms, generation)
+def pack_session_reply(timeout_ms: int, epoch: int) -> bytes:
+    """Encode the result body of `create_session` or `attach`."""
+    return _SESSION_REPLY.pack(timeout_ms, epoch)
 
 
 def read_session_reply(body: bytes) -> tuple[int, int]:
-    """(timeout in ms, generation) of a successful create_session or attach."""
-    timeout_ms, generation = _SESSION_REPLY.unpack(body)
-    return timeout_ms, generation
+    """Decode the result body of a successful `create_session` or `attach` into (timeout in ms, session epoch)."""
+    timeout_ms, epoch = _SESSION_REPLY.unpack(body)
+    return timeout_ms, epoch
 
 
 def session_event(event_type: int, session_id: int) -> tuple[int, bytes]:
-    """SESSION_OPENED or SESSION_ENDED, as it stands among a result's events."""
+    """Return a `SESSION_OPENED` or `SESSION_ENDED` event for a result's list of events."""
     return (event_type, _SESSION_ID.pack(session_id))
 
 
-def read_session_event(item: bytes) -> int:
-    """The session id of such an event."""
-    session_id: int = _SESSION_ID.unpack(item)[0]
+def read_session_event(payload: bytes) -> int:
+    """Return the session id in the payload of a session event."""
+    session_id: int = _SESSION_ID.unpack(payload)[0]
     return session_id

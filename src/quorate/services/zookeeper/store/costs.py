@@ -1,4 +1,7 @@
-"""Commands that may take long are done in steps (`runtime.steps`), in which 1 is about the creation of a znode."""
+"""Work budgets for ZooKeeper commands that are applied incrementally.
+
+A long command runs in steps (see `quorate.runtime.steps`). One work unit is roughly the time to create one znode.
+"""
 
 from __future__ import annotations
 
@@ -7,16 +10,16 @@ from typing import Final
 
 from quorate.runtime.steps import Steps, sort_keys
 
-STEP: Final = 50
-"""After so many operations a command should yield."""
-WORK_AT_ONCE: Final = 250
-"""The store returns from one call after about so much: two milliseconds."""
-SORTING_COST: Final = 100
-"""Of `services.steps.SORTED_AT_ONCE` paths."""
-EVENTS_AT_ONCE: Final = 500
-"""Of one command.  Hundreds of clients may have to be told of each."""
+WORK_PER_STEP: Final = 50
+"""A command should yield after this many work units."""
+WORK_PER_APPLY: Final = 250
+"""`Store.apply` returns after about this many work units, or roughly 2 ms."""
+SORT_CHUNK_COST: Final = 100
+"""The work units for sorting one chunk of paths in `quorate.runtime.steps`."""
+EVENT_BATCH_SIZE: Final = 500
+"""Maximum events of one command that are delivered together. Each may have to be sent to hundreds of clients."""
 
 
 def sort_in_steps(paths: Iterable[bytes]) -> Steps[list[bytes]]:
-    """Of this moment."""
-    return sort_keys([*paths], SORTING_COST)
+    """Copy `paths` now, and sort the copy incrementally."""
+    return sort_keys([*paths], SORT_CHUNK_COST)

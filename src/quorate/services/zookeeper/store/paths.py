@@ -1,10 +1,10 @@
-"""Which paths ZooKeeper accepts.
+"""Validates znode paths and names by ZooKeeper's rules.
 
-Source: PathUtils.validatePath of ZooKeeper 3.8, which looks at UTF-16 units: so a
-character beyond the basic plane is refused, as its surrogates are.
+Paths in the tree were validated when they were created, so only new names and paths that were not found need these
+functions.
 
-A path found in the tree is valid, since it was checked when it was created.  So only new
-names and paths that were not found need these functions.
+Source: PathUtils.validatePath of ZooKeeper 3.8. It examines UTF-16 code units and rejects surrogates, so characters
+outside the Basic Multilingual Plane are invalid.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from __future__ import annotations
 import re
 from typing import Final
 
-PATH_BYTES_MOST: Final = 4_096
-"""ZooKeeper has no limit but that of a request.  Half a million names in a path take long to go through."""
+MAX_PATH_BYTES: Final = 4_096
+"""ZooKeeper limits only the request size, but a path with half a million components would be slow to traverse."""
 
 _PLAIN_NAME: Final = re.compile(rb"(?!\.\.?\Z)[ -.0-~]+")
-"""Printable ASCII without `/`; not `.` or `..`."""
+"""Matches printable ASCII without `/`, except for the names `.` and `..`."""
 
-_REFUSED_CHARACTER: Final = re.compile("[\0-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff\U00010000-\U0010ffff]")
-
-
-def is_name(name: bytes) -> bool:
-    """Whether one part of a path, without slashes, may name a znode."""
-    return _PLAIN_NAME.fullmatch(name) is not None or (name not in (b"", b".", b"..") and _has_only_accepted(name))
+_INVALID_CHARACTER: Final = re.compile("[\0-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff\U00010000-\U0010ffff]")
 
 
-def is_path(path: bytes) -> bool:
-    """Whether a whole path is one that a znode could have."""
+def is_valid_name(name: bytes) -> bool:
+    """Return whether a path component, which has no slashes, is a valid znode name."""
+    return _PLAIN_NAME.fullmatch(name) is not None or (name not in (b"", b".", b"..") and _has_valid_characters(name))
+
+
+def is_valid_path(path: bytes) -> bool:
+    """Return whether `path` is a valid absolute znode path."""
     if path == b"/":
         return True
-    # Faster than a look at each part by far.
-    if not path.startswith(b"/") or path.endswith((b"/", b"/.", b"/..")) or len(path) > PATH_BYTES_MOST:
+    # This is much faster than validating each component.
+    if not path.startswith(b"/") or path.endswith((b"/", b"/.", b"/..")) or len(path) > MAX_PATH_BYTES:
         return False
-    return not (b"//" in path or b"/./" in path or b"/../" in path) and _has_only_accepted(path)
+    return not (b"//" in path or b"/./" in path or b"/../" in path) and _has_valid_characters(path)
 
 
-def _has_only_accepted(text: bytes) -> bool:
+def _has_valid_characters(text: bytes) -> bool:
     try:
         decoded = text.decode()
     except UnicodeDecodeError:
         return False
-    return (decoded.isascii() and decoded.isprintable()) or _REFUSED_CHARACTER.search(decoded) is None
+    return (decoded.isascii() and decoded.isprintable()) or _INVALID_CHARACTER.search(decoded) is None

@@ -1,4 +1,4 @@
-"""What the cluster knows of a client's session."""
+"""The replicated record of a ZooKeeper session, and the range of allowed session timeouts."""
 
 from __future__ import annotations
 
@@ -19,12 +19,16 @@ class SessionTimeouts:
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Replaced, never changed: a snapshot that is being written may hold it.  Its ephemerals are in Tree.ephemerals."""
+    """The replicated state of a client session: its id, timeout, password and current owner.
+
+    It is immutable because a snapshot in progress may refer to it. Its ephemeral znodes are listed in
+    `Tree.ephemerals`.
+    """
 
     session_id: int
     timeout_ms: int
     password: bytes
     owner: int
     """The node that the client is, or was last, connected to."""
-    generation: int
-    """The zxid of the create_session or attach that made `owner` the owner."""
+    epoch: int
+    """The session epoch, which is the zxid of the `create_session` or `attach` command that set `owner`."""

@@ -1,22 +1,18 @@
-"""Snapshots of the store: exact, and written in slices while changes go on.
+"""Writes and loads point-in-time snapshots of the ZooKeeper store, in chunks and without blocking writes.
 
-A snapshot is of the moment at which it was begun.  From then on the tree keeps the first
-pre-image of every znode that is changed or deleted, in an overlay by path.  The walk goes
-through the live tree and writes what it finds, except
+A snapshot captures the state at the moment it starts. The sessions and container paths are copied immediately. From
+then on, the tree saves the first preimage of every znode that is changed or deleted in an overlay, keyed by path. The
+writer walks the live tree and writes every znode except:
 
-- znodes created since: their czxid is above the snapshot's;
-- znodes whose path is in the overlay: they may have changed.
+- znodes created since the start, whose czxid is greater than the snapshot's zxid;
+- znodes whose path is in the overlay, because they may have changed.
 
-After the walk the overlay is written.  So every znode of that moment is written: one that
-the walk did not reach was deleted, and hence is in the overlay; one that it found
-untouched is as it was.  One changed after the walk had passed is written twice, equal both
-times.
+The overlay is written after the walk, which makes the snapshot complete. A znode that the walk missed was deleted, so
+it is in the overlay. A znode that changed after the walk had passed it is written twice, with identical contents.
 
-Sessions and the paths of containers are copied when the snapshot is begun.
-
-A slice is one msgpack array.  Families name their parent by path, and may come before it
-(a parent in the overlay comes last), so the loader makes empty placeholders and demands
-at the end that all are filled and that the count of znodes is right.
+Each chunk is one msgpack array. Children refer to their parent by path and may precede it, because a parent in the
+overlay is written last. The loader therefore creates placeholders. At the end it checks that all of them were filled
+and that the znode count is correct.
 """
 
 from __future__ import annotations
@@ -36,26 +32,26 @@ from quorate.wire.zookeeper.protocol import STAT
 
 FORMAT_VERSION: Final = 2
 READABLE_VERSIONS: Final = (1, 2)
-"""Format 1 is the same, of stores that had no containers yet."""
+"""Format 1 has the same layout, but predates containers."""
 
-_NODES_PER_SLICE: Final = 2000
-"""Visited in one step; about two milliseconds."""
-_DATA_BYTES_PER_SLICE: Final = 128 << 10
-"""A slice ends with the znode that passes this, so one with more data is a slice of its own."""
-_SESSIONS_PER_SLICE: Final = 1000
-_CONTAINERS_PER_SLICE: Final = 2000
+_NODES_PER_CHUNK: Final = 2000
+"""Number of znodes visited for one chunk, which takes about 2 ms."""
+_DATA_BYTES_PER_CHUNK: Final = 128 << 10
+"""A chunk ends with the znode whose data brings it to this size."""
+_SESSIONS_PER_CHUNK: Final = 1000
+_CONTAINERS_PER_CHUNK: Final = 2000
 
-_OWNER: Final = slice(44, 52)
+_OWNER_FIELD: Final = slice(44, 52)
 _NO_OWNER: Final = bytes(8)
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The first slice."""
+class HeaderChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The first chunk of a ZooKeeper snapshot, with the format version, the zxid and the expected counts."""
 
     format_version: int
-    """Stands here in every format."""
+    """This must be the first field in every format version."""
     zxid: int
     time_ms: int
     node_count: int
@@ -63,140 +59,150 @@ class Head(msgspec.Struct, frozen=True, array_like=True, tag=1):
     container_count: int = 0
 
 
-class Sessions(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class SessionsChunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A snapshot chunk that holds a batch of client sessions."""
+
     sessions: list[Session]
 
 
-class Containers(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class ContainersChunk(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """A snapshot chunk that holds the paths of a batch of container znodes."""
+
     paths: list[bytes]
 
 
-class Nodes(msgspec.Struct, frozen=True, array_like=True):
-    """Some znodes, column by column; what `names` are relative to is said by whoever holds this."""
+class ZnodeColumns(msgspec.Struct, frozen=True, array_like=True):
+    """A batch of znodes in a snapshot, stored as one list per field.
+
+    The enclosing chunk determines whether `names` are child names or full paths.
+    """
 
     names: list[bytes]
     data_buffers: list[bytes]
     stats: list[bytes]
-    acls: list[_Count]
-    """Indexes into the slice's table."""
+    acl_indexes: list[_Count]
+    """Indexes into the `acl_table` of the chunk."""
 
 
-class Families(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Children of some parents.  A parent may come again with more children."""
-
-    acl_table: list[bytes]
-    families: list[tuple[bytes, Nodes]]
-    """(path of the parent, children); the root's path is empty here."""
-
-
-class Preimages(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Znodes out of the overlay, named by whole paths."""
+class ChildrenChunk(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A snapshot chunk that holds znodes grouped by parent. One parent's children may span several chunks."""
 
     acl_table: list[bytes]
-    nodes: Nodes
+    groups: list[tuple[bytes, ZnodeColumns]]
+    """(parent path, children). The path of the root is empty here."""
 
 
-_Slice: TypeAlias = Head | Sessions | Containers | Families | Preimages
+class PreimagesChunk(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """A snapshot chunk that holds the original versions of znodes that changed while the snapshot was written."""
+
+    acl_table: list[bytes]
+    nodes: ZnodeColumns
 
 
-class _SliceBuilder:
-    """Gathers znodes until a slice is full."""
+_Chunk: TypeAlias = HeaderChunk | SessionsChunk | ContainersChunk | ChildrenChunk | PreimagesChunk
 
-    __slots__ = ("_acl_indexes", "_encode", "_families", "_nodes_per_slice", "data_bytes", "visited")
 
-    def __init__(self, nodes_per_slice: int) -> None:
-        self._nodes_per_slice = nodes_per_slice
+class _ChunkBuilder:
+    """Accumulates znodes and encodes them as a snapshot chunk once the chunk is full."""
+
+    __slots__ = ("_acl_indexes", "_encode", "_groups", "_nodes_per_chunk", "data_bytes", "visited")
+
+    def __init__(self, nodes_per_chunk: int) -> None:
+        self._nodes_per_chunk = nodes_per_chunk
         self._encode = msgspec.msgpack.Encoder().encode
         self._clear()
 
     def _clear(self) -> None:
-        self._families: list[tuple[bytes, Nodes]] = []
+        self._groups: list[tuple[bytes, ZnodeColumns]] = []
         self._acl_indexes: dict[bytes, int] = {}
         self.visited = 0
         self.data_bytes = 0
 
-    def family(self, parent_path: bytes) -> Nodes:
-        nodes = Nodes([], [], [], [])
-        self._families.append((parent_path, nodes))
+    def start_group(self, parent_path: bytes) -> ZnodeColumns:
+        nodes = ZnodeColumns([], [], [], [])
+        self._groups.append((parent_path, nodes))
         return nodes
 
-    def add(self, nodes: Nodes, name: bytes, image: Preimage) -> None:
-        data_buffer, stat, acl = image
+    def add(self, nodes: ZnodeColumns, name: bytes, preimage: Preimage) -> None:
+        data_buffer, stat, acl = preimage
         nodes.names.append(name)
         nodes.data_buffers.append(data_buffer)
         nodes.stats.append(stat)
-        nodes.acls.append(self._acl_indexes.setdefault(acl, len(self._acl_indexes)))
+        nodes.acl_indexes.append(self._acl_indexes.setdefault(acl, len(self._acl_indexes)))
         self.data_bytes += len(data_buffer)
 
-    def full(self) -> bool:
-        return self.visited >= self._nodes_per_slice or self.data_bytes >= _DATA_BYTES_PER_SLICE
+    def is_full(self) -> bool:
+        return self.visited >= self._nodes_per_chunk or self.data_bytes >= _DATA_BYTES_PER_CHUNK
 
     def take(self) -> bytes:
-        slice_ = self._encode(Families(list(self._acl_indexes), self._families))
+        chunk = self._encode(ChildrenChunk(list(self._acl_indexes), self._groups))
         self._clear()
-        return slice_
+        return chunk
 
-    def take_preimages(self, nodes: Nodes) -> bytes:
-        slice_ = self._encode(Preimages(list(self._acl_indexes), nodes))
+    def take_preimages(self, nodes: ZnodeColumns) -> bytes:
+        chunk = self._encode(PreimagesChunk(list(self._acl_indexes), nodes))
         self._clear()
-        return slice_
+        return chunk
 
 
 class SnapshotWriter:
-    """The slices of a snapshot of the moment at which this was made.  `close` it unless it is exhausted."""
+    """Iterates over the encoded chunks of a snapshot of the store, as it was when the writer was created.
+
+    Call `close` unless the iterator is exhausted.
+    """
 
     def __init__(self, tree: Tree, sessions: list[Session], zxid: int, time_ms: int) -> None:
-        self.nodes_per_slice = _NODES_PER_SLICE
-        """Where the tree is small, fewer make a snapshot of many slices; set it before the first is taken."""
+        self.nodes_per_chunk = _NODES_PER_CHUNK
+        """Lower this before reading the first chunk to split even a small tree into many chunks."""
         self._tree = tree
         self._sessions = sessions
         self._containers = list(tree.containers)
         self._zxid_bytes = zxid.to_bytes(8, "big")
         tree.start_overlay(zxid)
-        # Nobody's child, so the walk would not write it.
-        tree.keep_root()
-        head = Head(FORMAT_VERSION, zxid, time_ms, tree.node_count, len(sessions), len(self._containers))
-        self._slices = self._write(head)
-        self._walking = True
+        # The walk only writes children, so it would miss the root.
+        tree.save_root_preimage()
+        header = HeaderChunk(FORMAT_VERSION, zxid, time_ms, tree.node_count, len(sessions), len(self._containers))
+        self._chunks = self._write(header)
+        self._is_walking = True
 
     def __iter__(self) -> Iterator[bytes]:
         return self
 
     def __next__(self) -> bytes:
-        return next(self._slices)
+        return next(self._chunks)
 
     def close(self) -> None:
-        """Abandon the snapshot."""
-        self._slices = iter(())
+        """Abandon the snapshot and stop recording preimages."""
+        self._chunks = iter(())
         self._end_walk()
 
     def _end_walk(self) -> dict[bytes, Preimage]:
-        if not self._walking:
+        if not self._is_walking:
             return {}
-        self._walking = False
+        self._is_walking = False
         return self._tree.stop_overlay()
 
-    def _write(self, head: Head) -> Iterator[bytes]:
+    def _write(self, header: HeaderChunk) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        yield encode(head)
-        for start in range(0, len(self._sessions), _SESSIONS_PER_SLICE):
-            yield encode(Sessions(self._sessions[start : start + _SESSIONS_PER_SLICE]))
-        for start in range(0, len(self._containers), _CONTAINERS_PER_SLICE):
-            yield encode(Containers(self._containers[start : start + _CONTAINERS_PER_SLICE]))
+        yield encode(header)
+        for start in range(0, len(self._sessions), _SESSIONS_PER_CHUNK):
+            yield encode(SessionsChunk(self._sessions[start : start + _SESSIONS_PER_CHUNK]))
+        for start in range(0, len(self._containers), _CONTAINERS_PER_CHUNK):
+            yield encode(ContainersChunk(self._containers[start : start + _CONTAINERS_PER_CHUNK]))
         yield from self._write_tree()
-        yield from _write_preimages(self._end_walk(), self.nodes_per_slice)
+        yield from _write_preimages(self._end_walk(), self.nodes_per_chunk)
 
     def _write_tree(self) -> Iterator[bytes]:
         overlay = self._tree.overlay
         assert overlay is not None
-        builder = _SliceBuilder(self.nodes_per_slice)
+        builder = _ChunkBuilder(self.nodes_per_chunk)
         parents = [(b"", self._tree.root)]
         while parents:
             path, parent = parents.pop()
             prefix = path + b"/"
-            nodes = builder.family(path)
-            # Only the names: between slices children come and go, and what a name stands for is looked up when
-            # its turn comes.  Names that are missed here are of newer znodes.
+            nodes = builder.start_group(path)
+            # Copy only the names, and look each one up when it is reached, because children can be created and deleted
+            # between chunks. Any name that is missing from the copy belongs to a newer znode.
             for name in list(parent.children):
                 builder.visited += 1
                 child = parent.children.get(name)
@@ -206,26 +212,26 @@ class SnapshotWriter:
                         parents.append((child_path, child))
                     if child_path not in overlay:
                         builder.add(nodes, name, (child.data_buffer, child.stat, child.acl))
-                if builder.full():
+                if builder.is_full():
                     yield builder.take()
-                    nodes = builder.family(path)
+                    nodes = builder.start_group(path)
         yield builder.take()
 
 
-def _write_preimages(overlay: dict[bytes, Preimage], nodes_per_slice: int) -> Iterator[bytes]:
-    builder = _SliceBuilder(nodes_per_slice)
-    nodes = Nodes([], [], [], [])
-    for path, image in overlay.items():
+def _write_preimages(overlay: dict[bytes, Preimage], nodes_per_chunk: int) -> Iterator[bytes]:
+    builder = _ChunkBuilder(nodes_per_chunk)
+    nodes = ZnodeColumns([], [], [], [])
+    for path, preimage in overlay.items():
         builder.visited += 1
-        builder.add(nodes, path, image)
-        if builder.full():
+        builder.add(nodes, path, preimage)
+        if builder.is_full():
             yield builder.take_preimages(nodes)
-            nodes = Nodes([], [], [], [])
+            nodes = ZnodeColumns([], [], [], [])
     yield builder.take_preimages(nodes)
 
 
-class Loaded(msgspec.Struct, frozen=True):
-    """The state that a snapshot held."""
+class LoadedState(msgspec.Struct, frozen=True):
+    """The complete state of a ZooKeeper store, as decoded from a snapshot."""
 
     root: Znode
     node_count: int
@@ -239,14 +245,14 @@ class Loaded(msgspec.Struct, frozen=True):
 
 
 class SnapshotLoader:
-    """Builds the state from slices; `install` gets it at the end."""
+    """Rebuilds the store's state from snapshot chunks, and passes it to `install` when it is complete."""
 
-    def __init__(self, acls: AclCache, install: Callable[[Loaded], None]) -> None:
+    def __init__(self, acls: AclCache, install: Callable[[LoadedState], None]) -> None:
         self._acls = acls
         self._install = install
-        self._decode = msgspec.msgpack.Decoder(_Slice).decode
-        self._head: Head | None = None
-        self._top = _placeholder()
+        self._decode = msgspec.msgpack.Decoder(_Chunk).decode
+        self._header: HeaderChunk | None = None
+        self._sentinel = _placeholder()
         self._filled_count = 0
         self._placeholder_count = 0
         self._data_bytes = 0
@@ -255,130 +261,139 @@ class SnapshotLoader:
         self._containers: dict[bytes, None] = {}
         self._sessions: dict[int, Session] = {}
 
-    def feed(self, slice_: bytes) -> None:
-        """Raises ValueError where the bytes are not a slice of such a snapshot, UnknownFormat."""
-        if self._head is None:
-            format_version.check_item("the snapshot of zookeeper", slice_, 1, *READABLE_VERSIONS)
+    def feed(self, chunk: bytes) -> None:
+        """Load the next chunk.
+
+        Raises:
+            ValueError: The bytes are not a valid chunk of this snapshot.
+            UnknownFormat: The snapshot has an unsupported format version.
+        """
+        if self._header is None:
+            format_version.check_array_item("the ZooKeeper snapshot", chunk, 1, *READABLE_VERSIONS)
         try:
-            part = self._decode(slice_)
+            decoded = self._decode(chunk)
         except msgspec.MsgspecError as error:
-            raise ValueError(f"not a slice of a ZooKeeper snapshot: {error}") from error
-        if isinstance(part, Head):
-            if self._head is not None:
-                raise ValueError(f"snapshot: expected one head, found {part}")
-            self._head = part
-        elif self._head is None:
-            raise ValueError(f"snapshot: expected the head first, found {type(part).__name__}")
-        elif isinstance(part, Sessions):
-            self._sessions.update((session.session_id, session) for session in part.sessions)
-        elif isinstance(part, Containers):
-            self._containers.update(dict.fromkeys(part.paths))
-        elif isinstance(part, Families):
-            for parent_path, nodes in part.families:
-                # A slice may end between a parent and its first child that is written.
+            raise ValueError(f"invalid ZooKeeper snapshot chunk: {error}") from error
+        if isinstance(decoded, HeaderChunk):
+            if self._header is not None:
+                raise ValueError(f"snapshot: unexpected second header: {decoded}")
+            self._header = decoded
+        elif self._header is None:
+            raise ValueError(f"snapshot: expected the header first, found {type(decoded).__name__}")
+        elif isinstance(decoded, SessionsChunk):
+            self._sessions.update((session.session_id, session) for session in decoded.sessions)
+        elif isinstance(decoded, ContainersChunk):
+            self._containers.update(dict.fromkeys(decoded.paths))
+        elif isinstance(decoded, ChildrenChunk):
+            for parent_path, nodes in decoded.groups:
+                # A group is empty if the chunk ended before any of the parent's children was written.
                 if nodes.names:
-                    self._add_family(self._find(parent_path), parent_path + b"/", nodes, part.acl_table)
+                    self._add_children(self._find_or_create(parent_path), parent_path + b"/", nodes, decoded.acl_table)
         else:
-            self._add_preimages(part)
+            self._add_preimages(decoded)
 
     def finish(self) -> None:
-        """Raises ValueError where slices are missing."""
-        head = self._head
-        if head is None:
-            raise ValueError("snapshot: its head is missing")
-        if self._filled_count != head.node_count or self._placeholder_count:
-            found = f"{self._filled_count} and {self._placeholder_count} known only by their children"
-            raise ValueError(f"snapshot: expected {head.node_count} znodes, found {found}")
-        if len(self._sessions) != head.session_count:
-            raise ValueError(f"snapshot: expected {head.session_count} sessions, found {len(self._sessions)}")
-        if len(self._containers) != head.container_count:
-            raise ValueError(f"snapshot: expected {head.container_count} containers, found {len(self._containers)}")
+        """Install the loaded state. Raise ValueError if chunks are missing."""
+        header = self._header
+        if header is None:
+            raise ValueError("snapshot: the header is missing")
+        if self._filled_count != header.node_count or self._placeholder_count:
+            actual = f"{self._filled_count}, and {self._placeholder_count} missing parents"
+            raise ValueError(f"snapshot: expected {header.node_count} znodes, found {actual}")
+        if len(self._sessions) != header.session_count:
+            raise ValueError(f"snapshot: expected {header.session_count} sessions, found {len(self._sessions)}")
+        if len(self._containers) != header.container_count:
+            raise ValueError(f"snapshot: expected {header.container_count} containers, found {len(self._containers)}")
         self._install(
-            Loaded(
-                root=self._top.children[b""],
-                node_count=head.node_count,
+            LoadedState(
+                root=self._sentinel.children[b""],
+                node_count=header.node_count,
                 data_bytes=self._data_bytes,
                 acl_bytes=self._acl_bytes,
                 ephemerals=self._ephemerals,
                 containers=self._containers,
                 sessions=self._sessions,
-                zxid=head.zxid,
-                time_ms=head.time_ms,
+                zxid=header.zxid,
+                time_ms=header.time_ms,
             )
         )
 
-    def _find(self, path: bytes) -> Znode:
-        """The znode at a path (the root's is empty), made with its parents as placeholders where it is not there."""
-        node = self._top
+    def _find_or_create(self, path: bytes) -> Znode:
+        """Return the znode at `path` (empty for the root), creating placeholders for it and its ancestors if
+        necessary.
+        """
+        node = self._sentinel
         for name in path.split(b"/"):
             child = node.children.get(name)
             if child is None:
                 child = _placeholder()
-                _adopt(node, name, child)
+                _add_child(node, name, child)
                 self._placeholder_count += 1
             node = child
         return node
 
-    def _add_family(self, parent: Znode, prefix: bytes, nodes: Nodes, acl_table: list[bytes]) -> None:
+    def _add_children(self, parent: Znode, prefix: bytes, nodes: ZnodeColumns, acl_table: list[bytes]) -> None:
         names = nodes.names
-        made = self._make(nodes, acl_table)
+        znodes = self._build_znodes(nodes, acl_table)
         if parent.children.keys().isdisjoint(names):
             if parent.children is NO_CHILDREN:
                 parent.children = {}
-            before = len(parent.children)
-            parent.children.update(zip(names, made, strict=True))
+            initial_count = len(parent.children)
+            parent.children.update(zip(names, znodes, strict=True))
             self._filled_count += len(names)
             self._data_bytes += sum(map(len, names)) + sum(map(len, nodes.data_buffers))
             self._data_bytes += (len(prefix) - 4) * len(names)
-            self._acl_bytes += sum([len(node.acl) for node in made])
-            if len(parent.children) - before != len(names):
-                raise ValueError(f"snapshot: {prefix!r} has two children of one name")
+            self._acl_bytes += sum([len(node.acl) for node in znodes])
+            if len(parent.children) - initial_count != len(names):
+                raise ValueError(f"snapshot: {prefix!r} has two children with the same name")
         else:
-            for name, node in zip(names, made, strict=True):
-                self._fill(parent, name, node, len(prefix) + len(name))
+            for name, node in zip(names, znodes, strict=True):
+                self._insert(parent, name, node, len(prefix) + len(name))
         for name, stat in zip(names, nodes.stats, strict=True):
-            if stat[_OWNER] != _NO_OWNER:
-                self._note_ephemeral(prefix + name, stat)
+            if stat[_OWNER_FIELD] != _NO_OWNER:
+                self._register_ephemeral(prefix + name, stat)
 
-    def _add_preimages(self, part: Preimages) -> None:
-        made = self._make(part.nodes, part.acl_table)
-        for path, node in zip(part.nodes.names, made, strict=True):
+    def _add_preimages(self, decoded: PreimagesChunk) -> None:
+        znodes = self._build_znodes(decoded.nodes, decoded.acl_table)
+        for path, node in zip(decoded.nodes.names, znodes, strict=True):
             if path == b"/":
-                self._fill(self._top, b"", node, len(path))
+                self._insert(self._sentinel, b"", node, len(path))
                 continue
             parent_path, _, name = path.rpartition(b"/")
-            self._fill(self._find(parent_path), name, node, len(path))
-            if node.stat[_OWNER] != _NO_OWNER:
-                self._note_ephemeral(path, node.stat)
+            self._insert(self._find_or_create(parent_path), name, node, len(path))
+            if node.stat[_OWNER_FIELD] != _NO_OWNER:
+                self._register_ephemeral(path, node.stat)
 
-    def _make(self, nodes: Nodes, acl_table: list[bytes]) -> list[Znode]:
+    def _build_znodes(self, nodes: ZnodeColumns, acl_table: list[bytes]) -> list[Znode]:
         if set(map(len, nodes.stats)) - {STAT.size}:
             raise ValueError(f"snapshot: a stat is not {STAT.size} bytes long")
-        acls = list(map(self._acls.share, acl_table))
-        if nodes.acls and max(nodes.acls) >= len(acls):
-            raise ValueError("snapshot: an ACL is not in its slice's table")
-        if not len(nodes.names) == len(nodes.data_buffers) == len(nodes.stats) == len(nodes.acls):
-            raise ValueError("snapshot: columns of a slice differ in length")
-        return list(map(Znode, nodes.data_buffers, nodes.stats, repeat(NO_CHILDREN), map(acls.__getitem__, nodes.acls)))
+        acls = list(map(self._acls.intern, acl_table))
+        if nodes.acl_indexes and max(nodes.acl_indexes) >= len(acls):
+            raise ValueError("snapshot: an ACL index is outside the chunk's ACL table")
+        if not len(nodes.names) == len(nodes.data_buffers) == len(nodes.stats) == len(nodes.acl_indexes):
+            raise ValueError("snapshot: the columns of a chunk have different lengths")
+        return list(
+            map(Znode, nodes.data_buffers, nodes.stats, repeat(NO_CHILDREN), map(acls.__getitem__, nodes.acl_indexes))
+        )
 
-    def _fill(self, parent: Znode, name: bytes, node: Znode, path_bytes: int) -> None:
-        """Put a znode where there is none, a placeholder, or the same znode from before."""
-        present = parent.children.get(name)
-        if present is not None and present.stat:
-            if (present.data_buffer, present.stat, present.acl) != (node.data_buffer, node.stat, node.acl):
-                raise ValueError(f"snapshot: a znode named {name!r} comes twice, with differences")
+    def _insert(self, parent: Znode, name: bytes, node: Znode, path_bytes: int) -> None:
+        """Add a znode or fill in its placeholder. If it was already loaded, check that both copies are equal."""
+        existing = parent.children.get(name)
+        if existing is not None and existing.stat:
+            if (existing.data_buffer, existing.stat, existing.acl) != (node.data_buffer, node.stat, node.acl):
+                raise ValueError(f"snapshot: znode {name!r} appears twice with different contents")
             return
         self._filled_count += 1
         self._data_bytes += path_bytes + len(node.data_buffer) - 4
         self._acl_bytes += len(node.acl)
-        if present is None:
-            _adopt(parent, name, node)
+        if existing is None:
+            _add_child(parent, name, node)
             return
         self._placeholder_count -= 1
-        present.data_buffer, present.stat, present.acl = node.data_buffer, node.stat, node.acl
+        existing.data_buffer, existing.stat, existing.acl = node.data_buffer, node.stat, node.acl
 
-    def _note_ephemeral(self, path: bytes, stat: bytes) -> None:
-        owner = int.from_bytes(stat[_OWNER], "big", signed=True)
+    def _register_ephemeral(self, path: bytes, stat: bytes) -> None:
+        owner = int.from_bytes(stat[_OWNER_FIELD], "big", signed=True)
         self._ephemerals.setdefault(owner, {})[path] = None
 
 
@@ -386,7 +401,7 @@ def _placeholder() -> Znode:
     return Znode(b"", b"", NO_CHILDREN, b"")
 
 
-def _adopt(parent: Znode, name: bytes, child: Znode) -> None:
+def _add_child(parent: Znode, name: bytes, child: Znode) -> None:
     if parent.children is NO_CHILDREN:
         parent.children = {}
     parent.children[name] = child

@@ -1,18 +1,16 @@
-"""The replicated state of the ZooKeeper service: a tree of znodes and a table of sessions.
+"""The replicated state machine of the ZooKeeper service: a tree of znodes and a table of sessions.
 
-Pure and deterministic: `apply` reads nothing but the store, the commands and the time.
+`Store.apply` is deterministic: it depends only on the store, the commands and the time passed in. Every command takes
+the next zxid, even if it fails. A multi takes a single zxid, and so does the end of a session together with the
+deletion of all its ephemeral znodes.
 
-Every command, also one that fails, takes the next zxid; a multi is one zxid, and so is
-the end of a session with the deletion of all its ephemeral znodes.
+A session's *owner* is the node that its client is connected to, and its *epoch* is the zxid at which the client
+attached there. A command with any other epoch has no effect and fails with SESSION_MOVED. Once a client has reattached,
+the requests that it sent over its previous connection can therefore no longer take effect.
 
-A session's owner is the node that its client is connected to, and its generation the
-zxid at which it came there.  A command made under another generation is answered
-SESSION_MOVED and does nothing: once a client has attached elsewhere, what it had sent
-through its former node can no longer take effect behind its back.
-
-A multi and the end of a session may change very many znodes.  They are applied in steps, over several calls
-(`costs.py`).  Until the result is there, clients read the state before (`Tree.read`), and the store's zxid is the last
-command's.
+A multi or the end of a session can change very many znodes, so these commands are applied incrementally, over several
+calls (see `costs`). Until such a command completes, clients read the previous state (`Tree.read`), and the store's zxid
+remains that of the previous command.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from zlib import crc32
 from quorate.runtime import format_version
 from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.store.acls import AclCache
-from quorate.services.zookeeper.store.bulk_children import end_ephemerals, events_of
+from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, sibling_events
 from quorate.services.zookeeper.store.commands import (
     ATTACH,
     COMMAND_HEADER,
@@ -39,11 +37,11 @@ from quorate.services.zookeeper.store.commands import (
     pack_session_reply,
     session_event,
 )
-from quorate.services.zookeeper.store.costs import EVENTS_AT_ONCE, WORK_AT_ONCE
-from quorate.services.zookeeper.store.multi import Events, apply_multi, read_multi
+from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
+from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.session import Session
-from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, Loaded, SnapshotLoader, SnapshotWriter
-from quorate.services.zookeeper.store.tree import DELETED, EventItem, Result, Tree, refusal
+from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
+from quorate.services.zookeeper.store.tree import DELETED, EventItem, Result, Tree, error_result
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, Reader
@@ -51,42 +49,45 @@ from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Op
 
 _unpack_int: Final = Struct(">i").unpack_from
 _unpack_header: Final = COMMAND_HEADER.unpack_from
-_BODY: Final = COMMAND_HEADER.size
-_PATH: Final = _BODY + 4
-_PART_ZNODES: Final = 500
-_PART_BYTES: Final = 1 << 20
-"""Of data, beyond which a part gets no more znodes."""
+_BODY_OFFSET: Final = COMMAND_HEADER.size
+_PATH_OFFSET: Final = _BODY_OFFSET + 4
+_CHECKSUM_PART_ZNODES: Final = 500
+_CHECKSUM_PART_BYTES: Final = 1 << 20
+"""A checksum part ends once its znodes have this much data."""
 
 Handler = Callable[[bytes, int, int], Result]
-"""(command, session id, zxid) -> result.  The session is known to be there and to be of the right generation."""
-StepsHandler = Callable[[bytes, int, int], Steps[Result]]
+"""(command, session id, zxid) -> result. The caller has checked that the session exists and has the right epoch."""
+IncrementalHandler = Callable[[bytes, int, int], Steps[Result]]
 
 
 class Store:
-    """The state machine.  Reads go to `tree`, `sessions`, `zxid` and `time_ms` directly."""
+    """The ZooKeeper state machine, which applies replicated commands to the znode tree and the session table.
+
+    Readers access `tree`, `sessions`, `zxid` and `time_ms` directly.
+    """
 
     format: Final = FORMAT_VERSION
 
     def __init__(self, first_zxid: int = 0) -> None:
         self.tree: Final = Tree()
         self.sessions: dict[int, Session] = {}
-        self.common_format = format_version.FIRST
+        self.cluster_format = format_version.UNVERSIONED
         self.zxid = first_zxid
-        """Of the last command applied."""
+        """The zxid of the last applied command."""
         self.time_ms = 0
-        """Of the last batch applied: Unix milliseconds."""
+        """The time of the last applied batch, in Unix milliseconds."""
         self.acls: Final = AclCache()
-        self.tell: Callable[[Iterable[EventItem]], None] = lambda events: None
-        """Where a command has very many events, the door gets them in portions, and only the last ones with the result.
+        self.on_events: Callable[[Iterable[EventItem]], None] = lambda events: None
+        """Receives the events of a command that has very many, in batches. Only the last batch is part of the result.
 
-        So watchers are told in several turns of the loop, and still before they can read what they are told of.
+        Watchers are then notified over several event loop iterations, but still before they can read the change.
         """
-        self._in_hand: Steps[Result] | None = None
-        """The command that the next call begins with."""
-        self.work_at_once = WORK_AT_ONCE
-        """How much one call does: the same number on every replica."""
-        self._room = 0
-        """How much of that this call may still do."""
+        self._in_progress: Steps[Result] | None = None
+        """The partly applied command that the next call of `apply` resumes."""
+        self.work_per_apply = WORK_PER_APPLY
+        """The work budget of one call of `apply`. It must be the same on every replica."""
+        self._budget = 0
+        """The work units that remain in the current call."""
         self._handlers: Final[dict[int, Handler]] = {
             Op.CREATE: self._create,
             Op.CREATE2: self._create2,
@@ -95,34 +96,35 @@ class Store:
             Op.SET_DATA: self._set_data,
             Op.SET_ACL: self._set_acl,
         }
-        """What needs a session of the generation named in the header."""
-        self._long_handlers: Final[dict[int, StepsHandler]] = {
+        """Handlers of operations that require an existing session with the epoch in the command header."""
+        self._incremental_handlers: Final[dict[int, IncrementalHandler]] = {
             Op.MULTI: self._multi,
             Op.CLOSE_SESSION: self._end_session,
             EXPIRE: self._end_session,
         }
-        """The same, in steps."""
+        """Like `_handlers`, but for operations that are applied incrementally."""
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        """Apply one batch; a Result for each command (see tree.Result), or for the first ones, where one takes longer.
+        """Apply a batch of commands and return their results. Invalid commands produce error results, never exceptions.
 
-        Never raises for what is in a command.
+        If the work budget runs out, only the results of the completed commands are returned, and the caller must pass
+        the remaining commands again.
         """
         self.time_ms = time_ms
-        self._room = self.work_at_once
+        self._budget = self.work_per_apply
         results: list[Result] = []
         handlers = self._handlers
         sessions = self.sessions
         for command in commands:
             self.zxid = zxid = self.zxid + 1
             try:
-                session_id, generation, op = _unpack_header(command)
+                session_id, epoch, op = _unpack_header(command)
             except struct_error:
-                results.append(refusal(ErrorCode.MARSHALLING_ERROR, zxid))
+                results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
                 continue
             handler = handlers.get(op)
             if handler is None:
-                result = self._apply_other(command, session_id, generation, op, zxid)
+                result = self._apply_other(command, session_id, epoch, op, zxid)
                 if result is None:
                     self.zxid = zxid - 1
                     break
@@ -130,64 +132,69 @@ class Store:
                 continue
             session = sessions.get(session_id)
             if session is None:
-                results.append(refusal(ErrorCode.SESSION_EXPIRED, zxid))
-            elif session.generation != generation:
-                # With no zxid: a client takes what it is shown for what it has seen, and nobody watches for it here.
-                results.append(refusal(ErrorCode.SESSION_MOVED, 0))
+                results.append(error_result(ErrorCode.SESSION_EXPIRED, zxid))
+            elif session.epoch != epoch:
+                # Return no zxid. The client would assume that it has seen all events up to that zxid, but its old
+                # connection no longer receives any.
+                results.append(error_result(ErrorCode.SESSION_MOVED, 0))
             else:
                 try:
                     results.append(handler(command, session_id, zxid))
                 except JuteError:
-                    # Raised while decoding, so before anything was changed.
-                    results.append(refusal(ErrorCode.MARSHALLING_ERROR, zxid))
+                    # This is raised during decoding, so nothing has been changed.
+                    results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command has no header or an unknown operation. The body comes from a client."""
-        known = {*self._handlers, *self._long_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
+        """Raise ValueError if a command has no header or an unknown operation. Bodies come from clients and are not
+        checked.
+        """
+        known_ops = {*self._handlers, *self._incremental_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
         for command in commands:
-            if len(command) < _BODY:
-                raise ValueError(f"a ZooKeeper command has {len(command)} bytes, expected at least {_BODY}")
-            if (op := _unpack_header(command)[2]) not in known:
+            if len(command) < _BODY_OFFSET:
+                raise ValueError(f"a ZooKeeper command has {len(command)} bytes, expected at least {_BODY_OFFSET}")
+            if (op := _unpack_header(command)[2]) not in known_ops:
                 raise ValueError(f"unknown ZooKeeper operation {op}")
 
-    def _apply_other(self, command: bytes, session_id: int, generation: int, op: int, zxid: int) -> Result | None:
-        """What is no simple write of a session.  None where this call has done enough and the next must go on."""
-        long_handler = self._long_handlers.get(op)
-        if long_handler is None:
-            return self._open_session(command, session_id, op, zxid)
-        steps, went_on = self._in_hand, self._in_hand is not None
+    def _apply_other(self, command: bytes, session_id: int, epoch: int, op: int, zxid: int) -> Result | None:
+        """Apply a command that is not a simple write. Return `None` if the budget ran out and the next call must
+        continue.
+        """
+        incremental_handler = self._incremental_handlers.get(op)
+        if incremental_handler is None:
+            return self._apply_unfenced(command, session_id, op, zxid)
+        steps, is_resumed = self._in_progress, self._in_progress is not None
         if steps is None:
             session = self.sessions.get(session_id)
             if session is None:
-                return refusal(ErrorCode.SESSION_EXPIRED, zxid)
-            if session.generation != generation:
-                return refusal(ErrorCode.SESSION_MOVED, 0)
-            if self._room <= 0:
+                return error_result(ErrorCode.SESSION_EXPIRED, zxid)
+            if session.epoch != epoch:
+                return error_result(ErrorCode.SESSION_MOVED, 0)
+            if self._budget <= 0:
                 return None
-            steps = self._in_hand = long_handler(command, session_id, zxid)
+            steps = self._in_progress = incremental_handler(command, session_id, zxid)
         try:
-            while self._room > 0:
-                self._room -= next(steps)
+            while self._budget > 0:
+                self._budget -= next(steps)
             return None
-        except StopIteration as end:
-            result: Result = end.value
+        except StopIteration as stop:
+            result: Result = stop.value
         except JuteError:
-            result = refusal(ErrorCode.MARSHALLING_ERROR, zxid)
-        self._in_hand = None
+            result = error_result(ErrorCode.MARSHALLING_ERROR, zxid)
+        self._in_progress = None
         if self.tree.undo is not None:
             self.tree.stop_undo()
-        if went_on:
-            # Some reads may have waited for this one.  Another may not begin before they were answered.
-            self._room = 0
+        if is_resumed:
+            # Reads may be waiting for this command. Let them run before another incremental command starts.
+            self._budget = 0
         return result
 
     # --- writes -------------------------------------------------------------------------------
 
     def _set_data(self, command: bytes, session_id: int, zxid: int) -> Result:
         try:
-            path_end = _PATH + _unpack_int(command, _BODY)[0]
-            if path_end < _PATH:
+            path_end = _PATH_OFFSET + _unpack_int(command, _BODY_OFFSET)[0]
+            if path_end < _PATH_OFFSET:
                 raise JuteError("path: expected a string, found null")
             data_size = _unpack_int(command, path_end)[0]
             if data_size < -1:
@@ -195,28 +202,30 @@ class Store:
             data_end = path_end + 4 + data_size if data_size > 0 else path_end + 4
             version = _unpack_int(command, data_end)[0]
         except struct_error as error:
-            raise JuteError("setData: bytes are missing") from error
-        return self.tree.set_data(command[_PATH:path_end], command[path_end:data_end], version, zxid, self.time_ms)
+            raise JuteError("setData: the record is truncated") from error
+        return self.tree.set_data(
+            command[_PATH_OFFSET:path_end], command[path_end:data_end], version, zxid, self.time_ms
+        )
 
     def _create(self, command: bytes, session_id: int, zxid: int) -> Result:
-        return self._create_any(command, session_id, zxid, False)
+        return self._create_znode(command, session_id, zxid, False)
 
     def _create2(self, command: bytes, session_id: int, zxid: int) -> Result:
-        return self._create_any(command, session_id, zxid, True)
+        return self._create_znode(command, session_id, zxid, True)
 
-    def _create_any(self, command: bytes, session_id: int, zxid: int, with_stat: bool) -> Result:
+    def _create_znode(self, command: bytes, session_id: int, zxid: int, with_stat: bool) -> Result:
         try:
-            path_end = _PATH + _unpack_int(command, _BODY)[0]
-            if path_end < _PATH:
+            path_end = _PATH_OFFSET + _unpack_int(command, _BODY_OFFSET)[0]
+            if path_end < _PATH_OFFSET:
                 raise JuteError("path: expected a string, found null")
             data_size = _unpack_int(command, path_end)[0]
             if data_size < -1:
                 raise JuteError(f"length of data: expected -1 or more, found {data_size}")
         except struct_error as error:
-            raise JuteError("create: bytes are missing") from error
+            raise JuteError("create: the record is truncated") from error
         data_end = path_end + 4 + data_size if data_size > 0 else path_end + 4
-        # The bytes between data and flags are a list that was seen before, nearly always.
-        acl = self.acls.known(command[data_end:-4])
+        # The bytes between the data and the flags are almost always an ACL that is already cached.
+        acl = self.acls.lookup(command[data_end:-4])
         if acl is not None:
             flags = _unpack_int(command, len(command) - 4)[0]
         else:
@@ -226,7 +235,7 @@ class Store:
             acl = self.acls.read(reader)
             flags = reader.int32("flags")
         return self.tree.create(
-            command[_PATH:path_end],
+            command[_PATH_OFFSET:path_end],
             command[path_end:data_end],
             acl,
             flags,
@@ -237,45 +246,49 @@ class Store:
         )
 
     def _delete(self, command: bytes, session_id: int, zxid: int) -> Result:
-        reader = Reader(command, _BODY)
+        reader = Reader(command, _BODY_OFFSET)
         path = reader.string("path")
         return self.tree.delete(path, reader.int32("version"), zxid)
 
     def _set_acl(self, command: bytes, session_id: int, zxid: int) -> Result:
-        reader = Reader(command, _BODY)
+        reader = Reader(command, _BODY_OFFSET)
         path = reader.string("path")
         acl = self.acls.read(reader)
         return self.tree.set_acl(path, acl, reader.int32("version"), zxid)
 
     def _multi(self, command: bytes, session_id: int, zxid: int) -> Steps[Result]:
-        runs = yield from read_multi(command, _BODY, self.acls)
+        runs = yield from parse_multi(command, _BODY_OFFSET, self.acls)
         body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms)
-        return (yield from self._tell(zxid, body, events))
+        return (yield from self._finish_with_events(zxid, body, events))
 
-    def _tell(self, zxid: int, body: bytes, events: list[Events]) -> Steps[Result]:
-        """All of a command is done but for its events."""
-        portion: list[Iterable[EventItem]] = []
+    def _finish_with_events(self, zxid: int, body: bytes, events: list[EventBatch]) -> Steps[Result]:
+        """Emit all but the last batch of a finished command's events, and return a result that contains the last
+        batch.
+        """
+        batch: list[Iterable[EventItem]] = []
         size = 0
-        for count, some in events:
-            if size + count > EVENTS_AT_ONCE:
-                yield from self._tell_some(chain.from_iterable(portion))
-                portion, size = [], 0
-            portion.append(some)
+        for count, group in events:
+            if size + count > EVENT_BATCH_SIZE:
+                yield from self._emit_events(chain.from_iterable(batch))
+                batch, size = [], 0
+            batch.append(group)
             size += count
-        return (0, zxid, body, tuple(chain.from_iterable(portion)))
+        return (0, zxid, body, tuple(chain.from_iterable(batch)))
 
-    def _tell_some(self, events: Iterable[EventItem]) -> Steps[None]:
-        """In a call of its own: the door has not seen yet what this one returns."""
-        yield WORK_AT_ONCE
+    def _emit_events(self, events: Iterable[EventItem]) -> Steps[None]:
+        """Pass events to `on_events` in a later call of `apply`, so that the frontend handles the earlier results
+        first.
+        """
+        yield WORK_PER_APPLY
         assert self.tree.undo is not None
-        self.tree.undo.is_told = True
-        self.tell(events)
+        self.tree.undo.events_sent = True
+        self.on_events(events)
 
     # --- sessions -----------------------------------------------------------------------------
 
-    def _open_session(self, command: bytes, session_id: int, op: int, zxid: int) -> Result:
-        """Operations that need no owner of the session: it is made or changed here, or there is none."""
-        reader = Reader(command, _BODY)
+    def _apply_unfenced(self, command: bytes, session_id: int, op: int, zxid: int) -> Result:
+        """Apply an operation that needs no epoch check: creating or attaching a session, or deleting a container."""
+        reader = Reader(command, _BODY_OFFSET)
         try:
             if op == Op.CREATE_SESSION:
                 timeout_ms = reader.int32("timeout")
@@ -288,59 +301,60 @@ class Store:
             if op == Op.DELETE_CONTAINER:
                 return self.tree.delete_container(reader.string("path"), zxid)
         except JuteError:
-            return refusal(ErrorCode.MARSHALLING_ERROR, zxid)
-        return refusal(ErrorCode.UNIMPLEMENTED, zxid)
+            return error_result(ErrorCode.MARSHALLING_ERROR, zxid)
+        return error_result(ErrorCode.UNIMPLEMENTED, zxid)
 
     def _create_session(
         self, session_id: int, timeout_ms: int, password: bytes | None, owner: int, zxid: int
     ) -> Result:
-        # Id 0 is a client that has no session, and an ephemeral owner of 0 is none.
+        # Id 0 is reserved. It means "no session" in a connect request and "not ephemeral" in a stat.
         if session_id == 0 or session_id in self.sessions or password is None or len(password) != PASSWORD_BYTES:
-            return refusal(ErrorCode.BAD_ARGUMENTS, zxid)
+            return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
         self.sessions[session_id] = Session(session_id, timeout_ms, password, owner, zxid)
         return (0, zxid, pack_session_reply(timeout_ms, zxid), (session_event(SESSION_OPENED, session_id),))
 
     def _attach(self, session_id: int, password: bytes | None, timeout_ms: int, owner: int, zxid: int) -> Result:
         session = self.sessions.get(session_id)
         if session is None:
-            return refusal(ErrorCode.SESSION_EXPIRED, zxid)
+            return error_result(ErrorCode.SESSION_EXPIRED, zxid)
         if session.password != password:
-            return refusal(ErrorCode.AUTH_FAILED, zxid)
+            return error_result(ErrorCode.AUTH_FAILED, zxid)
         self.sessions[session_id] = Session(session_id, timeout_ms, password, owner, zxid)
         return (0, zxid, pack_session_reply(timeout_ms, zxid), (session_event(SESSION_OPENED, session_id),))
 
     def _end_session(self, command: bytes, session_id: int, zxid: int) -> Steps[Result]:
-        """Close and expire: forget the session and delete its ephemeral znodes."""
+        """Close or expire a session, and delete its ephemeral znodes."""
         self.tree.start_undo(zxid)
         paths = [*self.tree.ephemerals.pop(session_id, ())]
-        yield from end_ephemerals(self.tree, session_id, paths, zxid)
-        if len(paths) > EVENTS_AT_ONCE // 2:
-            # In any order, as in ZooKeeper.  The result is the same everywhere: none of them is in it.
-            for told in range(0, len(paths), EVENTS_AT_ONCE // 2):
-                yield from self._tell_some(events_of(DELETED, paths[told : told + EVENTS_AT_ONCE // 2]))
+        yield from delete_ephemerals(self.tree, session_id, paths, zxid)
+        if len(paths) > EVENT_BATCH_SIZE // 2:
+            # The order is unspecified, as in ZooKeeper. The result is still deterministic, because it contains none of
+            # these events.
+            for start in range(0, len(paths), EVENT_BATCH_SIZE // 2):
+                yield from self._emit_events(sibling_events(DELETED, paths[start : start + EVENT_BATCH_SIZE // 2]))
             paths = []
         del self.sessions[session_id]
-        return (0, zxid, b"", (*events_of(DELETED, sorted(paths)), session_event(SESSION_ENDED, session_id)))
+        return (0, zxid, b"", (*sibling_events(DELETED, sorted(paths)), session_event(SESSION_ENDED, session_id)))
 
-    # --- the whole state ----------------------------------------------------------------------
+    # --- snapshots and checksums ------------------------------------------------------------------------
 
     def snapshot(self) -> SnapshotWriter:
-        """The state as of this call, in slices.  At most one is open at a time; close it or exhaust it."""
+        """Start a snapshot of the current state. Only one can be open at a time, so close or exhaust the writer."""
         return SnapshotWriter(self.tree, list(self.sessions.values()), self.zxid, self.time_ms)
 
     def restore(self) -> SnapshotLoader:
-        """Start to replace the state.  Until `finish` returns the old state is held beside the new."""
+        """Return a loader that replaces the state. Both states are held in memory until its `finish` returns."""
         return SnapshotLoader(self.acls, self._install)
 
-    def _install(self, loaded: Loaded) -> None:
-        self._in_hand = None
+    def _install(self, state: LoadedState) -> None:
+        self._in_progress = None
         self.tree.replace(
-            loaded.root, loaded.node_count, loaded.data_bytes, loaded.acl_bytes, loaded.ephemerals, loaded.containers
+            state.root, state.node_count, state.data_bytes, state.acl_bytes, state.ephemerals, state.containers
         )
         self.sessions.clear()
-        self.sessions.update(loaded.sessions)
-        self.zxid = loaded.zxid
-        self.time_ms = loaded.time_ms
+        self.sessions.update(state.sessions)
+        self.zxid = state.zxid
+        self.time_ms = state.time_ms
 
     def prepare_restore(self, revision_bump: int) -> None:
         """Advance the zxid and expire every session.
@@ -351,13 +365,16 @@ class Store:
         if not revision_bump:
             return
         self.zxid += revision_bump
-        commands = [expire_session(key, session.generation) for key, session in sorted(self.sessions.items())]
+        commands = [expire_session(session_id, session.epoch) for session_id, session in sorted(self.sessions.items())]
         while commands:
             del commands[: len(self.apply(commands, self.time_ms))]
 
-    def parts(self) -> Iterator[bytes]:
-        """Lists of paths: children have no order that is the same everywhere.  Who goes meanwhile is left out."""
-        paths, room_bytes = [b""], _PART_BYTES
+    def checksum_parts(self) -> Iterator[bytes]:
+        """Yield batches of znode paths to pass to `checksum`. Znodes that are deleted during the iteration are skipped.
+
+        The parts list explicit paths because the order of children differs between replicas.
+        """
+        paths, remaining_bytes = [b""], _CHECKSUM_PART_BYTES
         parents = [b""]
         while parents:
             parent_path = parents.pop()
@@ -369,26 +386,29 @@ class Store:
                 if child is None:
                     continue
                 paths.append(parent_path + b"/" + name)
-                room_bytes -= len(child.data_buffer)
+                remaining_bytes -= len(child.data_buffer)
                 if child.children:
                     parents.append(paths[-1])
-                if len(paths) >= _PART_ZNODES or room_bytes <= 0:
+                if len(paths) >= _CHECKSUM_PART_ZNODES or remaining_bytes <= 0:
                     yield b"\0".join(paths)
-                    paths, room_bytes = [], _PART_BYTES
+                    paths, remaining_bytes = [], _CHECKSUM_PART_BYTES
         yield b"\0".join(paths)
 
     def checksum(self, part: bytes) -> int:
-        """Of these znodes, and of counts.  One that only one replica has shows in the stat of its parent."""
-        pieces = [b"%d %d %d %d" % (self.zxid, self.time_ms, self.tree.node_count, len(self.sessions))]
+        """Return a CRC-32 of the znodes in `part` and of the store's counters.
+
+        A znode that exists on only one replica is detected through the stat of its parent.
+        """
+        fields = [b"%d %d %d %d" % (self.zxid, self.time_ms, self.tree.node_count, len(self.sessions))]
         for path in part.split(b"\0"):
             node = self.tree.get(path)
             if node is not None:
                 kind = b"container" if path in self.tree.containers else b""
-                pieces += (path, kind, node.data_buffer, node.stat, node.acl)
-        return crc32(b"".join(pieces))
+                fields += (path, kind, node.data_buffer, node.stat, node.acl)
+        return crc32(b"".join(fields))
 
-    def summary(self) -> dict[str, int]:
-        """Counts for status and metrics."""
+    def stats(self) -> dict[str, int]:
+        """Return the counts that the status output and the metrics report."""
         return {
             "zxid": self.zxid,
             "znodes": self.tree.node_count,
@@ -398,23 +418,25 @@ class Store:
         }
 
     def digest(self) -> str:
-        """A SHA-256 over the whole state, in an order of its own: equal stores have equal digests.  Slow."""
-        total = hashlib.sha256(repr((self.zxid, self.time_ms)).encode())
+        """Return a SHA-256 of the whole state in a canonical order, so that equal stores have equal digests. This is
+        slow.
+        """
+        hasher = hashlib.sha256(repr((self.zxid, self.time_ms)).encode())
         for session_id in sorted(self.sessions):
-            total.update(repr(self.sessions[session_id]).encode())
+            hasher.update(repr(self.sessions[session_id]).encode())
         for session_id in sorted(self.tree.ephemerals):
-            total.update(repr((session_id, sorted(self.tree.ephemerals[session_id]))).encode())
-        total.update(repr((sorted(self.tree.containers), self.tree.data_bytes)).encode())
+            hasher.update(repr((session_id, sorted(self.tree.ephemerals[session_id]))).encode())
+        hasher.update(repr((sorted(self.tree.containers), self.tree.data_bytes)).encode())
         acl_bytes = 0
         for path, node in self._walk():
-            total.update(repr((path, node.data_buffer, node.stat, node.acl)).encode())
+            hasher.update(repr((path, node.data_buffer, node.stat, node.acl)).encode())
             acl_bytes += len(node.acl)
         assert self.tree.undo is not None or acl_bytes == self.tree.acl_bytes, (acl_bytes, self.tree.acl_bytes)
-        return total.hexdigest()
+        return hasher.hexdigest()
 
     def _walk(self) -> Iterator[tuple[bytes, Znode]]:
-        waiting = [(b"", self.tree.root)]
-        while waiting:
-            path, node = waiting.pop()
+        stack = [(b"", self.tree.root)]
+        while stack:
+            path, node = stack.pop()
             yield path, node
-            waiting.extend((path + b"/" + name, node.children[name]) for name in sorted(node.children, reverse=True))
+            stack.extend((path + b"/" + name, node.children[name]) for name in sorted(node.children, reverse=True))

@@ -1,30 +1,28 @@
-"""The tree of znodes, and the five ways to change or check one of them.
+"""The in-memory tree of znodes, with the create, delete, setData, setACL and check operations.
 
-Shape.  Each znode has a dict of its own children, so no dict grows with the whole tree:
-resizing one huge dict would stop the loop.  A znode's stat is kept as its 68 bytes on the
-wire, its data as the jute buffer (length and bytes): getData is answered by joining the
-two.  A mutation repacks the stat, which costs less than eleven integers per znode would
-cost in memory.  Znodes are invisible to the garbage collector: they hold no cycles, and
-dicts that hold only such objects are not tracked either, so a full collection does not
-walk a million znodes.
+Layout. Each znode has its own dict of children, because resizing one dict for the whole tree would stall the event
+loop. The stat is stored in its 68-byte wire encoding and the data as a Jute buffer, so a getData reply is the
+concatenation of the two. Each mutation repacks the stat, which is cheaper than the memory for eleven integers per
+znode. Znodes have no cycles and are not tracked by the garbage collector. Neither are dicts that contain only znodes,
+so a full collection does not traverse a million objects.
 
-Containers.  Recipes make the parents of their znodes as containers, which the server deletes
-some time after their last child is gone.  No client can see from a znode that it is one, so
-their paths are a part of the state beside the znodes.  The leader decides that one may go
-(`container_reaper.py`), and `delete_container` looks again: a child may have come in the meantime.
+Containers. Recipes create their parent znodes as containers, which the server deletes some time after their last child.
+A stat does not show that a znode is a container, so container paths are stored separately. The leader decides which
+containers to delete (`server/container_reaper.py`), and `delete_container` checks again, because a child may have been
+created in the meantime.
 
-Counters.  ZooKeeper keeps the count of creates under a parent, which numbers sequential
-children, and shows `cversion = 2 * creates - numChildren` (creates plus deletes).  Kept
-here is the shown one; the count of creates follows from it while it is below 2**31.
+Counters. ZooKeeper stores the number of creates under a parent, which numbers sequential children, and reports
+`cversion = 2 * creates - numChildren` (creates plus deletes). This tree stores the reported value and derives the
+number of creates from it, which works below 2**31.
 
-Every change is of one zxid, which a caller hands in, and returns a Result.  The order of
-checks is that of ZooKeeper's PrepRequestProcessor, since it decides which error a client
-sees.  Two records can be kept while changes go on: `undo`, of one command, and `overlay`, the
-first pre-images since a snapshot was begun.
+Operations. Each operation takes a zxid from its caller and returns a `Result`. The checks run in the same order as in
+ZooKeeper's `PrepRequestProcessor`, because the order determines which error a client sees.
 
-A command may change very many znodes and take many turns of the loop.  Clients read on: `read`
-shows the tree as it was before.  A snapshot goes on, too: what it looks at is in the overlay
-before it changes, and is the same again if the command is taken back.
+Preimages. Two records of earlier state can be active during changes: `undo` covers the current command, and `overlay`
+has the first preimages since a snapshot started. A command that changes many znodes can span many event loop
+iterations. Clients continue to read in the meantime, because `read` returns the state before the command. A snapshot
+can continue too, because each znode is saved to the overlay before it changes, and a rollback restores the same
+contents.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from struct import Struct
 from typing import Final, TypeAlias
 
 from quorate.services.zookeeper.store.acls import OPEN_ACL, READ_ONLY_ACL
-from quorate.services.zookeeper.store.paths import PATH_BYTES_MOST, is_name, is_path
+from quorate.services.zookeeper.store.paths import MAX_PATH_BYTES, is_valid_name, is_valid_path
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import STAT, EventType
@@ -42,9 +40,9 @@ from quorate.wire.zookeeper.protocol import STAT, EventType
 EventItem: TypeAlias = tuple[int, bytes]
 """(EventType, path)."""
 Result: TypeAlias = tuple[int, int, bytes, tuple[EventItem, ...]]
-"""(error code, zxid, reply body as on the wire, events in the order in which ZooKeeper triggers watches).
+"""(error code, zxid, encoded reply body, events in the order in which ZooKeeper triggers watches).
 
-Plain tuples of plain values: one is made for every write.
+This is a plain tuple of plain values because one is created for every write.
 """
 
 EPHEMERAL: Final = 1
@@ -61,69 +59,92 @@ _INT: Final = Struct(">i")
 _pack_stat: Final = STAT.pack
 _unpack_stat: Final = STAT.unpack
 _unpack_owner: Final = Struct(">q").unpack_from
-INT32_MOST: Final = 2**31 - 1
+INT32_MAX: Final = 2**31 - 1
 _EMPTY_BUFFER: Final = _INT.pack(0)
 _NO_EVENTS: Final[tuple[EventItem, ...]] = ()
-NEW_PATH_BYTES_MOST: Final = PATH_BYTES_MOST - 10
-"""A sequential znode's number comes behind it."""
-KEPT_PATHS: Final = frozenset((b"/", b"/zookeeper", b"/zookeeper/quota", b"/zookeeper/config"))
+MAX_CREATE_PATH_BYTES: Final = MAX_PATH_BYTES - 10
+"""Leaves space for the 10-digit suffix of a sequential znode."""
+RESERVED_PATHS: Final = frozenset((b"/", b"/zookeeper", b"/zookeeper/quota", b"/zookeeper/config"))
 
 
-class NotYet(Exception):
-    """A command is changing what was asked for: ask again when it is done."""
+class StoreBusy(Exception):
+    """Raised when a read depends on data that a partly applied command is changing. Retry once it has finished."""
 
 
-Edges: TypeAlias = tuple[bytes | list[bytes], Znode | list[Znode] | None, Znode, bool]
-"""(a path, or those of siblings; what was deleted there, None if created; the parent; whether it was a container)"""
+EdgeChange: TypeAlias = tuple[bytes | list[bytes], Znode | list[Znode] | None, Znode, bool]
+"""(path or sibling paths, the deleted znodes or `None` for a create, the parent, whether it was a container)"""
 
 
-class Undo:
-    """What the command of this zxid changed so far."""
+class UndoLog:
+    """Records the changes of a partly applied command, so that it can be rolled back and readers see the old state."""
 
-    __slots__ = ("acl_bytes", "data_bytes", "edges", "gone", "images", "is_told", "node_count", "swept", "zxid_bytes")
+    __slots__ = (
+        "acl_bytes",
+        "data_bytes",
+        "deleted",
+        "edge_changes",
+        "events_sent",
+        "node_count",
+        "preimages",
+        "replaced_children",
+        "zxid_bytes",
+    )
 
     def __init__(self, zxid: int, node_count: int, data_bytes: int, acl_bytes: int) -> None:
         self.zxid_bytes = zxid.to_bytes(8, "big")
-        self.is_told = False
-        """Clients hear of the changes.  Who looks then must not find what was before, and wait for an event in vain."""
+        self.events_sent = False
+        """Whether watchers have been notified of the changes. From then on, a reader must not see the old state, or it
+        could wait forever for an event that was already sent.
+        """
         self.node_count = node_count
         self.data_bytes = data_bytes
         self.acl_bytes = acl_bytes
-        self.images: dict[bytes, tuple[Znode, Preimage]] = {}
-        """The first znode at each path that was changed or deleted, as it was.  Later ones at that path are new."""
-        self.gone: dict[bytes, Znode] = {}
-        """The first znode at each other path that was deleted: it is as it was, so an image would be a waste."""
-        self.swept: dict[bytes, dict[bytes, Znode]] = {}
-        """By path: all children that a znode had, of which most were deleted (`siblings.end_ephemerals`)."""
-        self.edges: list[Edges] = []
+        self.preimages: dict[bytes, tuple[Znode, Preimage]] = {}
+        """The first znode at each path that was changed or deleted, with its preimage. Later znodes at that path are
+        new.
+        """
+        self.deleted: dict[bytes, Znode] = {}
+        """The first znode deleted at each path that is not in `preimages`. It is unmodified, so it needs no
+        preimage.
+        """
+        self.replaced_children: dict[bytes, dict[bytes, Znode]] = {}
+        """The previous children of each parent whose dict was replaced by `bulk_children.delete_ephemerals`, by parent
+        path.
+        """
+        self.edge_changes: list[EdgeChange] = []
 
 
-def refusal(code: ErrorCode, zxid: int) -> Result:
-    """The result of a command that changed nothing."""
+def error_result(code: ErrorCode, zxid: int) -> Result:
+    """Return the result of a command that failed and changed nothing."""
     return (int(code), zxid, b"", _NO_EVENTS)
 
 
-def next_counter(value: int) -> int:
-    """A version's successor: a 32-bit integer that wraps and leaves out -1, which as an argument means any version."""
-    if value == INT32_MOST:
-        return -INT32_MOST - 1
+def next_version(value: int) -> int:
+    """Return the next version. It wraps around as a 32-bit integer and skips -1, which means "any version" in
+    requests.
+    """
+    if value == INT32_MAX:
+        return -INT32_MAX - 1
     return 0 if value == -2 else value + 1
 
 
 class Tree:
-    """All znodes of a store.  The object stays the same for the store's life; `replace` changes what it holds."""
+    """The hierarchy of znodes in a ZooKeeper store, with the operations that read and modify it.
+
+    A store keeps the same `Tree` object for its whole life. `replace` swaps the contents.
+    """
 
     __slots__ = (
         "_overlay_zxid",
-        "_top",
+        "_sentinel",
         "acl_bytes",
         "containers",
         "data_bytes",
         "ephemerals",
+        "is_recording",
         "node_count",
         "overlay",
         "read",
-        "recording",
         "undo",
     )
 
@@ -137,40 +158,41 @@ class Tree:
             OPEN_ACL,
         )
         root = Znode(_EMPTY_BUFFER, _pack_stat(0, 0, 0, 0, 0, -1, 0, 0, 0, 1, 0), {b"zookeeper": system}, OPEN_ACL)
-        self._top = Znode(b"", b"", {b"": root}, b"")
-        """Above the root, so that b"/a".split(b"/") = [b"", b"a"] is the way from here to /a."""
+        self._sentinel = Znode(b"", b"", {b"": root}, b"")
+        """A parent of the root, so that `b"/a".split(b"/") == [b"", b"a"]` is the route from here to /a."""
         self.node_count = 4
-        self.data_bytes = sum(map(len, KEPT_PATHS))
-        """Of all paths and data together, as ZooKeeper counts them."""
+        self.data_bytes = sum(map(len, RESERVED_PATHS))
+        """Total size of all paths and data, counted as ZooKeeper does."""
         self.acl_bytes = sum([len(node.acl) for node in (root, system, quota, config)])
-        """Of all access lists.  A list that znodes share counts for each of them."""
+        """Total size of all ACLs. A shared ACL counts once for each znode."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
-        """Paths by session id; no empty dicts.  Whoever goes through one sorts it, for its order may differ elsewhere.
+        """The paths of ephemeral znodes by session id. No inner dict is empty.
 
-        Most are sorted already, so that is fast.
+        Their order may differ between replicas, so sort them where it matters. That is fast, because most are already
+        sorted.
         """
         self.containers: dict[bytes, None] = {}
-        """Paths, in the order in which this node came to know them."""
-        self.undo: Undo | None = None
+        """The paths of container znodes, in the order in which this node learned of them."""
+        self.undo: UndoLog | None = None
         self.read: Callable[[bytes], Znode | None] = self.get
-        """For clients: the znode at a path, by `get` or `_get_former`.  Raises NotYet.
+        """Looks up a znode for a client, with `get`, or with `_get_committed` during a command. May raise `StoreBusy`.
 
-        Of its children see `is_changing`.
+        Check `has_pending_changes` before using the children of the result.
         """
         self.overlay: dict[bytes, Preimage] | None = None
         self._overlay_zxid = b""
-        self.recording = False
-        """There is an `undo` or an `overlay`."""
+        self.is_recording = False
+        """Whether `undo` or `overlay` is active."""
 
     @property
     def root(self) -> Znode:
-        return self._top.children[b""]
+        return self._sentinel.children[b""]
 
     def get(self, path: bytes) -> Znode | None:
-        """The znode at `path`.  The empty path means the root, as in ZooKeeper."""
-        if len(path) > PATH_BYTES_MOST:
+        """Return the znode at `path`, or `None`. The empty path means the root, as in ZooKeeper."""
+        if len(path) > MAX_PATH_BYTES:
             return None
-        node = self._top
+        node = self._sentinel
         try:
             for name in path.split(b"/"):
                 node = node.children[name]
@@ -178,30 +200,32 @@ class Tree:
             return self.root if path == b"/" else None
         return node
 
-    def _get_former(self, path: bytes) -> Znode | None:
-        """The znode as it was when `undo` was started.  Raises NotYet."""
+    def _get_committed(self, path: bytes) -> Znode | None:
+        """Return the znode as it was before the current command. Raise `StoreBusy` if it changed and events were
+        sent.
+        """
         undo = self.undo
         assert undo is not None
-        if (gone := undo.gone.get(path)) is not None:
-            if undo.is_told:
-                raise NotYet
-            return None if gone.stat[:8] == undo.zxid_bytes else gone
-        known = undo.images.get(path or b"/")
-        node = self.get(path) if known is None else Znode(*known[1][:2], NO_CHILDREN, known[1][2])
+        if (deleted := undo.deleted.get(path)) is not None:
+            if undo.events_sent:
+                raise StoreBusy
+            return None if deleted.stat[:8] == undo.zxid_bytes else deleted
+        saved = undo.preimages.get(path or b"/")
+        node = self.get(path) if saved is None else Znode(*saved[1][:2], NO_CHILDREN, saved[1][2])
         if node is None:
             parent_path, _, name = path.rpartition(b"/")
-            node = undo.swept.get(parent_path, NO_CHILDREN).get(name)
-            if node is not None and undo.is_told:
-                raise NotYet
+            node = undo.replaced_children.get(parent_path, NO_CHILDREN).get(name)
+            if node is not None and undo.events_sent:
+                raise StoreBusy
             return node
         is_new = node.stat[:8] == undo.zxid_bytes
-        if undo.is_told and (is_new or known is not None):
-            raise NotYet
+        if undo.events_sent and (is_new or saved is not None):
+            raise StoreBusy
         return None if is_new else node
 
-    def is_changing(self, path: bytes) -> bool:
-        """The znode has other children now than `read` could tell."""
-        return self.undo is not None and (path or b"/") in self.undo.images
+    def has_pending_changes(self, path: bytes) -> bool:
+        """Return whether the current command has changed the znode, in which case its children must not be read."""
+        return self.undo is not None and (path or b"/") in self.undo.preimages
 
     def replace(
         self,
@@ -212,101 +236,103 @@ class Tree:
         ephemerals: dict[int, dict[bytes, None]],
         containers: dict[bytes, None],
     ) -> None:
-        """Hold another tree instead."""
+        """Replace the contents of the tree with those of a snapshot."""
         assert self.overlay is None
-        # A multi that was in hand when another node's snapshot came is among what that brings.
-        self.undo, self.recording, self.read = None, False, self.get
-        self._top.children[b""] = root
+        # Discard any partly applied command. The snapshot from the other node already includes it.
+        self.undo, self.is_recording, self.read = None, False, self.get
+        self._sentinel.children[b""] = root
         self.node_count = node_count
         self.data_bytes = data_bytes
         self.acl_bytes = acl_bytes
         self.ephemerals = ephemerals
         self.containers = containers
 
-    # --- records of what was ------------------------------------------------------------------
+    # --- undo log and snapshot overlay ------------------------------------------------------------------
 
     def start_undo(self, zxid: int) -> None:
-        """From now on `read` shows the tree as it is now."""
-        self.undo = Undo(zxid, self.node_count, self.data_bytes, self.acl_bytes)
-        self.recording, self.read = True, self._get_former
+        """Start recording changes. Until `stop_undo`, `read` returns the tree as it is now."""
+        self.undo = UndoLog(zxid, self.node_count, self.data_bytes, self.acl_bytes)
+        self.is_recording, self.read = True, self._get_committed
 
     def stop_undo(self) -> None:
         self.undo = None
-        self.recording, self.read = self.overlay is not None, self.get
+        self.is_recording, self.read = self.overlay is not None, self.get
 
-    def take_back(self) -> Iterator[int]:
-        """Make the tree what it was when `undo` was started: so many znodes with each step."""
+    def roll_back(self) -> Iterator[int]:
+        """Undo all changes since `start_undo`, yielding the number of znodes that each step restored."""
         undo = self.undo
         assert undo is not None
-        for changed, gone, parent, was_container in reversed(undo.edges):
-            paths = [changed] if isinstance(changed, bytes) else changed
-            nodes = [gone] if isinstance(gone, Znode) else gone
-            at = paths[0].rfind(b"/") + 1
+        for path_or_paths, deleted, parent, was_container in reversed(undo.edge_changes):
+            paths = [path_or_paths] if isinstance(path_or_paths, bytes) else path_or_paths
+            nodes = [deleted] if isinstance(deleted, Znode) else deleted
+            name_offset = paths[0].rfind(b"/") + 1
             if nodes is None:
-                self._take_back_created(paths, parent, at)
+                self._roll_back_creates(paths, parent, name_offset)
             else:
-                for number, path in enumerate(paths):
-                    self._attach(parent, path[at:], nodes[number], path, owner_of(nodes[number]))
+                for index, path in enumerate(paths):
+                    self._attach(parent, path[name_offset:], nodes[index], path, ephemeral_owner(nodes[index]))
                     if was_container:
                         self.containers[path] = None
             yield len(paths)
-        for node, (data_buffer, stat, acl) in undo.images.values():
+        for node, (data_buffer, stat, acl) in undo.preimages.values():
             node.data_buffer, node.stat, node.acl = data_buffer, stat, acl
             yield 1
         self.node_count, self.data_bytes, self.acl_bytes = undo.node_count, undo.data_bytes, undo.acl_bytes
 
-    def _take_back_created(self, paths: list[bytes], parent: Znode, at: int) -> None:
-        """All of one owner, if they have any; their names begin there."""
+    def _roll_back_creates(self, paths: list[bytes], parent: Znode, name_offset: int) -> None:
+        """Remove newly created siblings, which all have the same owner. Their names start at `name_offset`."""
         children = parent.children
-        if owner := owner_of(children[paths[0][at:]]):
-            owned = self.ephemerals[owner]
+        if owner := ephemeral_owner(children[paths[0][name_offset:]]):
+            session_paths = self.ephemerals[owner]
             for path in paths:
-                del owned[path]
-            if not owned:
+                del session_paths[path]
+            if not session_paths:
                 del self.ephemerals[owner]
         for path in paths:
-            del children[path[at:]]
+            del children[path[name_offset:]]
             if self.containers:
                 self.containers.pop(path, None)
         if not children:
             parent.children = NO_CHILDREN
 
     def start_overlay(self, zxid: int) -> None:
-        """From now on keep the first pre-image of every znode that is there now (so with a czxid up to `zxid`)."""
-        assert self.overlay is None and self.undo is None, "a snapshot begins between two commands"
+        """Start saving the first preimage of each znode that exists now, that is, whose czxid is at most `zxid`."""
+        assert self.overlay is None and self.undo is None, "a snapshot must start between commands"
         self.overlay = {}
         self._overlay_zxid = zxid.to_bytes(8, "big")
-        self.recording = True
+        self.is_recording = True
 
     def stop_overlay(self) -> dict[bytes, Preimage]:
-        """Stop keeping them; what was kept, by path."""
+        """Stop saving preimages, and return the saved ones by path."""
         assert self.overlay is not None
         overlay, self.overlay = self.overlay, None
-        self.recording = self.undo is not None
+        self.is_recording = self.undo is not None
         return overlay
 
-    def keep_root(self) -> None:
-        """Put the root's pre-image into the overlay now."""
-        self.record(b"/", self.root)
+    def save_root_preimage(self) -> None:
+        """Save the root's preimage to the overlay now."""
+        self.save_preimage(b"/", self.root)
 
-    def record(self, path: bytes, node: Znode) -> None:
-        """Called before a znode's fields change or it is deleted, while `recording`."""
+    def save_preimage(self, path: bytes, node: Znode) -> None:
+        """Save a znode to the undo log and the overlay. While `is_recording`, call this before changing or deleting
+        it.
+        """
         undo = self.undo
-        if undo is not None and path in undo.images:
+        if undo is not None and path in undo.preimages:
             return
-        image = (node.data_buffer, node.stat, node.acl)
+        preimage = (node.data_buffer, node.stat, node.acl)
         if undo is not None:
-            undo.images[path] = node, image
-        self.keep(path, node)
+            undo.preimages[path] = node, preimage
+        self.save_to_overlay(path, node)
 
-    def keep(self, path: bytes, node: Znode) -> None:
-        """For the snapshot, where there is one."""
+    def save_to_overlay(self, path: bytes, node: Znode) -> None:
+        """Save the znode's preimage for the snapshot in progress, if there is one and it needs the znode."""
         overlay = self.overlay
-        # A path in the overlay may since have been deleted and created again: its czxid tells.
+        # The czxid identifies znodes that were created after the snapshot started, possibly at a reused path.
         if overlay is not None and path not in overlay and node.stat[:8] <= self._overlay_zxid:
             overlay[path] = (node.data_buffer, node.stat, node.acl)
 
-    # --- the changes --------------------------------------------------------------------------
+    # --- operations -------------------------------------------------------------------------------------
 
     def create(
         self,
@@ -319,43 +345,50 @@ class Tree:
         time_ms: int,
         with_stat: bool,
     ) -> Result:
-        """`acl` is None where it was invalid.  The body is the path made, for create2 (`with_stat`) then its stat."""
+        """Create a znode. The reply body is the created path, followed by the stat if `with_stat` is set (create2).
+
+        `acl` is `None` if the request's ACL was invalid.
+        """
         slash = path.rfind(b"/")
-        if (flags & ~3 and flags != CONTAINER) or slash < 0 or acl is None or len(path) > NEW_PATH_BYTES_MOST:
-            return _refuse_create(path, flags, acl, zxid)
+        if (flags & ~3 and flags != CONTAINER) or slash < 0 or acl is None or len(path) > MAX_CREATE_PATH_BYTES:
+            return _create_error(path, flags, acl, zxid)
         parent_path = path[:slash]
-        parent = self._top
+        parent = self._sentinel
         try:
             for part in parent_path.split(b"/"):
                 parent = parent.children[part]
         except KeyError:
-            # `//x`: to ZooKeeper the parent is the root, and then the path is found to be wrong.
-            wrong = b"\0" in path or parent_path == b"/"
-            return refusal(ErrorCode.BAD_ARGUMENTS if wrong else ErrorCode.NO_NODE, zxid)
-        czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, count, _ = _unpack_stat(parent.stat)
-        creates = ((cversion + count) & 0xFFFFFFFF) >> 1
+            # For `//x`, ZooKeeper takes the root as the parent and then rejects the path as invalid.
+            is_invalid = b"\0" in path or parent_path == b"/"
+            return error_result(ErrorCode.BAD_ARGUMENTS if is_invalid else ErrorCode.NO_NODE, zxid)
+        czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, num_children, _ = _unpack_stat(
+            parent.stat
+        )
+        creates = ((cversion + num_children) & 0xFFFFFFFF) >> 1
         if flags & SEQUENTIAL:
             path += b"%010d" % creates
         name = path[slash + 1 :]
-        if not (name.isalnum() or is_name(name)):
-            return refusal(ErrorCode.NODE_EXISTS if path == b"/" else ErrorCode.BAD_ARGUMENTS, zxid)
+        if not (name.isalnum() or is_valid_name(name)):
+            return error_result(ErrorCode.NODE_EXISTS if path == b"/" else ErrorCode.BAD_ARGUMENTS, zxid)
         siblings = parent.children
         if name in siblings:
-            return refusal(ErrorCode.NODE_EXISTS, zxid)
+            return error_result(ErrorCode.NODE_EXISTS, zxid)
         if owner:
-            return refusal(ErrorCode.NO_CHILDREN_FOR_EPHEMERALS, zxid)
-        # At the end of its range the count of creates stays, as in ZooKeeper: numbers never start again.
-        cversion += 1 if creates < INT32_MOST else -1
-        if cversion > INT32_MOST:
+            return error_result(ErrorCode.NO_CHILDREN_FOR_EPHEMERALS, zxid)
+        # As in ZooKeeper, the number of creates saturates at its maximum, so sequence numbers never start over.
+        cversion += 1 if creates < INT32_MAX else -1
+        if cversion > INT32_MAX:
             cversion -= 2**32
-        parent_stat = _pack_stat(czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, count + 1, zxid)
+        parent_stat = _pack_stat(
+            czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, num_children + 1, zxid
+        )
         new_owner = session_id if flags & EPHEMERAL else 0
         stat = _pack_stat(zxid, zxid, time_ms, time_ms, 0, 0, 0, new_owner, len(data_buffer) - 4, 0, zxid)
         parent_path = parent_path or b"/"
-        if self.recording:
-            self.record(parent_path, parent)
+        if self.is_recording:
+            self.save_preimage(parent_path, parent)
             if self.undo is not None:
-                self.undo.edges.append((path, None, parent, False))
+                self.undo.edge_changes.append((path, None, parent, False))
         self._attach(parent, name, Znode(data_buffer, stat, NO_CHILDREN, acl), path, new_owner)
         if flags == CONTAINER:
             self.containers[path] = None
@@ -365,99 +398,99 @@ class Tree:
         return (_OK, zxid, body + stat if with_stat else body, events)
 
     def delete(self, path: bytes, expected_version: int, zxid: int) -> Result:
-        """The body is empty."""
+        """Delete a znode that has no children. The reply body is empty."""
         slash = path.rfind(b"/")
-        if slash < 0 or path in KEPT_PATHS or len(path) > PATH_BYTES_MOST:
-            return refusal(ErrorCode.BAD_ARGUMENTS, zxid)
+        if slash < 0 or path in RESERVED_PATHS or len(path) > MAX_PATH_BYTES:
+            return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
         parent_path = path[:slash]
         name = path[slash + 1 :]
-        parent = self._top
+        parent = self._sentinel
         try:
             for part in parent_path.split(b"/"):
                 parent = parent.children[part]
             node = parent.children[name]
         except KeyError:
-            return refusal(ErrorCode.BAD_ARGUMENTS if b"\0" in path else ErrorCode.NO_NODE, zxid)
-        _, _, _, _, version, _, _, owner, _, count, _ = _unpack_stat(node.stat)
+            return error_result(ErrorCode.BAD_ARGUMENTS if b"\0" in path else ErrorCode.NO_NODE, zxid)
+        _, _, _, _, version, _, _, owner, _, num_children, _ = _unpack_stat(node.stat)
         if expected_version not in (-1, version):
-            return refusal(ErrorCode.BAD_VERSION, zxid)
-        if count:
-            return refusal(ErrorCode.NOT_EMPTY, zxid)
+            return error_result(ErrorCode.BAD_VERSION, zxid)
+        if num_children:
+            return error_result(ErrorCode.NOT_EMPTY, zxid)
         parent_path = parent_path or b"/"
-        if self.recording:
-            self.record(path, node)
-            self.record(parent_path, parent)
+        if self.is_recording:
+            self.save_preimage(path, node)
+            self.save_preimage(parent_path, parent)
             if self.undo is not None:
-                self.undo.edges.append((path, node, parent, path in self.containers))
+                self.undo.edge_changes.append((path, node, parent, path in self.containers))
         self._detach(parent, name, path, owner)
-        count_deletions(parent, 1, zxid)
+        record_child_deletions(parent, 1, zxid)
         return (_OK, zxid, b"", ((DELETED, path), (CHILDREN_CHANGED, parent_path)))
 
     def delete_container(self, path: bytes, zxid: int) -> Result:
-        """Delete a container that lost its last child, and nothing else that may be at `path` by now."""
+        """Delete the znode at `path` only if it is still a container that has lost its last child."""
         if self.emptied_at(path) is None:
-            return refusal(ErrorCode.NOT_EMPTY, zxid)
+            return error_result(ErrorCode.NOT_EMPTY, zxid)
         return self.delete(path, -1, zxid)
 
     def emptied_at(self, path: bytes) -> int | None:
-        """The zxid at which the container lost its last child.
+        """Return the zxid at which a container lost its last child.
 
-        None where it has one, where it still waits for its first, and where `path` is no container.
+        Return `None` if it has children, has never had any, or is not a container.
         """
         node = self.get(path) if path in self.containers else None
         if node is None:
             return None
-        _, _, _, _, _, cversion, _, _, _, count, pzxid = _unpack_stat(node.stat)
-        return pzxid if count == 0 and cversion != 0 else None
+        _, _, _, _, _, cversion, _, _, _, num_children, pzxid = _unpack_stat(node.stat)
+        return pzxid if num_children == 0 and cversion != 0 else None
 
     def set_data(self, path: bytes, data_buffer: bytes, expected_version: int, zxid: int, time_ms: int) -> Result:
-        """The body is the new stat."""
+        """Replace a znode's data. The reply body is the new stat."""
         node = self.get(path)
         if node is None or not path:
-            return refusal(_not_found(path), zxid)
-        czxid, _, ctime, _, version, cversion, aversion, owner, old_size, count, pzxid = _unpack_stat(node.stat)
+            return error_result(_lookup_error(path), zxid)
+        czxid, _, ctime, _, version, cversion, aversion, owner, old_size, num_children, pzxid = _unpack_stat(node.stat)
         if expected_version != version and expected_version != -1:
-            return refusal(ErrorCode.BAD_VERSION, zxid)
-        version = version + 1 if 0 <= version < INT32_MOST else next_counter(version)
+            return error_result(ErrorCode.BAD_VERSION, zxid)
+        version = version + 1 if 0 <= version < INT32_MAX else next_version(version)
         size = len(data_buffer) - 4
-        stat = _pack_stat(czxid, zxid, ctime, time_ms, version, cversion, aversion, owner, size, count, pzxid)
-        if self.recording:
-            self.record(path, node)
+        stat = _pack_stat(czxid, zxid, ctime, time_ms, version, cversion, aversion, owner, size, num_children, pzxid)
+        if self.is_recording:
+            self.save_preimage(path, node)
         node.data_buffer = data_buffer
         node.stat = stat
         self.data_bytes += size - old_size
         return (_OK, zxid, stat, ((_DATA_CHANGED, path),))
 
     def set_acl(self, path: bytes, acl: bytes | None, expected_version: int, zxid: int) -> Result:
-        """`acl` is None where it was invalid.  The body is the new stat."""
+        """Replace a znode's ACL. `acl` is `None` if the request's ACL was invalid. The reply body is the new stat."""
         node = self.get(path)
         if node is None or not path:
-            code = _not_found(path)
-            return refusal(ErrorCode.INVALID_ACL if acl is None and code is ErrorCode.NO_NODE else code, zxid)
+            code = _lookup_error(path)
+            return error_result(ErrorCode.INVALID_ACL if acl is None and code is ErrorCode.NO_NODE else code, zxid)
         if acl is None:
-            return refusal(ErrorCode.INVALID_ACL, zxid)
+            return error_result(ErrorCode.INVALID_ACL, zxid)
         fields = list(_unpack_stat(node.stat))
         aversion = fields[6]
         if expected_version not in (-1, aversion):
-            return refusal(ErrorCode.BAD_VERSION, zxid)
-        fields[6] = next_counter(aversion)
-        if self.recording:
-            self.record(path, node)
+            return error_result(ErrorCode.BAD_VERSION, zxid)
+        fields[6] = next_version(aversion)
+        if self.is_recording:
+            self.save_preimage(path, node)
         self.acl_bytes += len(acl) - len(node.acl)
         node.acl = acl
         node.stat = _pack_stat(*fields)
         return (_OK, zxid, node.stat, _NO_EVENTS)
 
     def check(self, path: bytes, expected_version: int, zxid: int) -> Result:
-        """Changes nothing; the body is empty."""
+        """Check that a znode exists and has the expected version. The reply body is empty."""
         node = self.get(path)
         if node is None or not path:
-            return refusal(_not_found(path), zxid)
+            return error_result(_lookup_error(path), zxid)
         if expected_version not in (-1, _unpack_stat(node.stat)[4]):
-            return refusal(ErrorCode.BAD_VERSION, zxid)
+            return error_result(ErrorCode.BAD_VERSION, zxid)
         return (_OK, zxid, b"", _NO_EVENTS)
 
-    # --- one edge of the tree: used forwards by the changes, backwards by undo ----------------
+    # --- linking and unlinking a child, for operations and for rollback ---------------------------------
 
     def _attach(self, parent: Znode, name: bytes, node: Znode, path: bytes, owner: int) -> None:
         if parent.children is NO_CHILDREN:
@@ -474,44 +507,44 @@ class Tree:
         children = parent.children
         node = children.pop(name)
         if not children:
-            # Gives the memory of a dict that was large back, too.
+            # This also frees the memory of a dict that was once large.
             parent.children = NO_CHILDREN
         self.node_count -= 1
         self.data_bytes -= len(path) + len(node.data_buffer) - 4
         self.acl_bytes -= len(node.acl)
         self.containers.pop(path, None)
         if owner:
-            owned = self.ephemerals[owner]
-            del owned[path]
-            if not owned:
+            session_paths = self.ephemerals[owner]
+            del session_paths[path]
+            if not session_paths:
                 del self.ephemerals[owner]
 
 
-def owner_of(node: Znode) -> int:
-    """The session that it is an ephemeral of; 0: none."""
+def ephemeral_owner(node: Znode) -> int:
+    """Return the id of the session that owns the znode, or 0 if it is not ephemeral."""
     owner: int = _unpack_owner(node.stat, 44)[0]
     return owner
 
 
-def count_deletions(parent: Znode, deletions: int, zxid: int) -> None:
-    """So many of its children were deleted."""
-    czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, count, _ = _unpack_stat(parent.stat)
+def record_child_deletions(parent: Znode, deletions: int, zxid: int) -> None:
+    """Update the parent's stat after `deletions` of its children were deleted."""
+    czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, num_children, _ = _unpack_stat(parent.stat)
     cversion += deletions
-    if cversion > INT32_MOST:
+    if cversion > INT32_MAX:
         cversion -= 2**32
-    count -= deletions
-    parent.stat = _pack_stat(czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, count, zxid)
+    num_children -= deletions
+    parent.stat = _pack_stat(czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, num_children, zxid)
 
 
-def _not_found(path: bytes) -> ErrorCode:
-    return ErrorCode.NO_NODE if is_path(path) else ErrorCode.BAD_ARGUMENTS
+def _lookup_error(path: bytes) -> ErrorCode:
+    return ErrorCode.NO_NODE if is_valid_path(path) else ErrorCode.BAD_ARGUMENTS
 
 
-def _refuse_create(path: bytes, flags: int, acl: bytes | None, zxid: int) -> Result:
+def _create_error(path: bytes, flags: int, acl: bytes | None, zxid: int) -> Result:
     if flags & ~3 and flags != CONTAINER:
-        # 5 and 6 have a time to live.  ZooKeeper, too, refuses them unless its settings allow it.
-        return refusal(ErrorCode.UNIMPLEMENTED if flags in (5, 6) else ErrorCode.BAD_ARGUMENTS, zxid)
-    if b"/" not in path or b"\0" in path or len(path) > NEW_PATH_BYTES_MOST:
-        return refusal(ErrorCode.BAD_ARGUMENTS, zxid)
+        # Flags 5 and 6 request a TTL node. ZooKeeper also rejects them unless they are enabled in its configuration.
+        return error_result(ErrorCode.UNIMPLEMENTED if flags in (5, 6) else ErrorCode.BAD_ARGUMENTS, zxid)
+    if b"/" not in path or b"\0" in path or len(path) > MAX_CREATE_PATH_BYTES:
+        return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
     assert acl is None
-    return refusal(ErrorCode.INVALID_ACL, zxid)
+    return error_result(ErrorCode.INVALID_ACL, zxid)

@@ -1,6 +1,7 @@
-"""A znode as the tree holds it.
+"""The in-memory representation of a znode.
 
-A module of its own, because `tree` is compiled and this class cannot be (`compilation.modules`).
+It has its own module because `tree` is compiled to native code and this class cannot be (see
+`quorate.compilation.modules`).
 """
 
 from __future__ import annotations
@@ -14,23 +15,29 @@ Preimage: TypeAlias = tuple[bytes, bytes, bytes]
 
 
 class Znode(msgspec.Struct, gc=False):
-    """`data_buffer + stat` is the body of a getData reply, `acl + stat` that of getACL."""
+    """A node of the ZooKeeper tree, with its data, stat and ACL stored in wire format, and its children.
+
+    `data_buffer + stat` is the body of a getData reply, and `acl + stat` is the body of a getACL reply.
+    """
 
     data_buffer: bytes
-    """The data as a jute buffer: 4 bytes of length (-1 for null) and the bytes."""
+    """The data as a Jute buffer: a 4-byte length (-1 for null) followed by the bytes."""
     stat: bytes
     """The 68 bytes of `protocol.STAT`."""
     children: dict[bytes, Znode]
-    """By name; NO_CHILDREN where there are none."""
+    """The children by name, or `NO_CHILDREN` for a leaf."""
     acl: bytes
-    """A jute vector of ACL, shared between znodes."""
+    """The encoded vector of ACL entries, which is shared between znodes."""
 
 
 class _NoChildren(dict[bytes, Znode]):
-    """A dict, and no proxy of one: machine code looks."""
+    """The empty children dict that all leaf znodes share, which rejects assignments.
+
+    It is a `dict` subclass rather than a mapping proxy because compiled code checks the type.
+    """
 
     def __setitem__(self, name: bytes, child: Znode) -> None:
-        raise TypeError("a leaf gets a dict of its own with its first child")
+        raise TypeError("NO_CHILDREN is shared: give the znode its own dict before adding a child")
 
 
 NO_CHILDREN: Final = _NoChildren()

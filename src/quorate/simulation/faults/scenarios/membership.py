@@ -1,114 +1,121 @@
-"""Sequences of faults amid changes of the members: what would never hurt by itself, at the worst of times."""
+"""Fault scenarios that inject otherwise harmless faults at the worst moments of a membership change."""
 
 from __future__ import annotations
 
 from random import Random
 
-from quorate.simulation.faults.base import FaultSequence, Setting
+from quorate.simulation.faults.base import FaultContext, FaultSequence
 from quorate.simulation.runtime.plan import Injection
 
-SOON_S = (0.0, 0.02, 0.3)
-"""How long after a change somebody goes, at most."""
+CRASH_DELAYS_S = (0.0, 0.02, 0.3)
+"""Choices for the maximum delay between a configuration change and the crash."""
 
 
-def _whole(fault: str, bout: Setting, target: str, amount: float = 0.0) -> Injection:
-    return Injection(fault, bout.begin_s, bout.end_s - bout.begin_s, target, amount)
+def _for_whole_window(fault: str, window: FaultContext, target: str, amount: float = 0.0) -> Injection:
+    return Injection(fault, window.begin_s, window.end_s - window.begin_s, target, amount)
 
 
-def _change(random: Random, bout: Setting) -> Injection:
+def _random_change(random: Random, window: FaultContext) -> Injection:
     fault = random.choice(["add-member", "replace-member", "replace-member", "remove-member"])
     if fault == "add-member":
-        return _whole(fault, bout, "", 1.0)
-    return _whole(fault, bout, bout.victim(random))
+        return _for_whole_window(fault, window, "", 1.0)
+    return _for_whole_window(fault, window, window.random_victim(random))
 
 
-def _leaders_lost_amid_a_change(random: Random, bout: Setting) -> list[Injection]:
-    """Whoever leads when two sets of voters decide does not see the end of it."""
+def _leader_crash_during_change(random: Random, window: FaultContext) -> list[Injection]:
+    """Crash each leader during joint consensus, before it can complete the change."""
     return [
-        _change(random, bout),
-        _whole("crash-during-reconfig", bout, "leader", random.choice(SOON_S)),
+        _random_change(random, window),
+        _for_whole_window("crash-during-reconfig", window, "leader", random.choice(CRASH_DELAYS_S)),
     ]
 
 
-def _learner_lost_while_it_is_filled(random: Random, bout: Setting) -> list[Injection]:
-    """Again and again, with a part of a snapshot on its disk."""
-    wiped = Injection(
-        "wipe", bout.begin_s, random.uniform(0.05, 0.5), bout.victim(random), float(random.random() < 0.5)
+def _learner_crash_during_catch_up(random: Random, window: FaultContext) -> list[Injection]:
+    """Repeatedly crash a learner that is catching up and has a partial snapshot on its disk."""
+    wipe = Injection(
+        "wipe", window.begin_s, random.uniform(0.05, 0.5), window.random_victim(random), float(random.random() < 0.5)
     )
-    first = random.choice([wiped, _whole("add-member", bout, "", 1.0)])
-    return [first, _whole("crash-during-reconfig", bout, "follower", random.choice([0.02, 0.3, 1.0]))]
+    first = random.choice([wipe, _for_whole_window("add-member", window, "", 1.0)])
+    return [first, _for_whole_window("crash-during-reconfig", window, "follower", random.choice([0.02, 0.3, 1.0]))]
 
 
-def _partition_amid_a_change(random: Random, bout: Setting) -> list[Injection]:
+def _partition_during_change(random: Random, window: FaultContext) -> list[Injection]:
     fault = random.choice(["partition-isolation", "partition-one-way"])
     cut_s = random.uniform(0.5, 4.0)
-    at_s = random.uniform(bout.begin_s, bout.end_s - cut_s)
-    return [_change(random, bout), Injection(fault, at_s, cut_s, bout.victim(random), float(random.random() < 0.5))]
+    at_s = random.uniform(window.begin_s, window.end_s - cut_s)
+    return [
+        _random_change(random, window),
+        Injection(fault, at_s, cut_s, window.random_victim(random), float(random.random() < 0.5)),
+    ]
 
 
-def _one_folder_lost_after_the_other(random: Random, bout: Setting) -> list[Injection]:
-    """The second while the first is being filled, where the rest can bear that, or soon after."""
-    nodes = random.sample(range(bout.nodes), min(bout.nodes, 3))
-    at_s, found = bout.begin_s, []
+def _successive_data_losses(random: Random, window: FaultContext) -> list[Injection]:
+    """Destroy a second node's data during the first one's resync, if a quorum remains, or soon afterwards."""
+    nodes = random.sample(range(window.nodes), min(window.nodes, 3))
+    at_s, injections = window.begin_s, []
     for node in nodes:
         fault = random.choice(["wipe", "wipe", "corruption"])
-        found.append(Injection(fault, at_s, random.uniform(0.05, 0.5), str(node), 1.0))
+        injections.append(Injection(fault, at_s, random.uniform(0.05, 0.5), str(node), 1.0))
         at_s += random.uniform(0.3, 4.0)
-    return [injection for injection in found if injection.at_s + injection.for_s <= bout.end_s]
+    return [injection for injection in injections if injection.at_s + injection.for_s <= window.end_s]
 
 
-def _votes_of_a_lost_folder(random: Random, bout: Setting) -> list[Injection]:
-    """A folder is lost while its node's vote is being counted, and again and again somebody stands."""
-    node = bout.node(random)
-    found = [Injection("wipe", bout.begin_s, random.uniform(0.02, 0.2), node, 1.0)]
-    at_s = bout.begin_s
-    while at_s < bout.end_s - 0.6:
-        found.append(Injection(random.choice(["crash", "partition-isolation"]), at_s, 0.5, "leader"))
+def _data_loss_during_elections(random: Random, window: FaultContext) -> list[Injection]:
+    """Wipe a node while its vote is being counted, and force repeated elections."""
+    node = window.random_node(random)
+    injections = [Injection("wipe", window.begin_s, random.uniform(0.02, 0.2), node, 1.0)]
+    at_s = window.begin_s
+    while at_s < window.end_s - 0.6:
+        injections.append(Injection(random.choice(["crash", "partition-isolation"]), at_s, 0.5, "leader"))
         at_s += random.uniform(0.4, 1.5)
-    return found
+    return injections
 
 
-def _leader_removed(random: Random, bout: Setting) -> list[Injection]:
-    """Once there is a voter too many, the leader goes; its successor may be slow, or die."""
-    half_s = (bout.end_s - bout.begin_s) / 2
-    found = [
-        Injection("add-member", bout.begin_s, half_s, "", 1.0),
-        Injection("remove-member", bout.begin_s + half_s, half_s, "leader"),
+def _leader_removed(random: Random, window: FaultContext) -> list[Injection]:
+    """Add a voter and then remove the leader. The leader may also crash during the removal."""
+    half_s = (window.end_s - window.begin_s) / 2
+    injections = [
+        Injection("add-member", window.begin_s, half_s, "", 1.0),
+        Injection("remove-member", window.begin_s + half_s, half_s, "leader"),
     ]
     if random.random() < 0.5:
-        found.append(Injection("crash-during-reconfig", bout.begin_s + half_s, half_s, "leader", random.choice(SOON_S)))
-    return found
+        injections.append(
+            Injection("crash-during-reconfig", window.begin_s + half_s, half_s, "leader", random.choice(CRASH_DELAYS_S))
+        )
+    return injections
 
 
-def _transfers_in_trouble(random: Random, bout: Setting) -> list[Injection]:
-    """Targets that lag, messages that get lost, disks that are slow: some give up, and no write may be lost."""
+def _transfers_under_faults(random: Random, window: FaultContext) -> list[Injection]:
+    """Transfer leadership despite lagging targets, lost messages or slow disks. Some transfers fail, but no write may
+    be lost.
+    """
     return [
-        _whole("leader-transfer", bout, "all", random.choice([0.2, 0.6])),
+        _for_whole_window("leader-transfer", window, "all", random.choice([0.2, 0.6])),
         random.choice(
             [
-                _whole("slow-disk", bout, bout.node(random), random.uniform(0.1, 0.5)),
-                _whole("message-loss", bout, "all", random.uniform(0.1, 0.5)),
-                Injection("partition-isolation", bout.begin_s, 1.0, "follower"),
-                Injection("pause", bout.begin_s + 0.5, 1.0, bout.victim(random)),
+                _for_whole_window("slow-disk", window, window.random_node(random), random.uniform(0.1, 0.5)),
+                _for_whole_window("message-loss", window, "all", random.uniform(0.1, 0.5)),
+                Injection("partition-isolation", window.begin_s, 1.0, "follower"),
+                Injection("pause", window.begin_s + 0.5, 1.0, window.random_victim(random)),
             ]
         ),
     ]
 
 
-def _old_guard_amid_a_refill(random: Random, bout: Setting) -> list[Injection]:
-    """An old voter, who never heard of the later ones, is back when one of these has lost its folder and nobody leads.
+def _stale_voter_returns_during_resync(random: Random, window: FaultContext) -> list[Injection]:
+    """Bring back a voter that missed the addition of new voters, when one of those is wiped and there is no leader.
 
-    Some start again meanwhile, and know nothing of the elections so far.
+    Some nodes restart in the meantime, and so know nothing about the elections so far.
     """
-    at_s, end_s = bout.begin_s, bout.end_s
-    lost_at_s = at_s + random.uniform(6.0, 7.0)
-    # Killed, not without power: its peers notice at once, and need not wait until it has been silent for long.
-    lost = Injection("wipe", lost_at_s, 0.05, str(bout.nodes + random.randrange(2)), 0.0)
+    at_s, end_s = window.begin_s, window.end_s
+    wipe_at_s = at_s + random.uniform(6.0, 7.0)
+    # Use a kill and not a power loss, so that the peers notice immediately instead of waiting for a timeout.
+    wipe = Injection("wipe", wipe_at_s, 0.05, str(window.nodes + random.randrange(2)), 0.0)
     return [
-        Injection("crash-during-reconfig", at_s, end_s - at_s, bout.node(random)),
-        *(Injection("add-member", at_s + later_s, lost_at_s - at_s - 0.3, "", 1.0) for later_s in (0.1, 0.2)),
-        lost,
-        *(Injection("crash", lost_at_s + random.uniform(2.0, 4.5), 0.1, bout.node(random)) for _ in range(2)),
+        Injection("crash-during-reconfig", at_s, end_s - at_s, window.random_node(random)),
+        *(Injection("add-member", at_s + offset_s, wipe_at_s - at_s - 0.3, "", 1.0) for offset_s in (0.1, 0.2)),
+        wipe,
+        *(Injection("crash", wipe_at_s + random.uniform(2.0, 4.5), 0.1, window.random_node(random)) for _ in range(2)),
     ]
 
 
@@ -116,29 +123,29 @@ MEMBER_SEQUENCES: tuple[FaultSequence, ...] = (
     FaultSequence(
         frozenset({"add-member", "replace-member", "remove-member", "crash-during-reconfig"}),
         (4.0, 9.0),
-        _leaders_lost_amid_a_change,
+        _leader_crash_during_change,
     ),
     FaultSequence(
-        frozenset({"wipe", "add-member", "crash-during-reconfig"}), (5.0, 9.0), _learner_lost_while_it_is_filled
+        frozenset({"wipe", "add-member", "crash-during-reconfig"}), (5.0, 9.0), _learner_crash_during_catch_up
     ),
     FaultSequence(
         frozenset({"add-member", "replace-member", "remove-member", "partition-isolation", "partition-one-way"}),
         (5.0, 9.0),
-        _partition_amid_a_change,
+        _partition_during_change,
     ),
-    FaultSequence(frozenset({"wipe", "corruption"}), (4.0, 9.0), _one_folder_lost_after_the_other),
-    FaultSequence(frozenset({"wipe", "crash", "partition-isolation"}), (3.0, 6.0), _votes_of_a_lost_folder),
+    FaultSequence(frozenset({"wipe", "corruption"}), (4.0, 9.0), _successive_data_losses),
+    FaultSequence(frozenset({"wipe", "crash", "partition-isolation"}), (3.0, 6.0), _data_loss_during_elections),
     FaultSequence(frozenset({"add-member", "remove-member", "crash-during-reconfig"}), (8.0, 14.0), _leader_removed),
     FaultSequence(
         frozenset({"leader-transfer", "slow-disk", "message-loss", "partition-isolation", "pause"}),
         (2.0, 5.0),
-        _transfers_in_trouble,
+        _transfers_under_faults,
     ),
     *(
         FaultSequence(
             frozenset({"add-member", "wipe", "crash", "crash-during-reconfig"}),
             (12.0, 14.0),
-            _old_guard_amid_a_refill,
+            _stale_voter_returns_during_resync,
             protocol,
         )
         for protocol in ("paxos", "zab")

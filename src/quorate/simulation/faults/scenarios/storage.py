@@ -1,89 +1,97 @@
-"""Sequences of faults that hurt what lies between a node's memory and its disk, and what a snapshot replaces."""
+"""Fault scenarios that target data which is not durable yet, and state that a snapshot replaces."""
 
 from __future__ import annotations
 
 import math
 from random import Random
 
-from quorate.simulation.faults.base import FaultSequence, Setting
+from quorate.simulation.faults.base import FaultContext, FaultSequence
 from quorate.simulation.runtime.plan import Injection
 
 
-def _some_nodes(random: Random, bout: Setting) -> str:
-    """By number, so that several faults mean the same ones."""
-    return random.choice([bout.node(random), bout.node(random), "all"])
+def _fixed_target(random: Random, window: FaultContext) -> str:
+    """Return a node number or "all", so that several faults affect the same nodes."""
+    return random.choice([window.random_node(random), window.random_node(random), "all"])
 
 
-def _even_by_size(random: Random, low: float, high: float) -> float:
+def _log_uniform(random: Random, low: float, high: float) -> float:
     return math.exp(random.uniform(math.log(low), math.log(high)))
 
 
-def _power_loss_while_syncs_are_slow(random: Random, bout: Setting) -> list[Injection]:
-    """Slow enough to be made aside, while the node goes on: much is under way that is not durable yet."""
-    target = _some_nodes(random, bout)
-    lost_at_s = bout.begin_s + random.uniform(0.8, 2.0)
-    down_s = random.uniform(0.2, bout.end_s - lost_at_s)
+def _power_loss_while_syncs_are_slow(random: Random, window: FaultContext) -> list[Injection]:
+    """Cut the power while syncs are slow enough to run in a thread, so that many writes are not durable yet."""
+    target = _fixed_target(random, window)
+    power_loss_at_s = window.begin_s + random.uniform(0.8, 2.0)
+    down_s = random.uniform(0.2, window.end_s - power_loss_at_s)
     return [
         Injection(
-            "slow-disk", bout.begin_s, lost_at_s - bout.begin_s + 0.1, target, _even_by_size(random, 0.012, 0.12)
+            "slow-disk",
+            window.begin_s,
+            power_loss_at_s - window.begin_s + 0.1,
+            target,
+            _log_uniform(random, 0.012, 0.12),
         ),
-        Injection("power-loss", lost_at_s, down_s, target),
+        Injection("power-loss", power_loss_at_s, down_s, target),
     ]
 
 
-def _leaders_lost_while_syncs_are_slow(random: Random, bout: Setting) -> list[Injection]:
-    """What clients ask for gathers behind a sync, and what they asked for before is under way to a leader who goes."""
-    length_s = bout.end_s - bout.begin_s
-    found = [Injection("slow-disk", bout.begin_s, length_s, "all", _even_by_size(random, 0.02, 0.15))]
-    at_s = bout.begin_s + random.uniform(0.6, 1.2)
-    while at_s < bout.end_s - 0.5:
+def _leaders_lost_while_syncs_are_slow(random: Random, window: FaultContext) -> list[Injection]:
+    """Remove leaders while new requests queue behind a slow sync and earlier ones are in flight to the leader."""
+    duration_s = window.end_s - window.begin_s
+    injections = [Injection("slow-disk", window.begin_s, duration_s, "all", _log_uniform(random, 0.02, 0.15))]
+    at_s = window.begin_s + random.uniform(0.6, 1.2)
+    while at_s < window.end_s - 0.5:
         fault = random.choice(["crash", "partition-isolation"])
-        found.append(Injection(fault, at_s, random.uniform(0.1, 0.5), "leader"))
+        injections.append(Injection(fault, at_s, random.uniform(0.1, 0.5), "leader"))
         at_s += random.uniform(1.2, 2.0)
-    return found
+    return injections
 
 
-def _snapshot_on_a_slow_disk(random: Random, bout: Setting) -> list[Injection]:
-    """It takes long; much is written beside it; and the node dies before it is there, or has to live on it."""
-    target = _some_nodes(random, bout)
-    longest_s = _even_by_size(random, 0.02, 0.3)
-    taken_at_s = bout.begin_s + random.uniform(0.1, 0.5)
-    crash_at_s = taken_at_s + random.uniform(0.0, 5 * longest_s)
+def _snapshot_on_a_slow_disk(random: Random, window: FaultContext) -> list[Injection]:
+    """Take a slow snapshot with many concurrent writes, and crash the node before or after it is complete."""
+    target = _fixed_target(random, window)
+    max_sync_s = _log_uniform(random, 0.02, 0.3)
+    snapshot_at_s = window.begin_s + random.uniform(0.1, 0.5)
+    crash_at_s = snapshot_at_s + random.uniform(0.0, 5 * max_sync_s)
     fault = random.choice(["crash", "power-loss"])
     return [
-        Injection("slow-disk", bout.begin_s, crash_at_s - bout.begin_s + 0.1, target, longest_s),
-        Injection("snapshot", taken_at_s, 0.0, target),
-        Injection(fault, crash_at_s, random.uniform(0.1, bout.end_s - crash_at_s), target),
+        Injection("slow-disk", window.begin_s, crash_at_s - window.begin_s + 0.1, target, max_sync_s),
+        Injection("snapshot", snapshot_at_s, 0.0, target),
+        Injection(fault, crash_at_s, random.uniform(0.1, window.end_s - crash_at_s), target),
     ]
 
 
-def _power_loss_amid_the_names_of_a_snapshot(random: Random, bout: Setting) -> list[Injection]:
-    """It appears, is renamed, the one before it goes, and the log's segments that it stands for."""
-    target = random.choice([bout.victim(random), "majority", "all"])
-    for_s = random.uniform(0.5, bout.end_s - bout.begin_s)
+def _power_loss_during_snapshot_renames(random: Random, window: FaultContext) -> list[Injection]:
+    """Cut the power as a snapshot is created or renamed, or as the previous snapshot and old WAL segments are
+    removed.
+    """
+    target = random.choice([window.random_victim(random), "majority", "all"])
+    for_s = random.uniform(0.5, window.end_s - window.begin_s)
     return [
-        Injection("power-loss-after-dir-change", bout.begin_s, for_s, target, float(random.randint(1, 6))),
-        Injection("snapshot", bout.begin_s + 0.001, 0.0, "all"),
+        Injection("power-loss-after-dir-change", window.begin_s, for_s, target, float(random.randint(1, 6))),
+        Injection("snapshot", window.begin_s + 0.001, 0.0, "all"),
     ]
 
 
-def _short_absence_behind_a_snapshot(random: Random, bout: Setting) -> list[Injection]:
-    """A node is away from its peers too long for its log, and not too long for its clients, who stay."""
-    away_s = random.uniform(2.0, 4.0)
-    taken_s = sorted(away_s - random.uniform(0.05, 0.8) for _ in range(2))
+def _short_isolation_needing_snapshot(random: Random, window: FaultContext) -> list[Injection]:
+    """Isolate a node long enough that it needs a snapshot, but briefly enough that its clients stay connected."""
+    isolation_s = random.uniform(2.0, 4.0)
+    snapshot_offsets_s = sorted(isolation_s - random.uniform(0.05, 0.8) for _ in range(2))
     return [
-        Injection("partition-isolation", bout.begin_s, away_s, random.choice(["follower", "follower", "leader"])),
-        *(Injection("snapshot", bout.begin_s + at_s, 0.0, "all") for at_s in taken_s),
+        Injection(
+            "partition-isolation", window.begin_s, isolation_s, random.choice(["follower", "follower", "leader"])
+        ),
+        *(Injection("snapshot", window.begin_s + at_s, 0.0, "all") for at_s in snapshot_offsets_s),
     ]
 
 
-def _one_node_is_slow(random: Random, bout: Setting) -> list[Injection]:
-    """The others are not: what went through it arrives after what was asked for later, elsewhere."""
-    target = bout.node(random)
-    for_s = bout.end_s - bout.begin_s
+def _one_slow_node(random: Random, window: FaultContext) -> list[Injection]:
+    """Slow down one node, so that its requests arrive after later ones that were sent through other nodes."""
+    target = window.random_node(random)
+    for_s = window.end_s - window.begin_s
     return [
-        Injection("delay", bout.begin_s, for_s, target, _even_by_size(random, 30.0, 200.0)),
-        Injection("slow-disk", bout.begin_s, for_s, target, _even_by_size(random, 0.03, 0.3)),
+        Injection("delay", window.begin_s, for_s, target, _log_uniform(random, 30.0, 200.0)),
+        Injection("slow-disk", window.begin_s, for_s, target, _log_uniform(random, 0.03, 0.3)),
     ]
 
 
@@ -94,8 +102,8 @@ STORAGE_SEQUENCES: tuple[FaultSequence, ...] = (
     ),
     FaultSequence(frozenset({"slow-disk", "snapshot", "crash", "power-loss"}), (2.5, 4.0), _snapshot_on_a_slow_disk),
     FaultSequence(
-        frozenset({"snapshot", "power-loss-after-dir-change"}), (1.0, 3.0), _power_loss_amid_the_names_of_a_snapshot
+        frozenset({"snapshot", "power-loss-after-dir-change"}), (1.0, 3.0), _power_loss_during_snapshot_renames
     ),
-    FaultSequence(frozenset({"snapshot", "partition-isolation"}), (4.0, 6.0), _short_absence_behind_a_snapshot),
-    FaultSequence(frozenset({"delay", "slow-disk"}), (3.0, 6.0), _one_node_is_slow),
+    FaultSequence(frozenset({"snapshot", "partition-isolation"}), (4.0, 6.0), _short_isolation_needing_snapshot),
+    FaultSequence(frozenset({"delay", "slow-disk"}), (3.0, 6.0), _one_slow_node),
 )

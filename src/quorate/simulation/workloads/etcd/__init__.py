@@ -1,6 +1,6 @@
-"""Clients of a simulated etcd service that do a bit of everything, and record what they saw.
+"""Simulator workload for the etcd service: clients send a random mix of requests and record the responses.
 
-`workload` has the whole, `client` one client's life, `recorder` a client of etcd's API that records every call; what
-the clients do is in `values`, `watching`, `leases`, `locks` and `connections`.  Nothing here knows of faults.  The
-records and the checks on them are `quorate.checking.etcd`.
+Start with `workload`, which runs the clients and lists their activities. `client` holds the state of one client, and
+`recorder` wraps the etcd client to record every call. `observed_store` checks invariants inside the servers. The other
+modules define the activities. The history format and its checks are in `quorate.checking.etcd`.
 """

@@ -1,7 +1,7 @@
-"""Users and what they may: a right serves as soon as it is granted, and nothing more once it is revoked.
+"""Workload activity that checks that granting or revoking an etcd permission takes effect immediately.
 
-In runs with users, all clients are root, and users are switched on while they work.  Now and then a client invites a
-guest, who may use one key for a while.
+In runs with authentication, all clients log in as root, and one of them enables authentication while the others are
+working. Occasionally a client creates a guest user and gives it temporary access to one key.
 """
 
 from __future__ import annotations
@@ -10,127 +10,137 @@ import asyncio
 from random import Random
 from typing import Final
 
-from quorate.checking.etcd.records import Finding
-from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotDone
-from quorate.simulation.workloads.etcd.client import Client
+from quorate.checking.etcd.records import EtcdViolation
+from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
+from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.recorder import RecordedClient
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import PutRequest, RangeRequest, ResponseHeader, WatchCreateRequest
 from quorate.wire.etcd.protobuf import Message, int64, message, octets, text, uint64
 
 ROOT: Final = "root"
-"""Its name, its password and its role."""
-GUARDED: Final = b"rights/"
-AGAIN_S: Final = 0.3
+"""The root user's name, password and role."""
+PROTECTED_PREFIX: Final = b"rights/"
+RETRY_DELAY_S: Final = 0.3
 READWRITE: Final = 2
-_THERE: Final = (EtcdError.USER_EXISTS, EtcdError.ROLE_EXISTS, EtcdError.AUTH_NOT_ENABLED)
+_IGNORED_ERRORS: Final = (EtcdError.USER_EXISTS, EtcdError.ROLE_EXISTS, EtcdError.AUTH_NOT_ENABLED)
 
 
-class Named(Message):
-    """AuthUserAddRequest, and with a name alone AuthRoleAddRequest."""
+class AddRequest(Message):
+    """An `AuthUserAddRequest` or, if only the name is set, an `AuthRoleAddRequest`."""
 
     name: str = text(1)
     password: str = text(2)
 
 
-class RoleOfUser(Message):
-    """AuthUserGrantRoleRequest and AuthUserRevokeRoleRequest."""
+class UserRoleRequest(Message):
+    """An `AuthUserGrantRoleRequest` or `AuthUserRevokeRoleRequest`."""
 
     user: str = text(1)
     role: str = text(2)
 
 
 class Permission(Message):
+    """A role's permission to access one key."""
+
     permType: int = int64(1)
     key: bytes = octets(2)
 
 
-class Grant(Message):
-    """AuthRoleGrantPermissionRequest."""
+class GrantPermissionRequest(Message):
+    """An `AuthRoleGrantPermissionRequest`."""
 
     name: str = text(1)
     perm: Permission = message(2, Permission)
 
 
-class Done(Message):
-    """Any response, AuthStatusResponse as well."""
+class AuthResponse(Message):
+    """The response to any auth request. Only an `AuthStatusResponse` sets `authRevision`."""
 
     header: ResponseHeader = message(1, ResponseHeader)
     authRevision: int = uint64(3)
 
 
-async def switch_on(client: Client) -> None:
-    """However long it takes."""
-    await _insist(client, "UserAdd", Named(name=ROOT, password=ROOT))
-    await _insist(client, "UserGrantRole", RoleOfUser(user=ROOT, role=ROOT))
-    await _insist(client, "AuthEnable", Named())
-    client.world.users_are_on = True
-    client.world.recorder.coverage["users switched on"] += 1
+async def enable_auth(client: WorkloadClient) -> None:
+    """Create the root user and enable authentication, retrying until it succeeds."""
+    await _call_with_retries(client, "UserAdd", AddRequest(name=ROOT, password=ROOT))
+    await _call_with_retries(client, "UserGrantRole", UserRoleRequest(user=ROOT, role=ROOT))
+    await _call_with_retries(client, "AuthEnable", AddRequest())
+    client.shared.auth_enabled = True
+    client.shared.recorder.coverage["users switched on"] += 1
 
 
-async def _insist(client: Client, method: str, request: Message) -> Done:
-    """Until it is done; all of these may be done twice."""
+async def _call_with_retries(client: WorkloadClient, method: str, request: Message) -> AuthResponse:
+    """Call an auth method until it succeeds. The request must be safe to repeat."""
     while True:
         try:
-            return await client.etcd.etcd.call(f"Auth/{method}", request, Done)
-        except NotDone as error:
-            if error.error in _THERE:
-                return Done()
+            return await client.etcd.raw.call(f"Auth/{method}", request, AuthResponse)
+        except NotExecuted as error:
+            if error.error in _IGNORED_ERRORS:
+                return AuthResponse()
         except EtcdClientError:
             pass
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def use_rights(client: Client) -> None:
-    """Grant a guest a right, see that it serves, revoke it, and see that it serves no more.
+async def grant_and_revoke_role(client: WorkloadClient) -> None:
+    """Grant a guest access to a key and check that it works, then revoke it and check that it is denied.
 
-    Key and role are new each time: of what was granted before, an attempt that was lost may be done only now.
+    The key and the role are new each time, because a delayed retry of an earlier grant could still be applied.
     """
-    if not client.world.users_are_on:
+    if not client.shared.auth_enabled:
         return
-    name, key = f"guest-{client.number}", GUARDED + client.new_value()
+    name, key = f"guest-{client.number}", PROTECTED_PREFIX + client.new_value()
     role = key.decode()
-    await _insist(client, "UserAdd", Named(name=name, password=name))
-    await _insist(client, "RoleAdd", Named(name=role))
-    await _insist(client, "RoleGrantPermission", Grant(name=role, perm=Permission(permType=READWRITE, key=key)))
-    if not await _try(client, "UserGrantRole", name, role):
+    await _call_with_retries(client, "UserAdd", AddRequest(name=name, password=name))
+    await _call_with_retries(client, "RoleAdd", AddRequest(name=role))
+    await _call_with_retries(
+        client, "RoleGrantPermission", GrantPermissionRequest(name=role, perm=Permission(permType=READWRITE, key=key))
+    )
+    if not await _try_role_change(client, "UserGrantRole", name, role):
         return
-    guest = RecordedClient(client.world.recorder, name, client.world.servers, Random(client.random.random()), user=name)
-    told: list[int] = []
-    listening = asyncio.ensure_future(_listen(guest.etcd, key, told))
-    if (await guest.do(PutRequest(key=key, value=client.new_value()))).error is EtcdError.PERMISSION_DENIED:
-        _blame(client, f"{name} may not use {key!r}, which was granted")
-    before = await _insist(client, "AuthStatus", Named())
-    if await _try(client, "UserRevokeRole", name, role):
-        written = (await client.etcd.do(PutRequest(key=key, value=client.new_value()))).revision
+    guest = RecordedClient(
+        client.shared.recorder, name, client.shared.servers, Random(client.random.random()), user=name
+    )
+    event_revisions: list[int] = []
+    watch_task = asyncio.ensure_future(_collect_revisions(guest.raw, key, event_revisions))
+    if (await guest.call(PutRequest(key=key, value=client.new_value()))).error is EtcdError.PERMISSION_DENIED:
+        _report_violation(client, f"{name} was denied access to {key!r} after the permission was granted")
+    status_before = await _call_with_retries(client, "AuthStatus", AddRequest())
+    if await _try_role_change(client, "UserRevokeRole", name, role):
+        write_revision = (await client.etcd.call(PutRequest(key=key, value=client.new_value()))).revision
         for request in (PutRequest(key=key, value=client.new_value()), RangeRequest(key=key)):
-            if (await guest.do(request)).response is not None:
-                _blame(client, f"{name} used {key!r} after that was revoked")
-        if written and told and told[-1] >= written:
-            _blame(client, f"{name} was told of {key!r} at revision {told[-1]}, after that was revoked")
-        after = await _insist(client, "AuthStatus", Named())
-        if after.authRevision <= before.authRevision:
-            _blame(client, f"users changed, and their revision is {after.authRevision} still")
-        client.world.recorder.coverage["rights revoked"] += 1
-    listening.cancel()
-    await asyncio.wait([listening])
+            if (await guest.call(request)).response is not None:
+                _report_violation(client, f"{name} accessed {key!r} after the permission was revoked")
+        if write_revision and event_revisions and event_revisions[-1] >= write_revision:
+            _report_violation(
+                client,
+                f"{name} received an event for {key!r} at revision {event_revisions[-1]} after the permission was "
+                "revoked",
+            )
+        status_after = await _call_with_retries(client, "AuthStatus", AddRequest())
+        if status_after.authRevision <= status_before.authRevision:
+            _report_violation(client, f"a role was revoked, but the auth revision is still {status_after.authRevision}")
+        client.shared.recorder.coverage["rights revoked"] += 1
+    watch_task.cancel()
+    await asyncio.wait([watch_task])
     await guest.close()
 
 
-async def _try(client: Client, method: str, user: str, role: str) -> bool:
-    """False where nobody knows whether it was done, or will be."""
+async def _try_role_change(client: WorkloadClient, method: str, user: str, role: str) -> bool:
+    """Make one attempt to grant or revoke a role. Return false if it failed or its outcome is unknown."""
     try:
-        await client.etcd.etcd.call(f"Auth/{method}", RoleOfUser(user=user, role=role), Done)
+        await client.etcd.raw.call(f"Auth/{method}", UserRoleRequest(user=user, role=role), AuthResponse)
     except EtcdClientError:
         return False
     return True
 
 
-async def _listen(guest: EtcdClient, key: bytes, told: list[int]) -> None:
-    """Note of which revisions a watch is told."""
+async def _collect_revisions(guest: EtcdClient, key: bytes, event_revisions: list[int]) -> None:
+    """Watch `key` and append the revision of each event to `event_revisions`."""
     async for response in guest.watch(WatchCreateRequest(key=key)):
-        told += [event.kv.mod_revision for event in response.events]
+        event_revisions += [event.kv.mod_revision for event in response.events]
 
 
-def _blame(client: Client, what: str) -> None:
-    client.world.recorder.late.append(Finding("rights", what, client.world.recorder.now_s(), client.name))
+def _report_violation(client: WorkloadClient, text: str) -> None:
+    client.shared.recorder.findings.append(EtcdViolation("rights", text, client.shared.recorder.now_s(), client.name))

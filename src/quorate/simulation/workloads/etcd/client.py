@@ -1,4 +1,4 @@
-"""One client's life: one activity after another, at a pace, until it is told to stop."""
+"""Options, shared state and per-client state of the etcd workload."""
 
 from __future__ import annotations
 
@@ -8,150 +8,164 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from quorate.checking.etcd.records import Hold, Use
-from quorate.simulation.workloads.etcd.recorder import LiveWatch, RecordedClient, Recorder
+from quorate.checking.etcd.records import LockAcquisition, ResourceAccess
+from quorate.simulation.workloads.etcd.recorder import RecordedClient, RecordedWatch, Recorder
 
-REGISTERS: Final = b"registers/"
-KEYS: Final = b"keys/"
-LEASED: Final = b"leased/"
-LOCKS: Final = (b"locks/a/", b"locks/b/")
-GUARDED: Final = b"guarded/"
-MOST_LEASED: Final = 8
-"""Keys that come under leases: few, so that they go from one to another."""
-NUMBER_OF_LEASE: Final = 1 << 40
-"""Leases whose id a client chooses: it, times this, and a count; the server draws others at random."""
+REGISTER_PREFIX: Final = b"registers/"
+KEY_PREFIX: Final = b"keys/"
+LEASED_PREFIX: Final = b"leased/"
+LOCK_PREFIXES: Final = (b"locks/a/", b"locks/b/")
+GUARDED_PREFIX: Final = b"guarded/"
+LEASED_KEY_COUNT: Final = 8
+"""The number of keys that get attached to leases. It is small, so that keys often move from one lease to another."""
+LEASE_ID_STRIDE: Final = 1 << 40
+"""The size of each client's range of lease ids, for leases whose id the client chooses."""
 
 
-def end_of(prefix: bytes) -> bytes:
-    """The end of the range of all keys with a prefix."""
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the `range_end` that selects all keys with `prefix`."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadOptions:
-    """How much there is to do.  Each client has its own random numbers, drawn from the seed."""
+    """The size and shape of the etcd workload. Each client derives its own random generator from the seed."""
 
     seed: int
     clients: int = 10
     operations_per_s: float = 100.0
-    """Of all clients together, while they are not kept waiting."""
+    """The target rate of all clients together. Slow responses lower the actual rate."""
     keys: int = 10
-    """Half of them are registers, for which there is a second check; all come and go."""
+    """The number of keys. Half of them are registers, which are also checked for linearizability. Any key may be
+    deleted.
+    """
     max_operations: int | None = None
-    """Of each client."""
-    chroniclers: frozenset[int] = frozenset({0, 1})
-    """Clients that watch the whole keyspace from the first revision on."""
-    has_users: bool = False
-    """They are switched on while clients work; all of these are root."""
-    hurries: tuple[tuple[float, float], ...] = ()
-    """From when to when half of the clients write without waiting for answers, in true time."""
+    """The limit per client."""
+    history_watchers: frozenset[int] = frozenset({0, 1})
+    """The numbers of the clients that watch the whole keyspace from the first revision, so that the checker sees every
+    change.
+    """
+    use_auth: bool = False
+    """Whether authentication is enabled during the run. If so, all clients log in as root."""
+    write_bursts: tuple[tuple[float, float], ...] = ()
+    """The (start, end) intervals, in true time, during which half of the clients write without waiting for
+    responses.
+    """
 
     def registers(self) -> list[bytes]:
-        return [REGISTERS + b"%d" % number for number in range(max(1, self.keys // 2))]
+        return [REGISTER_PREFIX + b"%d" % number for number in range(max(1, self.keys // 2))]
 
-    def keys_that_come_and_go(self) -> list[bytes]:
-        return [KEYS + b"%d" % number for number in range(max(1, self.keys - self.keys // 2))]
+    def transient_keys(self) -> list[bytes]:
+        return [KEY_PREFIX + b"%d" % number for number in range(max(1, self.keys - self.keys // 2))]
 
 
-class Resource:
-    """What the locks guard outside of the cluster.  It takes no token below one that it has seen."""
+class FencedResource:
+    """A lock-protected resource outside the cluster that rejects fencing tokens lower than the highest it has seen."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
-        self._highest: dict[bytes, int] = {}
+        self._highest_tokens: dict[bytes, int] = {}
 
-    def use(self, hold: Hold) -> bool:
-        """Whether it took the holder's token."""
-        accepted = hold.token >= self._highest.get(hold.lock, 0)
+    def use(self, hold: LockAcquisition) -> bool:
+        """Record an access by a lock holder, and return whether its token was accepted."""
+        accepted = hold.token >= self._highest_tokens.get(hold.lock, 0)
         if accepted:
-            self._highest[hold.lock] = hold.token
-        self._recorder.history.uses.append(Use(hold.lock, hold.client, hold.token, self._recorder.now_s(), accepted))
+            self._highest_tokens[hold.lock] = hold.token
+        self._recorder.history.accesses.append(
+            ResourceAccess(hold.lock, hold.client, hold.token, self._recorder.now_s(), accepted)
+        )
         self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses refused"] += 1
         return accepted
 
 
 @dataclass(slots=True)
-class World:
-    """What all clients of a run share.  No asyncio in it: each client has a loop of its own."""
+class SharedState:
+    """State that all clients of a run share. It holds no asyncio objects, because each client has its own event
+    loop.
+    """
 
     servers: Sequence[str]
     options: WorkloadOptions
     recorder: Recorder
-    resource: Resource
-    chronicled_revision: int = 0
-    """Up to here some chronicler was told of everything, so up to here nobody needs the past."""
+    resource: FencedResource
+    recorded_revision: int = 0
+    """The history watchers have recorded every event up to this revision, so it is safe to compact up to here."""
     compacted_revision: int = 0
-    """Up to here somebody has tried to compact."""
+    """The highest revision that a client has tried to compact."""
     leases: dict[int, None] = field(default_factory=dict)
-    """Those that were granted, as far as it is known, in order."""
-    users_are_on: bool = False
-    """What nobody has the right to do is refused."""
+    """The ids of the leases that are known to have been granted, as an ordered set."""
+    auth_enabled: bool = False
+    """Whether authentication has been enabled, so that the servers enforce permissions."""
     hashes: dict[tuple[int, int], int] = field(default_factory=dict)
-    """(revision, compacted revision) -> what some member said."""
+    """The first hash that any member reported for each (revision, compacted revision)."""
     stopping: bool = False
 
 
-class Client:
-    """What it does is in the modules of the activities."""
+class WorkloadClient:
+    """One simulated etcd client's connection, random generator and rate limit, passed to each activity function."""
 
-    def __init__(self, world: World, number: int) -> None:
-        self.world = world
+    def __init__(self, shared: SharedState, number: int) -> None:
+        self.shared = shared
         self.number = number
         self.name = f"client-{number}"
-        self.random = Random(f"{world.options.seed}/{self.name}")
+        self.random = Random(f"{shared.options.seed}/{self.name}")
         self.etcd = RecordedClient(
-            world.recorder, self.name, world.servers, self.random, "root" if world.options.has_users else ""
+            shared.recorder, self.name, shared.servers, self.random, "root" if shared.options.use_auth else ""
         )
-        self.watches: list[LiveWatch] = []
-        """Those that are not over, as far as it is known."""
-        self._values = 0
-        self._leases = 0
-        self._gap_s = world.options.clients / world.options.operations_per_s
+        self.watches: list[RecordedWatch] = []
+        """The watches that are not known to have ended."""
+        self._value_count = 0
+        self._lease_count = 0
+        self._call_interval_s = shared.options.clients / shared.options.operations_per_s
         self._next_at_s = 0.0
-        self._paced_calls = 0
+        self._throttled_calls = 0
 
-    # --- pace --------------------------------------------------------------------------------
+    # --- rate limiting -----------------------------------------------------------------------
 
-    def may_go_on(self) -> bool:
-        most = self.world.options.max_operations
-        return not self.world.stopping and (most is None or self.etcd.calls < most)
+    def should_continue(self) -> bool:
+        limit = self.shared.options.max_operations
+        return not self.shared.stopping and (limit is None or self.etcd.call_count < limit)
 
-    async def pace(self) -> None:
-        """Wait until as much time has passed as the calls since the last time were worth."""
+    async def throttle(self) -> None:
+        """Sleep long enough for the calls made since the last invocation to stay within the target rate."""
         now_s = asyncio.get_running_loop().time()
-        worth_s = max(self.etcd.calls - self._paced_calls, 1) * self._gap_s * self.random.uniform(0.5, 1.5)
-        self._paced_calls = self.etcd.calls
-        # After a standstill nobody makes up for what was not done.
-        self._next_at_s = max(self._next_at_s + worth_s, now_s - 1.0)
+        delay_s = (
+            max(self.etcd.call_count - self._throttled_calls, 1) * self._call_interval_s * self.random.uniform(0.5, 1.5)
+        )
+        self._throttled_calls = self.etcd.call_count
+        # After a stall, catch up on at most one second of missed calls.
+        self._next_at_s = max(self._next_at_s + delay_s, now_s - 1.0)
         if self._next_at_s > now_s:
-            await asyncio.sleep(min(self._next_at_s - now_s, 2 * worth_s))
+            await asyncio.sleep(min(self._next_at_s - now_s, 2 * delay_s))
 
-    def is_in_hurry(self) -> bool:
-        now_s = self.world.recorder.now_s()
-        return self.number % 2 == 1 and any(begin_s <= now_s < end_s for begin_s, end_s in self.world.options.hurries)
+    def is_in_write_burst(self) -> bool:
+        now_s = self.shared.recorder.now_s()
+        return self.number % 2 == 1 and any(
+            start_s <= now_s < end_s for start_s, end_s in self.shared.options.write_bursts
+        )
 
-    # --- small things that activities need -----------------------------------------------------
+    # --- helpers for activities ----------------------------------------------------------------
 
     def new_value(self) -> bytes:
-        """Unlike any other that is ever written."""
-        self._values += 1
-        return f"{self.name}.{self._values}".encode()
+        """Return a value that is unique within the run."""
+        self._value_count += 1
+        return f"{self.name}.{self._value_count}".encode()
 
-    def new_lease(self) -> int:
-        """An id of its own, or 0: the server is to draw one."""
-        self._leases += 1
-        return 0 if self.random.random() < 0.5 else (self.number + 1) * NUMBER_OF_LEASE + self._leases
+    def new_lease_id(self) -> int:
+        """Return either a unique lease id or 0, which lets the server choose one."""
+        self._lease_count += 1
+        return 0 if self.random.random() < 0.5 else (self.number + 1) * LEASE_ID_STRIDE + self._lease_count
 
-    def some_register(self) -> bytes:
-        return self.random.choice(self.world.options.registers())
+    def random_register(self) -> bytes:
+        return self.random.choice(self.shared.options.registers())
 
-    def some_key(self) -> bytes:
-        return self.random.choice(self.world.options.keys_that_come_and_go())
+    def random_key(self) -> bytes:
+        return self.random.choice(self.shared.options.transient_keys())
 
-    def some_leased_key(self) -> bytes:
-        return LEASED + b"%d" % self.random.randrange(MOST_LEASED)
+    def random_leased_key(self) -> bytes:
+        return LEASED_PREFIX + b"%d" % self.random.randrange(LEASED_KEY_COUNT)
 
-    def some_past_revision(self) -> int:
-        """Mostly one that can still be read."""
-        latest = max(self.world.chronicled_revision, 1)
-        return self.random.randrange(min(max(self.world.compacted_revision, 1), latest), latest + 1)
+    def random_past_revision(self) -> int:
+        """Return a past revision that has probably not been compacted."""
+        latest = max(self.shared.recorded_revision, 1)
+        return self.random.randrange(min(max(self.shared.compacted_revision, 1), latest), latest + 1)

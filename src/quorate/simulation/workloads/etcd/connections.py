@@ -1,32 +1,32 @@
-"""What clients do with connections: on to another member, and pauses in which nobody hears of them."""
+"""Workload activities that disrupt an etcd client's connection by reconnecting or pausing."""
 
 from __future__ import annotations
 
 import asyncio
 
-from quorate.simulation.workloads.etcd.client import Client
+from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.values import use_register
 from quorate.simulation.workloads.etcd.watches import use_watch
 
 
-async def move(client: Client) -> None:
-    """On to the next member, with all watches."""
-    client.etcd.etcd.drop_connection()
+async def switch_member(client: WorkloadClient) -> None:
+    """Drop the connection, so that the client and its watches move to the next member."""
+    client.etcd.raw.drop_connection()
     await use_register(client)
 
 
-async def stand_still(client: Client) -> None:
-    """For so long that there may be much to catch up with, or nothing to catch up with any more."""
+async def pause_client(client: WorkloadClient) -> None:
+    """Suspend the client long enough for its watches to fall far behind or be overtaken by compaction."""
     await use_watch(client)
-    client.etcd.etcd.suspend()
+    client.etcd.raw.suspend()
     await asyncio.sleep(client.random.uniform(0.2, 6.0))
-    client.etcd.etcd.resume()
+    client.etcd.raw.resume()
     await use_register(client)
 
 
-async def break_off(client: Client) -> None:
-    """Ask, and cut the connection with the answer on its way."""
-    asked = asyncio.ensure_future(use_register(client))
+async def disconnect_during_request(client: WorkloadClient) -> None:
+    """Send a request and drop the connection while it is in flight."""
+    request_task = asyncio.ensure_future(use_register(client))
     await asyncio.sleep(client.random.uniform(0.0, 0.01))
-    client.etcd.etcd.drop_connection()
-    await asked
+    client.etcd.raw.drop_connection()
+    await request_task

@@ -1,12 +1,12 @@
-"""What clients do with leases: kept alive for a while, with keys under them, then left, revoked, or forgotten."""
+"""Workload activities that grant an etcd lease, attach keys to it, and then revoke it or let it expire."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Final
 
-from quorate.simulation.workloads.etcd.client import Client
-from quorate.simulation.workloads.etcd.values import put_of, use_register
+from quorate.simulation.workloads.etcd.client import WorkloadClient
+from quorate.simulation.workloads.etcd.values import put_op, use_register
 from quorate.wire.etcd.messages import (
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -17,130 +17,132 @@ from quorate.wire.etcd.messages import (
     TxnRequest,
 )
 
-TTLS_S: Final = (2, 5)
-MOST_UNDER_WAY: Final = 12
-"""Keep-alives of one lease that wait for their answers."""
-LATE_S: Final = (-0.005, 0.055)
-"""When a client comes back that let its lease's time pass: about when the leader, which looks now and then, sees it."""
-LATE_GAP_S: Final = 0.01
-LIVES_S: Final = (0.5, 8.0)
-"""How long a lease is kept alive."""
+TTL_RANGE_S: Final = (2, 5)
+MAX_KEEP_ALIVES_IN_FLIGHT: Final = 12
+"""The limit per lease."""
+LATE_OFFSET_RANGE_S: Final = (-0.005, 0.055)
+"""When late keep-alives start, relative to the end of the TTL. They race with the leader's periodic expiry check."""
+MAX_LATE_GAP_S: Final = 0.01
+LIFETIME_RANGE_S: Final = (0.5, 8.0)
+"""How long a client keeps a lease alive."""
 
 
-class LiveLease:
-    """A lease that is kept alive by its client, as long as that can."""
+class ActiveLease:
+    """A granted lease that a background task keeps alive until it is abandoned, is revoked or expires."""
 
-    def __init__(self, client: Client, number: int, ttl_s: int) -> None:
-        self.number = number
+    def __init__(self, client: WorkloadClient, lease_id: int, ttl_s: int) -> None:
+        self.id = lease_id
         self.ttl_s = ttl_s
-        self.is_over = False
-        """The server said so."""
+        self.has_ended = False
+        """Whether the server has reported that the lease no longer exists."""
         self._client = client
-        self._task = asyncio.ensure_future(self._keep())
+        self._task = asyncio.ensure_future(self._keep_alive_loop())
 
-    async def _keep(self) -> None:
-        """As `clientv3` does, whether the last one was answered or not."""
-        under_way: set[asyncio.Task[None]] = set()
-        while not self.is_over:
-            if len(under_way) < MOST_UNDER_WAY:
-                beat = asyncio.ensure_future(self._beat())
-                under_way.add(beat)
-                beat.add_done_callback(under_way.discard)
+    async def _keep_alive_loop(self) -> None:
+        """Send keep-alives periodically without waiting for earlier responses, as etcd's `clientv3` does."""
+        in_flight: set[asyncio.Task[None]] = set()
+        while not self.has_ended:
+            if len(in_flight) < MAX_KEEP_ALIVES_IN_FLIGHT:
+                task = asyncio.ensure_future(self._send_keep_alive())
+                in_flight.add(task)
+                task.add_done_callback(in_flight.discard)
             await asyncio.sleep(self.ttl_s / 3)
 
-    async def _beat(self) -> None:
-        answer = await self._client.etcd.keep_alive(self.number)
-        if answer is not None and answer.ttl_s <= 0:
-            self.is_over = True
+    async def _send_keep_alive(self) -> None:
+        result = await self._client.etcd.keep_alive(self.id)
+        if result is not None and result.ttl_s <= 0:
+            self.has_ended = True
 
-    async def come_late(self) -> None:
-        """Leave it, and come back when its time is just about over."""
-        self.leave()
-        await self._beat()
-        await asyncio.sleep(self.ttl_s + self._client.random.uniform(*LATE_S))
-        beats = []
-        for _ in range(MOST_UNDER_WAY):
-            beats.append(asyncio.ensure_future(self._beat()))
-            await asyncio.sleep(self._client.random.uniform(0.0, LATE_GAP_S))
-        await asyncio.gather(*beats)
+    async def renew_near_expiry(self) -> None:
+        """Stop renewing the lease, then send a burst of keep-alives at about the time when it expires."""
+        self.abandon()
+        await self._send_keep_alive()
+        await asyncio.sleep(self.ttl_s + self._client.random.uniform(*LATE_OFFSET_RANGE_S))
+        tasks = []
+        for _ in range(MAX_KEEP_ALIVES_IN_FLIGHT):
+            tasks.append(asyncio.ensure_future(self._send_keep_alive()))
+            await asyncio.sleep(self._client.random.uniform(0.0, MAX_LATE_GAP_S))
+        await asyncio.gather(*tasks)
 
-    def leave(self) -> None:
-        """It ends when its time is over."""
+    def abandon(self) -> None:
+        """Stop sending keep-alives, so that the lease expires after its TTL."""
         self._task.cancel()
 
     async def revoke(self) -> None:
-        self.leave()
-        await self._client.etcd.do(LeaseRevokeRequest(ID=self.number))
+        self.abandon()
+        await self._client.etcd.call(LeaseRevokeRequest(ID=self.id))
 
 
-async def grant(client: Client) -> LiveLease | None:
-    """None where it was not granted, as far as it is known."""
-    call = await client.etcd.do(LeaseGrantRequest(TTL=client.random.randrange(*TTLS_S), ID=client.new_lease()))
+async def grant_lease(client: WorkloadClient) -> ActiveLease | None:
+    """Request a lease and keep it alive. Return `None` if the request failed or its outcome is unknown."""
+    call = await client.etcd.call(
+        LeaseGrantRequest(TTL=client.random.randrange(*TTL_RANGE_S), ID=client.new_lease_id())
+    )
     if not isinstance(call.response, LeaseGrantResponse):
         return None
-    client.world.leases[call.response.ID] = None
-    return LiveLease(client, call.response.ID, call.response.TTL)
+    client.shared.leases[call.response.ID] = None
+    return ActiveLease(client, call.response.ID, call.response.TTL)
 
 
-async def use_lease(client: Client) -> None:
-    """One lease's life."""
+async def use_lease(client: WorkloadClient) -> None:
+    """Grant a lease and use it for a while, then revoke it, renew it late or abandon it."""
     random = client.random
-    lease = await grant(client)
+    lease = await grant_lease(client)
     if lease is None:
         return
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + random.uniform(*LIVES_S)
-    while loop.time() < until_s and client.may_go_on() and not lease.is_over:
+    deadline_s = loop.time() + random.uniform(*LIFETIME_RANGE_S)
+    while loop.time() < deadline_s and client.should_continue() and not lease.has_ended:
         await _use_leased_key(client, lease)
-        await client.pace()
+        await client.throttle()
         if random.random() < 0.5:
             await use_register(client)
-            await client.pace()
-    end = random.random()
-    if end < 0.4:
+            await client.throttle()
+    roll = random.random()
+    if roll < 0.4:
         await lease.revoke()
-    elif end < 0.6 and client.may_go_on():
-        await lease.come_late()
+    elif roll < 0.6 and client.should_continue():
+        await lease.renew_near_expiry()
     else:
-        lease.leave()
-    client.world.recorder.coverage["leases revoked" if end < 0.4 else "leases left"] += 1
+        lease.abandon()
+    client.shared.recorder.coverage["leases revoked" if roll < 0.4 else "leases left"] += 1
 
 
-async def _use_leased_key(client: Client, lease: LiveLease) -> None:
-    key = client.some_leased_key()
+async def _use_leased_key(client: WorkloadClient, lease: ActiveLease) -> None:
+    key = client.random_leased_key()
     value = client.new_value()
-    chance = client.random.random()
-    if chance < 0.5:
-        await client.etcd.do(PutRequest(key=key, value=value, lease=lease.number, prev_kv=chance < 0.2))
-    elif chance < 0.6:
-        other = client.some_leased_key()
-        puts = [PutRequest(key=name, value=value, lease=lease.number) for name in dict.fromkeys((key, other))]
-        await client.etcd.do(TxnRequest(success=[put_of(put) for put in puts]))
-    elif chance < 0.7:
-        await client.etcd.do(PutRequest(key=key, value=value))
-    elif chance < 0.75:
-        await client.etcd.do(PutRequest(key=key, value=value, ignore_lease=True))
-    elif chance < 0.8:
-        await client.etcd.do(PutRequest(key=key, lease=lease.number, ignore_value=True))
-    elif chance < 0.9:
-        await client.etcd.do(LeaseTimeToLiveRequest(ID=lease.number, keys=True))
+    roll = client.random.random()
+    if roll < 0.5:
+        await client.etcd.call(PutRequest(key=key, value=value, lease=lease.id, prev_kv=roll < 0.2))
+    elif roll < 0.6:
+        other_key = client.random_leased_key()
+        puts = [PutRequest(key=name, value=value, lease=lease.id) for name in dict.fromkeys((key, other_key))]
+        await client.etcd.call(TxnRequest(success=[put_op(put) for put in puts]))
+    elif roll < 0.7:
+        await client.etcd.call(PutRequest(key=key, value=value))
+    elif roll < 0.75:
+        await client.etcd.call(PutRequest(key=key, value=value, ignore_lease=True))
+    elif roll < 0.8:
+        await client.etcd.call(PutRequest(key=key, lease=lease.id, ignore_value=True))
+    elif roll < 0.9:
+        await client.etcd.call(LeaseTimeToLiveRequest(ID=lease.id, keys=True))
     else:
-        await _look_at_another(client)
+        await _use_any_lease(client)
 
 
-async def _look_at_another(client: Client) -> None:
-    """A lease of anybody's, maybe long over."""
-    known = list(client.world.leases)[-20:]
-    chance = client.random.random()
-    if chance < 0.3 or not known:
-        await client.etcd.do(LeaseLeasesRequest())
+async def _use_any_lease(client: WorkloadClient) -> None:
+    """List the leases, or send a request for a recent lease of any client, which may have ended already."""
+    recent_ids = list(client.shared.leases)[-20:]
+    roll = client.random.random()
+    if roll < 0.3 or not recent_ids:
+        await client.etcd.call(LeaseLeasesRequest())
         return
-    number = client.random.choice(known)
-    if chance < 0.6:
-        await client.etcd.do(LeaseTimeToLiveRequest(ID=number, keys=True))
-    elif chance < 0.8:
-        await client.etcd.do(PutRequest(key=client.some_leased_key(), value=client.new_value(), lease=number))
-    elif chance < 0.9:
-        await client.etcd.keep_alive(number)
+    lease_id = client.random.choice(recent_ids)
+    if roll < 0.6:
+        await client.etcd.call(LeaseTimeToLiveRequest(ID=lease_id, keys=True))
+    elif roll < 0.8:
+        await client.etcd.call(PutRequest(key=client.random_leased_key(), value=client.new_value(), lease=lease_id))
+    elif roll < 0.9:
+        await client.etcd.keep_alive(lease_id)
     else:
-        await client.etcd.do(LeaseRevokeRequest(ID=number))
+        await client.etcd.call(LeaseRevokeRequest(ID=lease_id))

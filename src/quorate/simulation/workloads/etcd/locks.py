@@ -1,6 +1,7 @@
-"""Locks: claims under leases, each waiting for the one in front; what a holder writes, it writes if its claim is there.
+"""Workload activity that acquires etcd locks and makes fenced writes while it holds them.
 
-Source: etcd's `concurrency` recipes.
+Each contender creates a claim key under its lease and waits for the preceding claim to be deleted. A holder's writes
+are conditional on its claim. This follows etcd's `concurrency` recipes.
 """
 
 from __future__ import annotations
@@ -8,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.checking.etcd.records import Hold
-from quorate.simulation.workloads.etcd.client import GUARDED, LOCKS, Client, end_of
-from quorate.simulation.workloads.etcd.leases import LiveLease, grant
-from quorate.simulation.workloads.etcd.values import put_of, read_of, use_register
+from quorate.checking.etcd.records import LockAcquisition
+from quorate.simulation.workloads.etcd.client import GUARDED_PREFIX, LOCK_PREFIXES, WorkloadClient, prefix_end
+from quorate.simulation.workloads.etcd.leases import ActiveLease, grant_lease
+from quorate.simulation.workloads.etcd.values import put_op, range_op, use_register
 from quorate.wire.etcd.messages import (
     Compare,
     DeleteRangeRequest,
@@ -23,97 +24,114 @@ from quorate.wire.etcd.messages import (
     WatchCreateRequest,
 )
 
-WAIT_S: Final = 6.0
-"""After so long a client gives its claim up."""
-FREEZE_CHANCE: Final = 0.15
-"""How often a holder stands still for longer than its lease lasts, and then goes on as if nothing had been."""
+ACQUIRE_TIMEOUT_S: Final = 6.0
+"""How long a client waits for a lock before it withdraws its claim."""
+PAUSE_PROBABILITY: Final = 0.15
+"""The probability that a holder pauses for longer than its lease's TTL and then continues as if it still held the
+lock.
+"""
 
 
-async def use_lock(client: Client) -> None:
-    lock = client.random.choice(LOCKS)
-    lease = await grant(client)
+async def use_lock(client: WorkloadClient) -> None:
+    lock = client.random.choice(LOCK_PREFIXES)
+    lease = await grant_lease(client)
     if lease is None:
         return
-    claim = lock + b"%x" % lease.number
-    absent = Compare(key=claim, target=Compare.CREATE, create_revision=0)
-    put = PutRequest(key=claim, value=client.new_value(), lease=lease.number)
-    claimed = await client.etcd.do(TxnRequest(compare=[absent], success=[put_of(put)], failure=[read_of(claim)]))
-    if isinstance(claimed.response, TxnResponse) and claimed.response.succeeded:
-        hold = await _acquire(client, lease, lock, claim, claimed.revision)
-        if hold is not None:
-            client.world.recorder.history.holds.append(hold)
-            client.world.recorder.coverage["locks acquired"] += 1
-            await work(client, lease, hold)
-    await release(client, lease, claim)
-
-
-async def _acquire(client: Client, lease: LiveLease, lock: bytes, claim: bytes, token: int) -> Hold | None:
-    """Wait until the claim is the oldest.  None where that takes too long, or the claim is gone."""
-    loop = asyncio.get_running_loop()
-    give_up_at_s = loop.time() + WAIT_S
-    oldest_first = RangeRequest(
-        key=lock, range_end=end_of(lock), sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND
+    claim_key = lock + b"%x" % lease.id
+    is_absent = Compare(key=claim_key, target=Compare.CREATE, create_revision=0)
+    put = PutRequest(key=claim_key, value=client.new_value(), lease=lease.id)
+    claim_call = await client.etcd.call(
+        TxnRequest(compare=[is_absent], success=[put_op(put)], failure=[range_op(claim_key)])
     )
-    while loop.time() < give_up_at_s and client.may_go_on() and not lease.is_over:
-        listed = await client.etcd.do(oldest_first)
-        if not isinstance(listed.response, RangeResponse):
+    if isinstance(claim_call.response, TxnResponse) and claim_call.response.succeeded:
+        hold = await _acquire(client, lease, lock, claim_key, claim_call.revision)
+        if hold is not None:
+            client.shared.recorder.history.acquisitions.append(hold)
+            client.shared.recorder.coverage["locks acquired"] += 1
+            await run_critical_section(client, lease, hold)
+    await release_lock(client, lease, claim_key)
+
+
+async def _acquire(
+    client: WorkloadClient, lease: ActiveLease, lock: bytes, claim_key: bytes, token: int
+) -> LockAcquisition | None:
+    """Wait until the claim is the oldest. Return `None` on timeout, if the claim is gone, or if the client must
+    stop.
+    """
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + ACQUIRE_TIMEOUT_S
+    oldest_first = RangeRequest(
+        key=lock, range_end=prefix_end(lock), sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND
+    )
+    while loop.time() < deadline_s and client.should_continue() and not lease.has_ended:
+        list_call = await client.etcd.call(oldest_first)
+        if not isinstance(list_call.response, RangeResponse):
             continue
-        line = [item.key for item in listed.response.kvs]
-        if claim not in line:
+        queue = [item.key for item in list_call.response.kvs]
+        if claim_key not in queue:
             return None
-        place = line.index(claim)
-        if place == 0:
-            return Hold(lock, claim, client.name, token, listed.revision, client.world.recorder.now_s())
-        await _wait_for_end(client, lease, line[place - 1], listed.revision + 1, give_up_at_s)
+        index = queue.index(claim_key)
+        if index == 0:
+            return LockAcquisition(
+                lock, claim_key, client.name, token, list_call.revision, client.shared.recorder.now_s()
+            )
+        await _wait_for_deletion(client, lease, queue[index - 1], list_call.revision + 1, deadline_s)
     return None
 
 
-async def _wait_for_end(client: Client, lease: LiveLease, key: bytes, start: int, give_up_at_s: float) -> None:
-    """Of the claim in front."""
+async def _wait_for_deletion(
+    client: WorkloadClient, lease: ActiveLease, key: bytes, start_revision: int, deadline_s: float
+) -> None:
+    """Wait until `key`, the preceding claim, is deleted, or until waiting is pointless. Use registers in the
+    meantime.
+    """
     loop = asyncio.get_running_loop()
-    request = WatchCreateRequest(key=key, start_revision=start, filters=[WatchCreateRequest.NOPUT])
-    live = client.etcd.watch(request)
+    request = WatchCreateRequest(key=key, start_revision=start_revision, filters=[WatchCreateRequest.NOPUT])
+    watch = client.etcd.watch(request)
     try:
-        while loop.time() < give_up_at_s and client.may_go_on() and not lease.is_over and not live.is_over:
-            if any(delivery.response.events for delivery in live.record.deliveries):
+        while loop.time() < deadline_s and client.should_continue() and not lease.has_ended and not watch.has_ended:
+            if any(delivery.response.events for delivery in watch.record.deliveries):
                 return
             await use_register(client)
-            await client.pace()
+            await client.throttle()
     finally:
-        live.cancel()
+        watch.cancel()
 
 
-async def work(client: Client, lease: LiveLease, hold: Hold) -> None:
+async def run_critical_section(client: WorkloadClient, lease: ActiveLease, hold: LockAcquisition) -> None:
+    """Use the resources that the lock protects, and sometimes use them again after the lease has expired."""
     for _ in range(client.random.randrange(1, 4)):
-        if not client.world.resource.use(hold) or not await _write(client, hold):
+        if not client.shared.resource.use(hold) or not await _fenced_write(client, hold):
             break
-        await client.pace()
-    if client.random.random() < FREEZE_CHANCE:
-        lease.leave()
-        client.etcd.etcd.suspend()
+        await client.throttle()
+    if client.random.random() < PAUSE_PROBABILITY:
+        lease.abandon()
+        client.etcd.raw.suspend()
         await asyncio.sleep(lease.ttl_s + client.random.uniform(1.0, 4.0))
-        client.world.resource.use(hold)
-        client.etcd.etcd.resume()
-        await _write(client, hold)
+        client.shared.resource.use(hold)
+        client.etcd.raw.resume()
+        await _fenced_write(client, hold)
 
 
-async def _write(client: Client, hold: Hold) -> bool:
-    """What the lock guards within the cluster: done only if the claim is still there."""
-    key = GUARDED + hold.lock
+async def _fenced_write(client: WorkloadClient, hold: LockAcquisition) -> bool:
+    """Write the key that the lock protects if the claim still exists. Return whether the write is known to have
+    succeeded.
+    """
+    key = GUARDED_PREFIX + hold.lock
     fence = Compare(key=hold.claim, target=Compare.CREATE, create_revision=hold.token)
-    put = put_of(PutRequest(key=key, value=client.new_value(), prev_kv=True))
-    written = await client.etcd.do(TxnRequest(compare=[fence], success=[put], failure=[read_of(key)]))
-    if not isinstance(written.response, TxnResponse):
+    put = put_op(PutRequest(key=key, value=client.new_value(), prev_kv=True))
+    call = await client.etcd.call(TxnRequest(compare=[fence], success=[put], failure=[range_op(key)]))
+    if not isinstance(call.response, TxnResponse):
         return False
-    done = written.response.succeeded
-    client.world.recorder.coverage["fenced writes done" if done else "fenced writes refused"] += 1
-    return done
+    succeeded = call.response.succeeded
+    client.shared.recorder.coverage["fenced writes done" if succeeded else "fenced writes refused"] += 1
+    return succeeded
 
 
-async def release(client: Client, lease: LiveLease, claim: bytes) -> None:
-    """By its own deletion, or with its lease."""
+async def release_lock(client: WorkloadClient, lease: ActiveLease, claim_key: bytes) -> None:
+    """Release the lock, either by deleting the claim or by revoking its lease."""
     if client.random.random() < 0.5:
-        await client.etcd.do(DeleteRangeRequest(key=claim))
-        lease.leave()
+        await client.etcd.call(DeleteRangeRequest(key=claim_key))
+        lease.abandon()
     else:
         await lease.revoke()

@@ -1,6 +1,7 @@
-"""What operators' tools do beside the load: snapshots, hashes; and locks that are left to the server.
+"""Workload activities for etcd's snapshot, hash, membership and server-side lock RPCs.
 
-A snapshot is read as a new cluster would read it, and held against the model as a read of everything at its revision.
+A snapshot is loaded in the same way as for a new cluster, and is checked against the model as a read of all keys at its
+revision.
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ from collections.abc import Awaitable, Callable
 from hashlib import sha256
 from typing import Final, TypeVar
 
-from quorate.checking.etcd.records import EVERYTHING, Call, Finding, Hold
-from quorate.client.etcd.auth import User
+from quorate.checking.etcd.records import ALL_KEYS, Call, EtcdViolation, LockAcquisition
+from quorate.client.etcd.auth import Authenticator
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.services.etcd.backup.bbolt.reader import open_database
-from quorate.services.etcd.backup.bbolt_import import load
+from quorate.services.etcd.backup.bbolt_import import load_state
 from quorate.services.etcd.store.store import Store
 from quorate.simulation.workloads.etcd.auth import ROOT
-from quorate.simulation.workloads.etcd.client import LOCKS, Client
-from quorate.simulation.workloads.etcd.leases import grant
-from quorate.simulation.workloads.etcd.locks import WAIT_S, release, work
-from quorate.simulation.workloads.etcd.values import put_of, read_of
+from quorate.simulation.workloads.etcd.client import LOCK_PREFIXES, WorkloadClient
+from quorate.simulation.workloads.etcd.leases import grant_lease
+from quorate.simulation.workloads.etcd.locks import ACQUIRE_TIMEOUT_S, release_lock, run_critical_section
+from quorate.simulation.workloads.etcd.values import put_op, range_op
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.messages import (
     Compare,
@@ -33,140 +34,160 @@ from quorate.wire.etcd.messages import (
     TxnRequest,
 )
 
-SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
-HASH: Final = "/etcdserverpb.Maintenance/HashKV"
-LOCK: Final = "/v3lockpb.Lock/Lock"
-MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
-MEMBER_LIST: Final = "/etcdserverpb.Cluster/MemberList"
-PATIENCE_S: Final = 3.0
-HASHED: Final = 8
-"""Revisions, and one more."""
+SNAPSHOT_METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
+HASH_KV_METHOD: Final = "/etcdserverpb.Maintenance/HashKV"
+LOCK_METHOD: Final = "/v3lockpb.Lock/Lock"
+MEMBER_ADD_METHOD: Final = "/etcdserverpb.Cluster/MemberAdd"
+MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
+CALL_TIMEOUT_S: Final = 3.0
+HASH_LOOKBACK_REVISIONS: Final = 8
+"""How many revisions before the current one are also hashed."""
 DIGEST_BYTES: Final = 32
 
 T = TypeVar("T")
 
 
-async def back_up(client: Client) -> None:
-    """Of whichever member answers: it may be behind, but what it gives was true once."""
-    recorder = client.world.recorder
-    request = RangeRequest(key=EVERYTHING, range_end=EVERYTHING, serializable=True)
+async def check_snapshot(client: WorkloadClient) -> None:
+    """Download a snapshot from a random member and record it as a serializable read: it may be stale but must be
+    consistent.
+    """
+    recorder = client.shared.recorder
+    request = RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS, serializable=True)
     call = Call(client.name, request, recorder.now_s())
 
-    async def ask(channel: Channel) -> bytes:
-        stream = channel.stream(SNAPSHOT)
+    async def send(channel: Channel) -> bytes:
+        stream = channel.stream(SNAPSHOT_METHOD)
         stream.send_last(b"")
         return b"".join([pb.SnapshotResponse.FromString(message).blob async for message in stream])
 
-    file = await _ask_a_member(client, ask)
-    if file is None:
+    snapshot = await _call_random_member(client, send)
+    if snapshot is None:
         return
-    assert sha256(file[:-DIGEST_BYTES]).digest() == file[-DIGEST_BYTES:], "a snapshot is not what its digest says"
+    assert sha256(snapshot[:-DIGEST_BYTES]).digest() == snapshot[-DIGEST_BYTES:], (
+        "the snapshot does not match its SHA-256 digest"
+    )
     store = Store()
-    store.install(load(open_database(file)))
-    everything = store.range(pb.RangeRequest(key=EVERYTHING, range_end=EVERYTHING))
-    call.response = RangeResponse.FromString(everything.body)
+    store.install(load_state(open_database(snapshot)))
+    range_result = store.range(pb.RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS))
+    call.response = RangeResponse.FromString(range_result.body)
     call.response.header = ResponseHeader(revision=store.revision)
     call.returned_at = recorder.now_s()
-    recorder.connections += 1
-    call.connection = recorder.connections
+    recorder.connection_count += 1
+    call.connection = recorder.connection_count
     recorder.history.calls.append(call)
     recorder.coverage["snapshots read"] += 1
 
 
-async def compare_hashes(client: Client) -> None:
-    """Each change has its mark in the hash, and two members that compacted as much have the same one."""
+async def compare_hashes(client: WorkloadClient) -> None:
+    """Check that every change alters the hash, and that members with the same compacted revision report the same
+    hash.
+    """
 
-    async def ask(channel: Channel) -> tuple[int, list[pb.HashKVResponse]]:
-        latest = await _hash(channel, 0)
-        last = latest.header.revision
-        first = max(last - HASHED, latest.compact_revision + 1, 1)
-        return first, [await _hash(channel, revision) for revision in range(first, last + 1)]
+    async def send(channel: Channel) -> tuple[int, list[pb.HashKVResponse]]:
+        latest = await _fetch_hash(channel, 0)
+        last_revision = latest.header.revision
+        first_revision = max(last_revision - HASH_LOOKBACK_REVISIONS, latest.compact_revision + 1, 1)
+        return first_revision, [
+            await _fetch_hash(channel, revision) for revision in range(first_revision, last_revision + 1)
+        ]
 
-    answer = await _ask_a_member(client, ask)
-    if answer is None:
+    response = await _call_random_member(client, send)
+    if response is None:
         return
-    first, found = answer
-    if len(found) > 1 and len({each.compact_revision for each in found}) == 1:
-        client.world.recorder.coverage["hashes compared"] += 1
-        if len({each.hash for each in found}) < len(found):
-            _blame(client, f"of {len(found)} revisions from {first} on, two have the same hash")
-        _compare_with_others(client, first, found[0])
+    first_revision, hashes = response
+    if len(hashes) > 1 and len({item.compact_revision for item in hashes}) == 1:
+        client.shared.recorder.coverage["hashes compared"] += 1
+        if len({item.hash for item in hashes}) < len(hashes):
+            _report_violation(
+                client, f"two of the {len(hashes)} revisions starting at {first_revision} have the same hash"
+            )
+        _compare_with_other_members(client, first_revision, hashes[0])
 
 
-async def _hash(channel: Channel, revision: int) -> pb.HashKVResponse:
+async def _fetch_hash(channel: Channel, revision: int) -> pb.HashKVResponse:
     request = pb.HashKVRequest(revision=revision).SerializeToString()
-    return pb.HashKVResponse.FromString(await channel.unary(HASH, request, PATIENCE_S))
+    return pb.HashKVResponse.FromString(await channel.unary(HASH_KV_METHOD, request, CALL_TIMEOUT_S))
 
 
-def _compare_with_others(client: Client, revision: int, found: pb.HashKVResponse) -> None:
-    key = (revision, found.compact_revision)
-    if client.world.hashes.setdefault(key, found.hash) != found.hash:
-        _blame(client, f"two members have different hashes of revision {revision}, compacted alike")
+def _compare_with_other_members(client: WorkloadClient, revision: int, response: pb.HashKVResponse) -> None:
+    key = (revision, response.compact_revision)
+    if client.shared.hashes.setdefault(key, response.hash) != response.hash:
+        _report_violation(
+            client, f"two members with the same compacted revision report different hashes for revision {revision}"
+        )
 
 
-def _blame(client: Client, text: str, check: str = "hashes") -> None:
-    recorder = client.world.recorder
-    recorder.late.append(Finding(check, text, recorder.now_s(), client.name))
+def _report_violation(client: WorkloadClient, text: str, check: str = "hashes") -> None:
+    recorder = client.shared.recorder
+    recorder.findings.append(EtcdViolation(check, text, recorder.now_s(), client.name))
 
 
-async def add_member_again(client: Client) -> None:
-    """As a script does that has not heard that its member was added."""
+async def add_duplicate_member(client: WorkloadClient) -> None:
+    """Check that adding an existing member fails, as it must when a script retries after a lost response."""
 
-    async def ask(channel: Channel) -> pb.Member:
-        answer = await channel.unary(MEMBER_LIST, b"", PATIENCE_S)
-        member: pb.Member = client.random.choice(pb.MemberListResponse.FromString(answer).members)
+    async def send(channel: Channel) -> pb.Member:
+        response = await channel.unary(MEMBER_LIST_METHOD, b"", CALL_TIMEOUT_S)
+        member: pb.Member = client.random.choice(pb.MemberListResponse.FromString(response).members)
         request = pb.MemberAddRequest(peerURLs=member.peerURLs, isLearner=True).SerializeToString()
-        await channel.unary(MEMBER_ADD, request, PATIENCE_S)
+        await channel.unary(MEMBER_ADD_METHOD, request, CALL_TIMEOUT_S)
         return member
 
-    if (member := await _ask_a_member(client, ask)) is not None:
-        _blame(client, f"the member at {member.peerURLs[0]} was added once more", "members")
+    if (member := await _call_random_member(client, send)) is not None:
+        _report_violation(client, f"the existing member at {member.peerURLs[0]} was added a second time", "members")
 
 
-async def lock_by_server(client: Client) -> None:
-    """As clients do that leave the recipe to the server."""
-    lock = client.random.choice(LOCKS)
-    lease = await grant(client)
+async def use_lock_service(client: WorkloadClient) -> None:
+    """Acquire a lock through the server's `Lock` RPC instead of the client-side recipe."""
+    lock = client.random.choice(LOCK_PREFIXES)
+    lease = await grant_lease(client)
     if lease is None:
         return
-    claim = lock + b"%x" % lease.number
-    recorder = client.world.recorder
-    absent = Compare(key=claim, target=Compare.CREATE, create_revision=0)
-    put = put_of(PutRequest(key=claim, lease=lease.number))
-    # What the server does for it: to put the claim, and to take it back where the client goes away.
-    claiming = TxnRequest(compare=[absent], success=[put], failure=[read_of(claim)])
-    for request in (claiming, DeleteRangeRequest(key=claim)):
+    claim_key = lock + b"%x" % lease.id
+    recorder = client.shared.recorder
+    is_absent = Compare(key=claim_key, target=Compare.CREATE, create_revision=0)
+    put = put_op(PutRequest(key=claim_key, lease=lease.id))
+    # Record the server's writes on behalf of the client as calls with unknown outcomes: it creates the claim, and
+    # deletes it if the client disconnects.
+    claim_txn = TxnRequest(compare=[is_absent], success=[put], failure=[range_op(claim_key)])
+    for request in (claim_txn, DeleteRangeRequest(key=claim_key)):
         recorder.history.calls.append(Call(client.name, request, recorder.now_s()))
 
-    async def ask(channel: Channel) -> pb.LockResponse:
-        request = pb.LockRequest(name=lock[:-1], lease=lease.number).SerializeToString()
-        return pb.LockResponse.FromString(await channel.unary(LOCK, request, WAIT_S))
+    async def send(channel: Channel) -> pb.LockResponse:
+        request = pb.LockRequest(name=lock[:-1], lease=lease.id).SerializeToString()
+        return pb.LockResponse.FromString(await channel.unary(LOCK_METHOD, request, ACQUIRE_TIMEOUT_S))
 
-    answer = await _ask_a_member(client, ask)
-    if answer is not None:
-        at = recorder.now_s()
-        read = await client.etcd.do(RangeRequest(key=claim))
+    response = await _call_random_member(client, send)
+    if response is not None:
+        acquired_at = recorder.now_s()
+        read = await client.etcd.call(RangeRequest(key=claim_key))
         if isinstance(read.response, RangeResponse) and read.response.kvs:
-            hold = Hold(lock, claim, client.name, read.response.kvs[0].create_revision, answer.header.revision, at)
-            recorder.history.holds.append(hold)
+            hold = LockAcquisition(
+                lock,
+                claim_key,
+                client.name,
+                read.response.kvs[0].create_revision,
+                response.header.revision,
+                acquired_at,
+            )
+            recorder.history.acquisitions.append(hold)
             recorder.coverage["locks by the server"] += 1
-            await work(client, lease, hold)
-    await release(client, lease, claim)
+            await run_critical_section(client, lease, hold)
+    await release_lock(client, lease, claim_key)
 
 
-async def _ask_a_member(client: Client, ask: Callable[[Channel], Awaitable[T]]) -> T | None:
-    """On a connection of its own; None where there is no answer."""
-    host, _, port = client.random.choice(client.world.servers).rpartition(":")
+async def _call_random_member(client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
+    """Run `send` on a new connection to a random member. Return `None` on an error or a timeout."""
+    host, _, port = client.random.choice(client.shared.servers).rpartition(":")
     channel = Channel(host, int(port))
-    client.etcd.calls += 1
+    client.etcd.call_count += 1
     try:
-        async with asyncio.timeout(PATIENCE_S + WAIT_S):
+        async with asyncio.timeout(CALL_TIMEOUT_S + ACQUIRE_TIMEOUT_S):
             await channel.connect()
-            if client.world.options.has_users:
-                await User(ROOT, ROOT).log_in(channel, channel.metadata, PATIENCE_S)
-            return await ask(channel)
+            if client.shared.options.use_auth:
+                await Authenticator(ROOT, ROOT).log_in(channel, channel.metadata, CALL_TIMEOUT_S)
+            return await send(channel)
     except (GrpcError, TimeoutError):
-        client.world.recorder.coverage["operators without an answer"] += 1
+        client.shared.recorder.coverage["operators without an answer"] += 1
         return None
     finally:
         await channel.close()

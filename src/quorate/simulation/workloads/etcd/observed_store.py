@@ -1,16 +1,16 @@
-"""The etcd store under observation.
+"""An etcd store that checks its invariants during a simulation and compares its state with the other replicas'.
 
-The door reads the store directly, so what watches is the store itself: a subclass that does what its parent does and
-looks at the outcome.  Checked, beside the agreement of all replicas:
+The frontend reads the store directly, so the checks are in a subclass instead of a wrapper. It checks that all replicas
+agree, and also:
 
-    revision order      revisions never go back, and a batch takes at most one for each of its commands; nor does what
-                        was compacted go back, or beyond the present
-    time order          the time that batches are applied with never goes back, over a snapshot neither
-    attached keys       a key is in the list of the lease that its version names, and in no other; that lease is there
-    state machine agreement   also of a store that was loaded from a snapshot: it is what the store was, from
-                        which the snapshot was made
+- "revision order": The revision never decreases, and grows by at most one per command. The compacted revision never
+  decreases and never exceeds the current revision.
+- "time order": The time at which batches are applied never decreases, even across a snapshot.
+- "attached keys": A key is listed by the lease that its version names and by no other, and that lease exists.
+- "state machine agreement": A store that was restored from a snapshot equals the store that wrote the snapshot.
 
-Not every command takes a revision, so an observed store counts commands, and its snapshots carry that number.
+Not every command increments the revision, so the store identifies its state by the number of applied commands, and
+includes that number in its snapshots.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from typing import Final
 from zlib import crc32
 
 from quorate.consensus.api.replica import NodeId
-from quorate.services.api import Service, SnapshotSlices, StoreLoader
+from quorate.services.api import Service, SnapshotChunks, SnapshotLoader
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.service import make_service
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.snapshot import Loaded, SnapshotWriter
+from quorate.services.etcd.store.snapshot import LoadedState, SnapshotWriter
 from quorate.services.etcd.store.store import Store
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.wire.etcd import etcd_pb2 as pb
 
-VERSIONS_PER_SLICE: Final = 8
-"""A simulated store is small; its snapshots shall have many slices, so that writes come in between."""
-DELETED_AT_ONCE: Final = 20
-"""So that hundreds of keys take several calls."""
+VERSIONS_PER_CHUNK: Final = 8
+"""Simulated stores are small. Small chunks make a snapshot take many steps, so that writes can interleave with it."""
+DELETE_BATCH_SIZE: Final = 20
+"""Small enough that deleting hundreds of keys takes several steps."""
 OPTIONS: Final = EtcdOptions(
     watch_progress_interval_ms=1_000,
     watch_step=5,
@@ -44,135 +44,151 @@ OPTIONS: Final = EtcdOptions(
     watch_rounds=3,
     bcrypt_cost=4,
 )
-"""etcd's ten minutes are more than a run lasts; the watch budgets are tiny, so that the incremental paths run on little
-data; and passwords are hashed in real time."""
-COUNT: Final = Struct(">q")
-_EVERYTHING: Final = pb.RangeRequest(key=b"\0", range_end=b"\0")
+"""etcd's default progress interval of ten minutes is longer than a run. The watch budgets are tiny, so that the
+incremental code paths run even with little data. The bcrypt cost is low because hashing takes real time.
+"""
+COMMAND_COUNT: Final = Struct(">q")
+_RANGE_ALL: Final = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
 
-def observed_etcd(agreement: StoreAgreement, node: NodeId) -> Service:
-    """The service for one node; the agreement is that of its group."""
+def make_observed_etcd(checker: StateHashChecker, node: NodeId) -> Service:
+    """Return the etcd service for one node, with a store that reports to the group's state hash checker."""
     service = make_service(OPTIONS)
-    return replace(service, create_store=lambda: ObservedStore(agreement, node))
+    return replace(service, create_store=lambda: ObservedStore(checker, node))
 
 
-class FinelySlicedStore(Store):
-    """A store whose snapshots take many slices although it is small, so that writes come between them."""
+class SmallChunkStore(Store):
+    """An etcd store that writes snapshots in very small chunks, so that writes can interleave with them."""
 
     def snapshot(self) -> SnapshotWriter:
         writer = super().snapshot()
-        writer.versions_per_slice = VERSIONS_PER_SLICE
+        writer.versions_per_chunk = VERSIONS_PER_CHUNK
         return writer
 
 
-class ObservedStore(FinelySlicedStore):
-    """An etcd store that tells what it came to."""
+class ObservedStore(SmallChunkStore):
+    """An etcd store that checks its invariants and reports its results and state for comparison across replicas."""
 
-    def __init__(self, agreement: StoreAgreement, node: NodeId) -> None:
+    def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
         super().__init__(OPTIONS.quota_bytes)
-        self.deleted_at_once = DELETED_AT_ONCE
-        self.commands = 0
-        """Applied so far."""
-        self._agreement = agreement
+        self.delete_batch_size = DELETE_BATCH_SIZE
+        self.applied_count = 0
+        """The number of commands applied so far."""
+        self._checker = checker
         self._node = node
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         revision, compacted = self.revision, self.compacted_revision
         if time_ms < self.time_ms:
-            self._blame("time order", f"time goes back, from {self.time_ms} to {time_ms} ms")
-        versions = self._keyspace.history.count
+            self._report_violation("time order", f"time went backwards from {self.time_ms} ms to {time_ms} ms")
+        version_count = self._keyspace.history.count
         results = super().apply(commands, time_ms)
-        self._agreement.changed(self._keyspace.history.count - versions, len(results) < len(commands))
-        done = commands[: len(results)]
-        self.commands += len(done)
-        self._check_revisions(revision, compacted, len(done))
-        # Read as by the node that answers: right behind the batch, wherever that ended here.
-        answers = [result if result.answer is None else self.complete(result).finish() for result in results]
-        # One by one: where a batch ends also depends on how far the index has followed a large deletion.
-        for number, (command, answer) in enumerate(zip(done, answers, strict=True), self.commands - len(done) + 1):
-            # Not `hash`, which differs from process to process.
-            self._agreement.applied(self._node, number, crc32(repr((command, time_ms, answer)).encode()))
+        self._checker.on_changes(self._keyspace.history.count - version_count, len(results) < len(commands))
+        applied = commands[: len(results)]
+        self.applied_count += len(applied)
+        self._check_revisions(revision, compacted, len(applied))
+        # Build lazy responses as the responding node would: immediately after the batch, wherever it ended on this
+        # replica.
+        responses = [
+            result if result.lazy_response is None else self.build_response(result).finish() for result in results
+        ]
+        # Report each command separately. Batch boundaries differ between replicas, because they depend on how far the
+        # key index has caught up with a large deletion.
+        for index, (command, response) in enumerate(
+            zip(applied, responses, strict=True), self.applied_count - len(applied) + 1
+        ):
+            # The built-in `hash` would differ between processes.
+            self._checker.check_batch(self._node, index, crc32(repr((command, time_ms, response)).encode()))
         return results
 
-    def _check_revisions(self, revision: int, compacted: int, commands: int) -> None:
-        if not revision <= self.revision <= revision + commands:
-            self._blame("revision order", f"{commands} commands led from revision {revision} to {self.revision}")
+    def _check_revisions(self, revision: int, compacted: int, command_count: int) -> None:
+        if not revision <= self.revision <= revision + command_count:
+            self._report_violation(
+                "revision order", f"{command_count} commands changed the revision from {revision} to {self.revision}"
+            )
         if not compacted <= self.compacted_revision <= self.revision:
-            self._blame("revision order", f"compacted to {self.compacted_revision}, from {compacted}")
+            self._report_violation(
+                "revision order", f"the compacted revision changed from {compacted} to {self.compacted_revision}"
+            )
 
     def checksum(self, part: bytes) -> int:
         checksum = super().checksum(part)
-        self._agreement.summed(self._node, self.commands, part, checksum)
+        self._checker.check_partial_checksum(self._node, self.applied_count, part, checksum)
         return checksum
 
-    def snapshot(self) -> SnapshotSlices:  # type: ignore[override]
-        self.look()
-        return CountedSlices(COUNT.pack(self.commands), super().snapshot())
+    def snapshot(self) -> SnapshotChunks:  # type: ignore[override]
+        self.check_state()
+        return CountedChunks(COMMAND_COUNT.pack(self.applied_count), super().snapshot())
 
-    def restore(self) -> StoreLoader:  # type: ignore[override]
-        return CountedLoader(super().restore(), self._loaded)
+    def restore(self) -> SnapshotLoader:  # type: ignore[override]
+        return CountedLoader(super().restore(), self._on_restored)
 
-    def install(self, loaded: Loaded) -> None:
-        if loaded.revision < self.revision:
-            self._blame("revision order", f"a snapshot takes it from revision {self.revision} to {loaded.revision}")
-        super().install(loaded)
+    def install(self, state: LoadedState) -> None:
+        if state.revision < self.revision:
+            self._report_violation(
+                "revision order", f"a snapshot moved the revision back from {self.revision} to {state.revision}"
+            )
+        super().install(state)
 
-    def _loaded(self, commands: int) -> None:
-        self.commands = commands
-        self.look()
+    def _on_restored(self, applied_count: int) -> None:
+        self.applied_count = applied_count
+        self.check_state()
 
-    def look(self) -> None:
-        """Check the whole state, and that it agrees with the others'.  Takes about 2 us for each version."""
+    def check_state(self) -> None:
+        """Check the lease attachments and compare the whole state with the other replicas'. Takes about 2 us per
+        version.
+        """
         self._check_leases()
-        self._agreement.is_at(self._node, self.commands, crc32(self.digest().encode()))
+        self._checker.check_state(self._node, self.applied_count, crc32(self.digest().encode()))
 
     def _check_leases(self) -> None:
-        found = pb.RangeResponse.FromString(self.range(_EVERYTHING).body)
-        attached = {(item.lease, item.key) for item in found.kvs if item.lease}
-        keys_of, revision = self._keyspace.keys_of, self.revision
-        listed = {(number, key) for number, lease in self.leases.items() for key in keys_of(lease, revision)}
+        response = pb.RangeResponse.FromString(self.range(_RANGE_ALL).body)
+        attached = {(item.lease, item.key) for item in response.kvs if item.lease}
+        keys_of, revision = self._keyspace.lease_keys, self.revision
+        listed = {(lease_id, key) for lease_id, lease in self.leases.items() for key in keys_of(lease, revision)}
         if attached != listed:
-            self._blame(
+            self._report_violation(
                 "attached keys",
-                f"only versions say {sorted(attached - listed)}, {sorted(listed - attached)} only leases",
+                f"(lease, key) pairs found only in keys: {sorted(attached - listed)}; only in leases: "
+                f"{sorted(listed - attached)}",
             )
 
-    def _blame(self, check: str, text: str) -> None:
-        self._agreement.violated(check, f"node {self._node} at revision {self.revision}: {text}")
+    def _report_violation(self, check: str, text: str) -> None:
+        self._checker.report_violation(check, f"node {self._node} at revision {self.revision}: {text}")
 
 
-class CountedSlices:
-    """A snapshot's slices behind one with the number of commands applied."""
+class CountedChunks:
+    """Wraps a snapshot's chunks and prepends one that holds the number of applied commands."""
 
-    def __init__(self, count: bytes, slices: SnapshotSlices) -> None:
+    def __init__(self, count: bytes, chunks: SnapshotChunks) -> None:
         self._count = count
-        self._slices = slices
+        self._chunks = chunks
 
     def __iter__(self) -> Iterator[bytes]:
         yield self._count
-        yield from self._slices
+        yield from self._chunks
 
     def close(self) -> None:
-        self._slices.close()
+        self._chunks.close()
 
 
 class CountedLoader:
-    """Reads them, and tells that number in the end."""
+    """Loads a snapshot written by `CountedChunks` and passes the number of applied commands to a callback."""
 
-    def __init__(self, loader: StoreLoader, loaded: Callable[[int], None]) -> None:
+    def __init__(self, loader: SnapshotLoader, on_restored: Callable[[int], None]) -> None:
         self._loader = loader
-        self._loaded = loaded
+        self._on_restored = on_restored
         self._count: int | None = None
 
-    def feed(self, slice_: bytes) -> None:
+    def feed(self, chunk: bytes) -> None:
         if self._count is None:
-            if len(slice_) != COUNT.size:
-                raise ValueError(f"snapshot: expected the number of commands, found {len(slice_)} bytes")
-            (self._count,) = COUNT.unpack(slice_)
+            if len(chunk) != COMMAND_COUNT.size:
+                raise ValueError(f"snapshot: expected the number of commands, found {len(chunk)} bytes")
+            (self._count,) = COMMAND_COUNT.unpack(chunk)
         else:
-            self._loader.feed(slice_)
+            self._loader.feed(chunk)
 
     def finish(self) -> None:
         self._loader.finish()
         if self._count is not None:
-            self._loaded(self._count)
+            self._on_restored(self._count)

@@ -1,4 +1,7 @@
-"""A client of etcd's API whose calls are recorded: none raises what the server or the network did, the record tells."""
+"""An etcd client wrapper that records every call, watch event and keep-alive in a history for the checker.
+
+Server and network errors are stored in the record instead of being raised.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,18 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TypeAlias, assert_never
 
-from quorate.checking.etcd.descriptions import name_of, request_text
-from quorate.checking.etcd.records import Call, Delivery, Finding, History, KeepAlive, Request, Response, Watch
-from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotDone
+from quorate.checking.etcd.descriptions import format_key_range, format_request
+from quorate.checking.etcd.records import (
+    Call,
+    EtcdViolation,
+    History,
+    KeepAlive,
+    Request,
+    Response,
+    Watch,
+    WatchDelivery,
+)
+from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
 from quorate.client.etcd.client import Watch as ClientWatch
 from quorate.wire.etcd.messages import (
     CompactionRequest,
@@ -29,147 +41,149 @@ from quorate.wire.etcd.messages import (
     WatchResponse,
 )
 
-Note: TypeAlias = Callable[[str, str, str], object]
-"""(client, "invoke" or "return", what)"""
+TraceCallback: TypeAlias = Callable[[str, str, str], object]
+"""Receives the client's name, the event type ("invoke", "return" or "watch") and a description."""
 
 
 @dataclass(slots=True)
 class Recorder:
-    """What all clients of a run record into.  `now_s` is true time."""
+    """Collects the history, coverage counters and violations of all clients in a run. `now_s` returns true time."""
 
     now_s: Callable[[], float]
-    note: Note | None = None
-    """Told what clients do, where a run is traced."""
+    on_trace: TraceCallback | None = None
+    """Called for each client event if the run is traced."""
     history: History = field(default_factory=History)
     coverage: Counter[str] = field(default_factory=Counter)
-    connections: int = 0
-    """Of all clients together."""
-    late: list[Finding] = field(default_factory=list)
-    """What was waited for in vain."""
+    connection_count: int = 0
+    """The total for all clients, used to assign connection ids."""
+    findings: list[EtcdViolation] = field(default_factory=list)
+    """Violations that the clients detected themselves during the run, such as a missed deadline."""
 
-    def tell(self, client: str, kind: str, text: str) -> None:
-        if self.note is not None:
-            self.note(client, kind, text)
+    def trace(self, client: str, kind: str, text: str) -> None:
+        if self.on_trace is not None:
+            self.on_trace(client, kind, text)
 
 
-class LiveWatch:
-    """A watch's record, which goes on to be written, and a way to wait for what comes."""
+class RecordedWatch:
+    """An etcd watch that appends every response to the history and lets callers wait for the next one."""
 
     def __init__(self, recorder: Recorder, client: str, watch: ClientWatch) -> None:
         self.record = Watch(client, watch.request.replaced(), recorder.now_s())
         self.watch = watch
-        self.compacted = 0
-        """The compact revision with which the server ended it."""
+        self.compact_revision = 0
+        """The compact revision with which the server cancelled the watch, or 0."""
         self._recorder = recorder
         self._changed = asyncio.Event()
         recorder.history.watches.append(self.record)
-        self._task = asyncio.ensure_future(self._listen())
+        self._task = asyncio.ensure_future(self._receive_loop())
 
     @property
     def next_revision(self) -> int:
-        """It was told of all before this one; 0 while that is open."""
+        """The first revision that has not been delivered yet, or 0 while that is unknown."""
         return self.watch.next_revision
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         return self._task.done()
 
     def cancel(self) -> None:
         self.record.cancelled = True
         self.watch.cancel()
 
-    async def wait(self, limit_s: float) -> None:
-        """For the next thing that comes."""
+    async def wait(self, timeout_s: float) -> None:
+        """Wait for the next response or the end of the watch, for at most `timeout_s` seconds."""
         self._changed.clear()
-        if self.is_over:
+        if self.has_ended:
             return
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
         except TimeoutError:
             return
 
-    async def _listen(self) -> None:
-        count = 0
+    async def _receive_loop(self) -> None:
+        created_count = 0
         async for response in self.watch:
-            self.record.deliveries.append(Delivery(self._recorder.now_s(), response))
+            self.record.deliveries.append(WatchDelivery(self._recorder.now_s(), response))
             if response.created:
-                count += 1
-                self._recorder.coverage["watches set" if count == 1 else "watches resumed"] += 1
-            self._count(response)
+                created_count += 1
+                self._recorder.coverage["watches set" if created_count == 1 else "watches resumed"] += 1
+            self._update_coverage(response)
             self._changed.set()
         self._changed.set()
 
-    def _count(self, response: WatchResponse) -> None:
+    def _update_coverage(self, response: WatchResponse) -> None:
         coverage = self._recorder.coverage
         if response.canceled and response.compact_revision:
-            self.compacted = response.compact_revision
+            self.compact_revision = response.compact_revision
             coverage["watches overtaken by compaction"] += 1
         elif response.canceled:
             coverage["watches cancelled"] += 1
         elif response.events:
             coverage["watch events"] += len(response.events)
-            gone = [event for event in response.events if event.type == Event.DELETE and event.prev_kv.lease]
-            coverage["leased keys deleted"] += len(gone)
+            leased_deletes = [event for event in response.events if event.type == Event.DELETE and event.prev_kv.lease]
+            coverage["leased keys deleted"] += len(leased_deletes)
         elif not response.created:
             coverage["progress notified"] += 1
         if response.events or response.canceled:
             record = self.record
-            text = f"watch of {name_of(record.request.key, record.request.range_end)}"
-            self._recorder.tell(record.client, "watch", f"{text}: up to revision {self.watch.next_revision - 1}")
+            text = f"watch of {format_key_range(record.request.key, record.request.range_end)}"
+            self._recorder.trace(record.client, "watch", f"{text}: up to revision {self.watch.next_revision - 1}")
 
 
 class RecordedClient:
-    """Calls give back their records."""
+    """An etcd client whose calls are added to the history and return their record instead of raising errors."""
 
     def __init__(self, recorder: Recorder, name: str, servers: Sequence[str], random: Random, user: str = "") -> None:
-        """`user`: also its password."""
+        """Create the client. `user` is both the user name and the password."""
         self.recorder = recorder
         self.name = name
-        # The history must show each refusal, and the servers' handling of held requests must be exercised.
-        self.etcd = EtcdClient(servers, random, user=user, password=user, find_leader=False)
+        # Disable leader discovery, so that the history shows every rejection and the servers' handling of held requests
+        # is exercised.
+        self.raw = EtcdClient(servers, random, user=user, password=user, find_leader=False)
         self.process = ""
-        self.calls = 0
-        self.completed = 0
-        self._numbers: dict[int, int] = {}
-        """Of this client's connections, those in the history."""
-        self._processes = 0
+        self.call_count = 0
+        self.completed_count = 0
+        self._connection_ids: dict[int, int] = {}
+        """Maps this client's connection numbers to the connection ids in the history."""
+        self._process_count = 0
         self._member = ""
-        self._renew_process()
+        self._start_new_process()
 
     def start(self) -> None:
-        self.etcd.start()
+        self.raw.start()
 
     async def close(self) -> None:
-        await self.etcd.close()
+        await self.raw.close()
 
     # --- calls -------------------------------------------------------------------------------
 
-    async def do(self, request: Request, *, is_register: bool = False) -> Call:
-        """`is_register` says that it is an operation of the linearizable history."""
+    async def call(self, request: Request, *, is_register: bool = False) -> Call:
+        """Send `request` and return its record. With `is_register`, the call is also checked for linearizability."""
         recorder = self.recorder
         call = Call(self.name, request, recorder.now_s(), self.process if is_register else "")
         recorder.history.calls.append(call)
-        self.calls += 1
-        recorder.tell(self.name, "invoke", request_text(request))
+        self.call_count += 1
+        recorder.trace(self.name, "invoke", format_request(request))
         try:
-            call.response = await self._ask(request)
-        except NotDone as error:
+            call.response = await self._send(request)
+        except NotExecuted as error:
             if error.error is None:
-                # It was never sent.  To hold it for possible wrongs nobody.
-                self._unknown(call, str(error))
+                # The request was never sent. Recording its outcome as unknown is safe, because it only makes the
+                # checker more lenient.
+                self._record_unknown_outcome(call, str(error))
             else:
                 call.error = error.error
-                self._answered(call, error.error.name)
+                self._record_response(call, error.error.name)
         except EtcdClientError as error:
-            self._unknown(call, str(error))
+            self._record_unknown_outcome(call, str(error))
         else:
-            self._answered(call, f"ok as of revision {call.revision}")
-            self._count(call)
+            self._record_response(call, f"ok as of revision {call.revision}")
+            self._update_coverage(call)
         return call
 
-    async def _ask(self, request: Request) -> Response:
-        etcd = self.etcd
+    async def _send(self, request: Request) -> Response:
+        etcd = self.raw
         match request:
             case RangeRequest():
                 return await etcd.range(request)
@@ -191,55 +205,57 @@ class RecordedClient:
                 return await etcd.lease_leases(request)
         assert_never(request)
 
-    def _answered(self, call: Call, text: str) -> None:
+    def _record_response(self, call: Call, text: str) -> None:
         call.returned_at = self.recorder.now_s()
-        call.connection = self._connection()
-        self.completed += 1
+        call.connection = self._current_connection_id()
+        self.completed_count += 1
         kind = type(call.request).__name__.removesuffix("Request")
         self.recorder.coverage[f"{kind} refused: {text}" if call.error else kind] += 1
-        self.recorder.tell(self.name, "return", f"{request_text(call.request)}: {text}")
+        self.recorder.trace(self.name, "return", f"{format_request(call.request)}: {text}")
 
-    def _connection(self) -> int:
-        """Of the answer that has just come."""
-        etcd = self.etcd
-        if etcd.connections not in self._numbers:
-            self.recorder.connections += 1
-            self._numbers[etcd.connections] = self.recorder.connections
+    def _current_connection_id(self) -> int:
+        """Return the history's id for the connection on which the latest response arrived."""
+        etcd = self.raw
+        if etcd.connections not in self._connection_ids:
+            self.recorder.connection_count += 1
+            self._connection_ids[etcd.connections] = self.recorder.connection_count
         if etcd.member != self._member:
             self.recorder.coverage["members changed"] += bool(self._member)
             self._member = etcd.member
-        return self._numbers[etcd.connections]
+        return self._connection_ids[etcd.connections]
 
-    def _count(self, call: Call) -> None:
+    def _update_coverage(self, call: Call) -> None:
         if isinstance(call.response, TxnResponse):
             self.recorder.coverage["txns succeeded" if call.response.succeeded else "txns failed"] += 1
         elif isinstance(call.request, RangeRequest) and call.request.revision:
             self.recorder.coverage["reads of the past"] += 1
 
-    def _unknown(self, call: Call, why: str) -> None:
+    def _record_unknown_outcome(self, call: Call, reason: str) -> None:
         self.recorder.coverage["unknown outcomes"] += 1
-        self.recorder.tell(self.name, "return", f"{request_text(call.request)}: unknown, {why}")
-        self._renew_process()
+        self.recorder.trace(self.name, "return", f"{format_request(call.request)}: unknown, {reason}")
+        self._start_new_process()
 
-    def _renew_process(self) -> None:
-        """An operation of unknown outcome may still run, so its process does nothing more."""
-        self._processes += 1
-        self.process = f"{self.name}.{self._processes}"
+    def _start_new_process(self) -> None:
+        """Switch to a new logical process in the history, because an operation with an unknown outcome may still be in
+        flight.
+        """
+        self._process_count += 1
+        self.process = f"{self.name}.{self._process_count}"
 
-    # --- what lasts --------------------------------------------------------------------------
+    # --- watches and keep-alives -------------------------------------------------------------
 
-    def watch(self, request: WatchCreateRequest) -> LiveWatch:
-        return LiveWatch(self.recorder, self.name, self.etcd.watch(request))
+    def watch(self, request: WatchCreateRequest) -> RecordedWatch:
+        return RecordedWatch(self.recorder, self.name, self.raw.watch(request))
 
     async def keep_alive(self, lease: int) -> KeepAlive | None:
-        """None where no answer came."""
+        """Send one keep-alive and return its record, or `None` if no response arrived."""
         sent_at = self.recorder.now_s()
         try:
-            answer = await self.etcd.keep_alive(lease)
+            response = await self.raw.keep_alive(lease)
         except EtcdClientError:
             self.recorder.coverage["keep-alives without an answer"] += 1
             return None
-        record = KeepAlive(self.name, lease, sent_at, self.recorder.now_s(), answer.TTL, answer.header.revision)
+        record = KeepAlive(self.name, lease, sent_at, self.recorder.now_s(), response.TTL, response.header.revision)
         self.recorder.history.keep_alives.append(record)
-        self.recorder.coverage["leases kept alive" if answer.TTL > 0 else "leases found to be over"] += 1
+        self.recorder.coverage["leases kept alive" if response.TTL > 0 else "leases found to be over"] += 1
         return record

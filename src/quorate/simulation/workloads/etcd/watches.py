@@ -1,119 +1,122 @@
-"""What clients do with watches: of all kinds, from now on and from the past; and the chroniclers' of everything."""
+"""Workload activities that create etcd watches, and the watch that records every event for the checker."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Final
 
-from quorate.checking.etcd.records import EVERYTHING, Finding
-from quorate.simulation.workloads.etcd.client import Client, World, end_of
-from quorate.simulation.workloads.etcd.recorder import LiveWatch, RecordedClient
+from quorate.checking.etcd.records import ALL_KEYS, EtcdViolation
+from quorate.simulation.workloads.etcd.client import SharedState, WorkloadClient, prefix_end
+from quorate.simulation.workloads.etcd.recorder import RecordedClient, RecordedWatch
 from quorate.simulation.workloads.etcd.values import PREFIXES
 from quorate.wire.etcd.messages import CompactionRequest, PutRequest, RangeRequest, WatchCreateRequest
 
-MOST_WATCHES: Final = 5
-"""Of one client at a time."""
-CATCH_UP_LIMIT_S: Final = 20.0
-"""In a cluster that is well, for a watch to be told of everything."""
-FAR: Final = 1_000
+MAX_WATCHES_PER_CLIENT: Final = 5
+CATCH_UP_TIMEOUT_S: Final = 20.0
+"""The time within which a watch must catch up in a healthy cluster."""
+MAX_FUTURE_REVISION_OFFSET: Final = 1_000
 FAN_OUT_KEY: Final = b"fan-out"
 FAN_OUT_WATCHES: Final = 30
-"""Enough to make a single change an incremental fan-out, given the budgets in `etcd_store.OPTIONS`."""
+"""Enough to make a single change an incremental fan-out, given the budgets in `observed_store.OPTIONS`."""
 
 
-async def use_watch(client: Client) -> None:
-    """One more, or one fewer."""
+async def use_watch(client: WorkloadClient) -> None:
+    """Create a watch with random options, or cancel one if the client is at its limit."""
     random = client.random
-    client.watches = [live for live in client.watches if not live.is_over]
-    if len(client.watches) >= MOST_WATCHES:
+    client.watches = [watch for watch in client.watches if not watch.has_ended]
+    if len(client.watches) >= MAX_WATCHES_PER_CLIENT:
         random.choice(client.watches).cancel()
         return
     request = WatchCreateRequest(prev_kv=random.random() < 0.5, progress_notify=random.random() < 0.3)
-    chance = random.random()
-    if chance < 0.4:
-        request.key = random.choice((client.some_register(), client.some_key(), client.some_leased_key()))
-    elif chance < 0.9:
+    roll = random.random()
+    if roll < 0.4:
+        request.key = random.choice((client.random_register(), client.random_key(), client.random_leased_key()))
+    elif roll < 0.9:
         request.key = random.choice(PREFIXES)
-        request.range_end = end_of(request.key)
+        request.range_end = prefix_end(request.key)
     else:
-        request.key = request.range_end = EVERYTHING
+        request.key = request.range_end = ALL_KEYS
     if random.random() < 0.3:
         request.filters.append(random.choice((WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE)))
-    chance = random.random()
-    if chance < 0.35:
-        request.start_revision = client.some_past_revision()
-    elif chance < 0.42:
-        request.start_revision = max(1, client.world.compacted_revision - random.randrange(0, 10))
-    elif chance < 0.45:
-        request.start_revision = client.world.chronicled_revision + random.randrange(1, FAR)
+    roll = random.random()
+    if roll < 0.35:
+        request.start_revision = client.random_past_revision()
+    elif roll < 0.42:
+        request.start_revision = max(1, client.shared.compacted_revision - random.randrange(0, 10))
+    elif roll < 0.45:
+        request.start_revision = client.shared.recorded_revision + random.randrange(1, MAX_FUTURE_REVISION_OFFSET)
     request.fragment = random.random() < 0.2
     client.watches.append(client.etcd.watch(request))
 
 
-async def compact_during_fan_out(client: Client) -> None:
+async def compact_during_fan_out(client: WorkloadClient) -> None:
     """Replay one change to many watches, and compact it while the server is still sending it."""
-    world = client.world
-    first = await client.etcd.do(PutRequest(key=FAN_OUT_KEY, value=client.new_value()))
-    second = await client.etcd.do(PutRequest(key=FAN_OUT_KEY, value=client.new_value()))
+    shared = client.shared
+    first = await client.etcd.call(PutRequest(key=FAN_OUT_KEY, value=client.new_value()))
+    second = await client.etcd.call(PutRequest(key=FAN_OUT_KEY, value=client.new_value()))
     await asyncio.sleep(0.1)
-    # The checker needs every revision, so only what a chronicler has seen may be compacted.
-    if not 0 < first.revision < second.revision <= world.chronicled_revision:
+    # The checker needs every revision, so only revisions that a history watcher has recorded may be compacted.
+    if not 0 < first.revision < second.revision <= shared.recorded_revision:
         return
     watches = [
         client.etcd.watch(WatchCreateRequest(key=FAN_OUT_KEY, start_revision=first.revision))
         for _ in range(FAN_OUT_WATCHES)
     ]
     await asyncio.sleep(client.random.uniform(0.0, 0.02))
-    world.compacted_revision = max(world.compacted_revision, second.revision)
-    await client.etcd.do(CompactionRequest(revision=second.revision))
+    shared.compacted_revision = max(shared.compacted_revision, second.revision)
+    await client.etcd.call(CompactionRequest(revision=second.revision))
     await asyncio.sleep(0.1)
-    for live in watches:
-        if not live.is_over:
-            live.cancel()
-    world.recorder.coverage["compactions during a fan-out"] += 1
+    for watch in watches:
+        if not watch.has_ended:
+            watch.cancel()
+    shared.recorder.coverage["compactions during a fan-out"] += 1
 
 
-async def ask_for_progress(client: Client) -> None:
+async def request_progress(client: WorkloadClient) -> None:
     if client.watches:
-        client.etcd.etcd.request_progress()
+        client.etcd.raw.request_progress()
     else:
         await use_watch(client)
 
 
-async def look_at_watches(client: Client) -> None:
-    """In the end: every watch must be told of all that there is."""
-    client.watches = [live for live in client.watches if not live.is_over]
+async def check_watches_catch_up(client: WorkloadClient) -> None:
+    """Check, at the end of a run, that each of the client's watches catches up with the current revision."""
+    client.watches = [watch for watch in client.watches if not watch.has_ended]
     if not client.watches:
         return
-    read = await client.etcd.do(RangeRequest(key=EVERYTHING))
-    for live in client.watches:
-        if read.revision and not live.record.cancelled and live.record.request.start_revision <= read.revision:
-            await reach(client.world, client.etcd, live, read.revision)
+    read = await client.etcd.call(RangeRequest(key=ALL_KEYS))
+    for watch in client.watches:
+        if read.revision and not watch.record.cancelled and watch.record.request.start_revision <= read.revision:
+            await wait_for_revision(client.shared, client.etcd, watch, read.revision)
 
 
-async def reach(world: World, etcd: RecordedClient, live: LiveWatch, revision: int) -> None:
-    """Wait until a watch was told of everything up to a revision."""
+async def wait_for_revision(shared: SharedState, etcd: RecordedClient, watch: RecordedWatch, revision: int) -> None:
+    """Wait until `watch` has delivered all events up to `revision`, and report a violation on timeout."""
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + CATCH_UP_LIMIT_S
-    while live.next_revision <= revision and not live.is_over:
-        if loop.time() > until_s:
-            text = f"was not told within {CATCH_UP_LIMIT_S:.0f} s of everything up to revision {revision}"
-            where = f"watch of {live.record.request.key!r}, set at {live.record.asked_at:.6f} s,"
-            world.recorder.late.append(Finding("watches", f"{where} {text}", world.recorder.now_s(), etcd.name))
+    deadline_s = loop.time() + CATCH_UP_TIMEOUT_S
+    while watch.next_revision <= revision and not watch.has_ended:
+        if loop.time() > deadline_s:
+            text = f"did not catch up to revision {revision} within {CATCH_UP_TIMEOUT_S:.0f} s"
+            subject = f"watch of {watch.record.request.key!r}, created at {watch.record.requested_at:.6f} s,"
+            shared.recorder.findings.append(
+                EtcdViolation("watches", f"{subject} {text}", shared.recorder.now_s(), etcd.name)
+            )
             return
-        etcd.etcd.request_progress()
-        await live.wait(1.0)
+        etcd.raw.request_progress()
+        await watch.wait(1.0)
 
 
-async def chronicle(world: World, etcd: RecordedClient) -> None:
-    """Watch everything for ever, or until the client is closed."""
-    start = world.chronicled_revision + 1
+async def record_all_events(shared: SharedState, etcd: RecordedClient) -> None:
+    """Watch the whole keyspace and advance `recorded_revision` until the client is closed."""
+    start_revision = shared.recorded_revision + 1
     while True:
-        live = etcd.watch(WatchCreateRequest(key=EVERYTHING, range_end=EVERYTHING, start_revision=start, prev_kv=True))
-        while not live.is_over:
-            await live.wait(60.0)
-            world.chronicled_revision = max(world.chronicled_revision, live.next_revision - 1)
-        if not live.compacted:
+        watch = etcd.watch(
+            WatchCreateRequest(key=ALL_KEYS, range_end=ALL_KEYS, start_revision=start_revision, prev_kv=True)
+        )
+        while not watch.has_ended:
+            await watch.wait(60.0)
+            shared.recorded_revision = max(shared.recorded_revision, watch.next_revision - 1)
+        if not watch.compact_revision:
             return
-        # Another chronicler is ahead, and somebody has compacted what this one had not come to.
-        start = world.chronicled_revision + 1
+        # Another history watcher is ahead, and a client has compacted revisions that this one had not received yet.
+        start_revision = shared.recorded_revision + 1

@@ -1,11 +1,11 @@
-"""Objects under faults: clients that call methods and run transactions, and checks of what they were told.
+"""Simulator workload for replicated objects: clients call methods and run transactions, and the results are checked.
 
-code        what the objects can do
-process     simulated operating system processes, in which the production worker runs that code
-front       how clients reach the door
-client      what they do
-arena       what must hold of what they were told
-lives       the same of cells that are deleted
-journals    objects with slow, nondeterministic methods and timers, and the checks for them
-workload    all of it, as a campaign
+Start with `workload`, which connects the service to the simulator.
+
+- `fixtures` defines the object types and transactions under test.
+- `journals` adds objects with slow, nondeterministic methods and timers, and their checks.
+- `client` sends the requests, through the simple protocol in `frontend`.
+- `checker` and `deletion_checker` compare the responses with the final state.
+- `observed_store` checks invariants inside the servers.
+- `worker_process` simulates the processes in which the production worker runs user code.
 """

@@ -1,4 +1,4 @@
-"""What all clients of a run know together, and what must hold of it."""
+"""Records the requests of the objects workload and checks them for exactly-once, atomic, serializable execution."""
 
 from __future__ import annotations
 
@@ -7,94 +7,104 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from quorate.checking.serializability import RecordedTransaction, TwoMakers, find_cycle
-from quorate.simulation.workloads.objects.deletion_checker import Lives
+from quorate.checking.serializability import DuplicateVersionError, RecordedTransaction, find_cycle
+from quorate.simulation.workloads.objects.deletion_checker import DeletionHistory
 from quorate.simulation.workloads.objects.journals import JournalHistory
 
-CLOCK_RATE: Final = 1.05
-"""Clocks are two percent too fast or too slow at most, and are read a moment before they are used."""
+CLOCK_DRIFT_FACTOR: Final = 1.05
+"""A safety margin for staleness checks. Clocks drift by at most two percent, and are read shortly before they are
+used.
+"""
 
 
 @dataclass(slots=True)
-class Request:
-    """A request to change cells."""
+class RequestRecord:
+    """One request to read or update cells, with the versions that its response reported."""
 
     id: str
-    began_s: float
+    started_s: float
     ended_s: float | None = None
-    """None: nobody heard what came of it."""
-    saw: dict[str, int] = field(default_factory=dict)
-    made: dict[str, int] = field(default_factory=dict)
-    touches: tuple[str, ...] = ()
-    """Cells that it changes, if it does anything."""
-    was_refused: bool = False
-    """It certainly changed nothing, and never will."""
-    then: str = ""
-    """The id under which it asked for another touch, later ..."""
-    then_key: str = ""
-    """... of this cell."""
+    """When the response arrived, or `None` if the client received no result."""
+    read_versions: dict[str, int] = field(default_factory=dict)
+    written_versions: dict[str, int] = field(default_factory=dict)
+    write_keys: tuple[str, ...] = ()
+    """The cells that the request changes if it takes effect."""
+    was_rejected: bool = False
+    """Whether it is certain that the request has not taken effect and never will."""
+    follow_up_id: str = ""
+    """The id of the follow-up write that the request schedules as a task, if any."""
+    follow_up_key: str = ""
+    """The cell that the follow-up writes."""
 
 
-class Arena:
-    """Of one run.  Times are true."""
+class ObjectsHistory:
+    """The requests and responses of all clients in one run of the objects workload. All times are true time."""
 
     def __init__(self) -> None:
-        self.requests: list[Request] = []
-        self.lives = Lives()
+        self.requests: list[RequestRecord] = []
+        self.deletions = DeletionHistory()
         self.journals = JournalHistory()
-        self.ended = 0
-        """Clients."""
-        self._answered: dict[str, list[tuple[float, int]]] = {}
-        """By cell: when it was known to whom that there is which version."""
+        self.finished_clients = 0
+        self._observed: dict[str, list[tuple[float, int]]] = {}
+        """For each cell, the (time, version) pairs at which any client first observed a newer version."""
 
-    def answered(self, now_s: float, versions: Mapping[str, int]) -> None:
+    def record_versions(self, now_s: float, versions: Mapping[str, int]) -> None:
         for key, version in versions.items():
-            known = self._answered.setdefault(key, [])
-            if not known or version > known[-1][1]:
-                known.append((now_s, version))
+            observations = self._observed.setdefault(key, [])
+            if not observations or version > observations[-1][1]:
+                observations.append((now_s, version))
 
-    def known_at(self, key: str, time_s: float) -> int:
-        """The newest version of which anybody had heard by then."""
-        return max((version for when_s, version in self._answered.get(key, ()) if when_s < time_s), default=0)
+    def latest_observed_version(self, key: str, time_s: float) -> int:
+        """Return the newest version of the cell that any client had observed before `time_s`."""
+        return max((version for observed_s, version in self._observed.get(key, ()) if observed_s < time_s), default=0)
 
-    # --- in the end --------------------------------------------------------------------------
+    # --- final checks ------------------------------------------------------------------------
 
-    def missing(self, logs: Mapping[str, Sequence[str]]) -> list[str]:
-        """Touches that were asked for, for later, and are still to come."""
-        touched = {request for log in logs.values() for request in log}
-        return [each.then for each in self.requests if each.then and each.id in touched and each.then not in touched]
+    def pending_follow_ups(self, logs: Mapping[str, Sequence[str]]) -> list[str]:
+        """Return the ids of the follow-ups that committed requests have scheduled but that have not run yet."""
+        applied_ids = {request for log in logs.values() for request in log}
+        return [
+            record.follow_up_id
+            for record in self.requests
+            if record.follow_up_id and record.id in applied_ids and record.follow_up_id not in applied_ids
+        ]
 
-    def contradictions(self, logs: Mapping[str, Sequence[str]]) -> Iterator[tuple[str, str]]:
-        """(check, what is wrong), by the ids that are in the cells in the end."""
-        made: dict[str, dict[str, int]] = {}
+    def violations(self, logs: Mapping[str, Sequence[str]]) -> Iterator[tuple[str, str]]:
+        """Yield (check, description) for each violation, given the request ids in the final log of each cell."""
+        writes_by_request: dict[str, dict[str, int]] = {}
         for key, log in logs.items():
-            for touched, count in Counter(log).items():
+            for request_id, count in Counter(log).items():
                 if count > 1:
-                    yield "once", f"{touched} changed {key} {count} times"
-            for version, touched in enumerate(log, 1):
-                made.setdefault(touched, {})[key] = version
-        known = {each.id: each for each in self.requests}
+                    yield "once", f"{request_id} changed {key} {count} times"
+            for version, request_id in enumerate(log, 1):
+                writes_by_request.setdefault(request_id, {})[key] = version
+        requests_by_id = {record.id: record for record in self.requests}
         history = []
         for request in self.requests:
-            effect = made.get(request.id, {})
-            if effect and request.was_refused:
-                yield "refusals", f"{request.id} was refused, and made {effect}"
-            if request.made and request.made != effect:
-                yield "answers", f"{request.id} was told that it made {request.made}, and made {effect}"
-            if effect and effect.keys() != set(request.touches):
-                yield "atomicity", f"{request.id} changes {request.touches}, and made {effect}"
-            if request.ended_s is not None or effect:
-                history.append(RecordedTransaction(request.id, request.began_s, request.ended_s, request.saw, effect))
-        asked = {each.then: each for each in self.requests if each.then}
-        for touched, effect in made.items():
-            if touched not in known:
-                if touched not in asked or asked[touched].id not in made:
-                    yield "tasks", f"nobody asked for {touched}, which made {effect}"
+            writes = writes_by_request.get(request.id, {})
+            if writes and request.was_rejected:
+                yield "refusals", f"{request.id} was rejected but wrote versions {writes}"
+            if request.written_versions and request.written_versions != writes:
+                yield "answers", f"{request.id} reported writing versions {request.written_versions} but wrote {writes}"
+            if writes and writes.keys() != set(request.write_keys):
+                yield (
+                    "atomicity",
+                    f"{request.id} should have changed cells {request.write_keys} but wrote versions {writes}",
+                )
+            if request.ended_s is not None or writes:
+                history.append(
+                    RecordedTransaction(request.id, request.started_s, request.ended_s, request.read_versions, writes)
+                )
+        parents = {record.follow_up_id: record for record in self.requests if record.follow_up_id}
+        for request_id, writes in writes_by_request.items():
+            if request_id not in requests_by_id:
+                if request_id not in parents or parents[request_id].id not in writes_by_request:
+                    yield "tasks", f"no committed request scheduled {request_id}, but it wrote versions {writes}"
                 else:
-                    history.append(RecordedTransaction(touched, asked[touched].began_s, None, {}, effect))
+                    history.append(RecordedTransaction(request_id, parents[request_id].started_s, None, {}, writes))
         try:
             cycle = find_cycle(history)
-        except TwoMakers as error:
+        except DuplicateVersionError as error:
             cycle = [str(error)]
         if cycle:
             yield "strict serializability", "; ".join(cycle)

@@ -1,6 +1,6 @@
-"""What each client does: calls, transactions and reads, one after another.
+"""Clients of the objects workload, which send random method calls, transactions and reads, and the final check.
 
-A request whose answer is lost is repeated under the same id, for as long as the client has patience.
+If a response is lost, the client retries the request with the same id, up to a random number of attempts.
 """
 
 from __future__ import annotations
@@ -15,122 +15,127 @@ import msgspec
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.request_id import make_request_id
-from quorate.services.api import Level
+from quorate.services.api import ConsistencyLevel
 from quorate.simulation.harness.framed_client import StateMachineClient
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.objects.checker import CLOCK_RATE, Arena
-from quorate.simulation.workloads.objects.checker import Request as Recorded
+from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory
+from quorate.simulation.workloads.objects.checker import RequestRecord as Recorded
 from quorate.simulation.workloads.objects.deletion_checker import DUST, GRAVE, LEAF
 from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request
 from quorate.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 
 CELLS: Final = ("a", "b", "c", "d")
-CALL_LIMIT_S: Final = 3.0
-"""Longer than the deadline of the door."""
-MOST_TRIES: Final = 6
-NOT_DONE: Final = frozenset({"conflict", "unavailable"})
-"""Problems that say that this try changed nothing."""
-PAUSE_S: Final = 0.1
-LONGEST_TASK_S: Final = 30.0
-"""After the last fault, all that was asked for is done by then."""
+CALL_TIMEOUT_S: Final = 3.0
+"""Longer than the frontend's deadline."""
+MAX_ATTEMPTS: Final = 6
+NOT_APPLIED_CODES: Final = frozenset({"conflict", "unavailable"})
+"""The problem codes that guarantee that this attempt changed nothing."""
+RETRY_DELAY_S: Final = 0.1
+TASK_TIMEOUT_S: Final = 30.0
+"""The time within which all scheduled tasks must run after the last fault."""
 
 
-class Unknown(Exception):
-    """Nobody knows whether it was done."""
+class UnknownOutcomeError(Exception):
+    """The request may or may not have taken effect."""
 
 
-class Player:
-    """One client in one life."""
+class WorkloadClient:
+    """One client session that sends random requests to objects and records the results. It ends if its process is
+    killed.
+    """
 
-    def __init__(self, arena: Arena, world: ClientWorld, clients: Sequence[StateMachineClient]) -> None:
-        """`clients` are connected to different nodes, mostly."""
-        self._arena: Final = arena
+    def __init__(self, history: ObjectsHistory, world: ClientWorld, clients: Sequence[StateMachineClient]) -> None:
+        """Create the session. `clients` are usually connected to different nodes."""
+        self._history: Final = history
         self._world: Final = world
         self._clients: Final = clients
-        self._token = 0
-        """The session's."""
-        self._seen: dict[str, int] = {}
-        """The newest version of each cell that the session has seen or made."""
-        self._ahead_ms = 0
-        """How much the cluster's clock is ahead."""
-        self._last = CELLS[0]
-        """The cell of which the session heard last."""
+        self._session_token = 0
+        self._seen_versions: dict[str, int] = {}
+        """The newest version of each cell that this session has read or written."""
+        self._clock_offset_ms = 0
+        """How far the cluster's clock is ahead of this client's."""
+        self._last_key = CELLS[0]
+        """The cell in the latest recorded response to a method call or transaction."""
 
-    # --- requests that change something --------------------------------------------------------
+    # --- writes --------------------------------------------------------------------------------
 
-    def _make_id(self) -> str:
-        now_ms = int(self._world.wall_clock() * 1000) + self._ahead_ms
+    def _new_request_id(self) -> str:
+        now_ms = int(self._world.wall_clock() * 1000) + self._clock_offset_ms
         return make_request_id(max(now_ms, 0), self._world.random.getrandbits(64))
 
-    async def touch(self) -> None:
-        """Call a method."""
+    async def call_method(self) -> None:
+        """Call a random method on a random cell."""
         random = self._world.random
         key = random.choice(CELLS)
         method = random.choice(["touch", "touch", "touch_even", "look"])
-        recorded = Recorded(self._make_id(), self._world.now_s(), touches=() if method == "look" else (key,))
-        arguments: dict[str, object] = {} if method == "look" else {"id": recorded.id}
+        record = Recorded(self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,))
+        arguments: dict[str, object] = {} if method == "look" else {"id": record.id}
         if method != "look" and random.random() < 0.2:
-            recorded.then, recorded.then_key = f"then-{recorded.id}", random.choice(CELLS)
-            arguments["then"] = {"id": recorded.then, "key": recorded.then_key, "after_s": random.uniform(0, 2)}
-        reply = await self._insist(recorded, Request(method, msgspec.json.encode(arguments), key))
+            record.follow_up_id, record.follow_up_key = f"then-{record.id}", random.choice(CELLS)
+            arguments["then"] = {
+                "id": record.follow_up_id,
+                "key": record.follow_up_key,
+                "after_s": random.uniform(0, 2),
+            }
+        reply = await self._send_with_retries(record, Request(method, msgspec.json.encode(arguments), key))
         if reply is not None and reply.problem is None:
-            version = msgspec.json.decode(reply.answer, type=int)
+            version = msgspec.json.decode(reply.result, type=int)
             if method == "look":
-                recorded.saw = {key: version}
+                record.read_versions = {key: version}
             else:
-                recorded.saw, recorded.made = {key: version - 1}, {key: version}
+                record.read_versions, record.written_versions = {key: version - 1}, {key: version}
         elif reply is not None and reply.problem is not None:
-            recorded.saw = {key: _refused_at(reply.problem)[key]}
+            record.read_versions = {key: _versions_in_refusal(reply.problem)[key]}
             self._world.coverage["refusals"] += 1
-        self._ended(recorded, reply, "calls answered")
+        self._record_reply(record, reply, "calls answered")
 
-    async def transact(self) -> None:
-        """See some cells, and touch others."""
+    async def run_transaction(self) -> None:
+        """Run a transaction that reads some cells and writes others."""
         random = self._world.random
         keys = random.sample(CELLS, random.randrange(1, 4))
-        touched = keys[: random.randrange(0, len(keys) + 1)]
-        recorded = Recorded(self._make_id(), self._world.now_s(), touches=tuple(touched))
-        refuse = random.choice([1, 2, 3])
-        arguments = {"id": recorded.id, "see": keys[len(touched) :], "touch": touched, "refuse": refuse}
-        reply = await self._insist(recorded, Request("touch_all", msgspec.json.encode(arguments)))
+        write_keys = keys[: random.randrange(0, len(keys) + 1)]
+        record = Recorded(self._new_request_id(), self._world.now_s(), write_keys=tuple(write_keys))
+        reject_modulus = random.choice([1, 2, 3])
+        arguments = {"id": record.id, "see": keys[len(write_keys) :], "touch": write_keys, "refuse": reject_modulus}
+        reply = await self._send_with_retries(record, Request("touch_all", msgspec.json.encode(arguments)))
         if reply is not None:
             if reply.problem is None:
-                recorded.saw = msgspec.json.decode(reply.answer, type=dict[str, int])
-                recorded.made = {key: recorded.saw[key] + 1 for key in touched}
+                record.read_versions = msgspec.json.decode(reply.result, type=dict[str, int])
+                record.written_versions = {key: record.read_versions[key] + 1 for key in write_keys}
             else:
-                recorded.saw = _refused_at(reply.problem)
-        self._ended(recorded, reply, "transactions answered")
+                record.read_versions = _versions_in_refusal(reply.problem)
+        self._record_reply(record, reply, "transactions answered")
 
-    async def end_lives(self) -> None:
-        """Delete a cell, or have it come to be again."""
-        random, lives = self._world.random, self._arena.lives
-        recorded = Recorded(self._make_id(), self._world.now_s())
-        arguments = msgspec.json.encode({"id": recorded.id})
+    async def delete_or_recreate(self) -> None:
+        """Delete a cell, or write it, which recreates it if it was deleted."""
+        random, deletions = self._world.random, self._history.deletions
+        record = Recorded(self._new_request_id(), self._world.now_s())
+        arguments = msgspec.json.encode({"id": record.id})
         key = random.choice([LEAF, DUST])
-        touches = random.random() < 0.6
-        if touches:
+        is_write = random.random() < 0.6
+        if is_write:
             request = Request("touch", arguments, key)
         else:
             request = Request("bury", arguments) if key == LEAF else Request(DELETE, b"", key)
-        # Noted before, for this client may be killed.
-        known = lives.touched if touches else lives.buried
+        # Record the request before sending it, because this client may be killed.
+        results = deletions.leaf_writes if is_write else deletions.leaf_deletes
         if key == LEAF:
-            known[recorded.id] = None
-        lives.in_doubt += key == DUST
-        reply = await self._insist(recorded, request)
-        lives.in_doubt -= key == DUST and (reply is not None or recorded.was_refused)
+            results[record.id] = None
+        deletions.dust_unknown_outcomes += key == DUST
+        reply = await self._send_with_retries(record, request)
+        deletions.dust_unknown_outcomes -= key == DUST and (reply is not None or record.was_rejected)
         if reply is None:
-            if recorded.was_refused:
-                lives.refused[recorded.id] = None
+            if record.was_rejected:
+                deletions.rejected[record.id] = None
             return
-        told = msgspec.json.decode(reply.answer, type=int | bool)
+        result = msgspec.json.decode(reply.result, type=int | bool)
         if key == LEAF:
-            known[recorded.id] = told
-        elif touches:
-            lives.births += told == 1
+            results[record.id] = result
+        elif is_write:
+            deletions.dust_creations += result == 1
         else:
-            lives.deaths += told
-        self._ended(recorded, reply, "lives answered")
+            deletions.dust_deletions += result
+        self._record_reply(record, reply, "lives answered")
 
     async def use_journals(self) -> None:
         """Send a burst of concurrent requests, which the leader batches and pipelines."""
@@ -138,185 +143,208 @@ class Player:
         await asyncio.gather(*[self._use_journal(keys) for _ in range(self._world.random.randrange(2, 8))])
 
     async def _use_journal(self, keys: Sequence[str]) -> None:
-        random, history = self._world.random, self._arena.journals
+        random, journals = self._world.random, self._history.journals
         key = random.choice(keys)
-        history.keys[key] = None
+        journals.keys[key] = None
         await asyncio.sleep(random.choice([0.0, random.uniform(0, 0.05)]))
         name = random.choice(["append", "append", "start_timer", "cancel_timer", "append_in_transaction", "get"])
         if name == "get":
             with contextlib.suppress(Refused, OutcomeUnknown):
-                shown = await self._send(Request("", b"{}", key, level=random.choice([*Level]).value, kind=JOURNAL))
-                if shown.problem is None:
-                    history.record_read(key, _entries(shown), shown.revision)
+                read_reply = await self._send(
+                    Request("", b"{}", key, level=random.choice([*ConsistencyLevel]).value, kind=JOURNAL)
+                )
+                if read_reply.problem is None:
+                    journals.record_read(key, _decode_log(read_reply), read_reply.revision)
             return
-        recorded = Recorded(self._make_id(), self._world.now_s())
-        arguments = {"id": recorded.id, "read_revision": random.random() < 0.4}
+        record = Recorded(self._new_request_id(), self._world.now_s())
+        arguments = {"id": record.id, "read_revision": random.random() < 0.4}
         if name == "append_in_transaction":
             request = Request(name, msgspec.json.encode({**arguments, "key": key}))
         else:
             request = Request(name, msgspec.json.encode(arguments), key, kind=JOURNAL)
-        reply = await self._insist(recorded, request)
+        reply = await self._send_with_retries(record, request)
         if reply is not None:
-            receipt = msgspec.json.decode(reply.answer, type=Receipt)
-            history.record_write(key, recorded.id, receipt)
+            receipt = msgspec.json.decode(reply.result, type=Receipt)
+            journals.record_write(key, record.id, receipt)
             self._world.coverage["journal revisions"] += receipt.revision is not None
-        self._ended(recorded, reply, "journal writes")
+        self._record_reply(record, reply, "journal writes")
 
-    async def _insist(self, recorded: Recorded, request: Request) -> Reply | None:
-        """The answer, or a refusal by user code; None where it is unknown, or known that nothing was done."""
-        self._arena.requests.append(recorded)
+    async def _send_with_retries(self, record: Recorded, request: Request) -> Reply | None:
+        """Send the request, retrying with the same id, and return the result or the error that user code raised.
+
+        Return `None` after giving up. `record.was_rejected` then says whether the request certainly had no effect.
+        """
+        self._history.requests.append(record)
         in_doubt = False
-        for number in range(self._world.random.randrange(1, MOST_TRIES)):
-            sent = msgspec.structs.replace(request, request=recorded.id, again=in_doubt)
+        for attempt in range(self._world.random.randrange(1, MAX_ATTEMPTS)):
+            attempt_request = msgspec.structs.replace(request, request=record.id, again=in_doubt)
             try:
-                reply = await self._send(sent)
+                reply = await self._send(attempt_request)
             except Refused:
                 reply = None
             except OutcomeUnknown:
                 reply, in_doubt = None, True
             if reply is not None and (reply.problem is None or reply.problem.code == "object_error"):
-                self._world.coverage["requests repeated"] += number > 0
+                self._world.coverage["requests repeated"] += attempt > 0
                 return reply
             if reply is not None and reply.problem is not None:
                 self._world.coverage[f"problem {reply.problem.code}"] += 1
                 if reply.problem.code == "too_old":
                     now_ms = msgspec.json.decode(reply.problem.details, type=dict[str, int])["now_ms"]
-                    self._ahead_ms = now_ms - int(self._world.wall_clock() * 1000)
+                    self._clock_offset_ms = now_ms - int(self._world.wall_clock() * 1000)
                     break
-                in_doubt = in_doubt or reply.problem.code not in NOT_DONE
-            await asyncio.sleep(self._world.random.uniform(0, 2 * PAUSE_S))
-        recorded.was_refused = not in_doubt
+                in_doubt = in_doubt or reply.problem.code not in NOT_APPLIED_CODES
+            await asyncio.sleep(self._world.random.uniform(0, 2 * RETRY_DELAY_S))
+        record.was_rejected = not in_doubt
         self._world.coverage["unknown outcomes"] += in_doubt
         return None
 
-    def _ended(self, recorded: Recorded, reply: Reply | None, what: str) -> None:
+    def _record_reply(self, record: Recorded, reply: Reply | None, counter: str) -> None:
         if reply is None:
             return
-        recorded.was_refused = reply.problem is not None
-        recorded.ended_s = self._world.now_s()
-        versions = {**recorded.saw, **recorded.made}
-        self._arena.answered(recorded.ended_s, versions)
+        record.was_rejected = reply.problem is not None
+        record.ended_s = self._world.now_s()
+        versions = {**record.read_versions, **record.written_versions}
+        self._history.record_versions(record.ended_s, versions)
         for key, version in versions.items():
-            self._seen[key] = max(self._seen.get(key, 0), version)
-            self._last = key
-        self._world.coverage[what] += 1
+            self._seen_versions[key] = max(self._seen_versions.get(key, 0), version)
+            self._last_key = key
+        self._world.coverage[counter] += 1
         self._world.progress()
 
     async def _send(self, request: Request) -> Reply:
         reply = msgspec.msgpack.decode(
             await self._world.random.choice(self._clients).call(msgspec.msgpack.encode(request)), type=Reply
         )
-        self._token = max(self._token, reply.token)
+        self._session_token = max(self._session_token, reply.token)
         return reply
 
     # --- reads ---------------------------------------------------------------------------------
 
-    async def look(self) -> None:
-        """Read on some level."""
-        random, world, arena = self._world.random, self._world, self._arena
-        level = random.choice([*Level])
-        key = self._last if level is Level.SESSION else random.choice(CELLS)
+    async def read(self) -> None:
+        """Read a cell at a random consistency level, and check that the result is as fresh as the level guarantees."""
+        random, world, history = self._world.random, self._world, self._history
+        level = random.choice([*ConsistencyLevel])
+        key = self._last_key if level is ConsistencyLevel.SESSION else random.choice(CELLS)
         max_age_ms = random.choice([0, 50, 500, 5000])
-        began_s = world.now_s()
-        asked = Request("look", b"{}", key, level=level.value, max_age_ms=max_age_ms, token=self._token)
+        started_s = world.now_s()
+        request = Request("look", b"{}", key, level=level.value, max_age_ms=max_age_ms, token=self._session_token)
         try:
-            reply = await self._send(asked)
+            reply = await self._send(request)
         except (Refused, OutcomeUnknown):
             return
         if reply.problem is not None:
             return
-        version = msgspec.json.decode(reply.answer, type=int)
-        at_least = {Level.STRONG: arena.known_at(key, began_s), Level.EVENTUAL: 0}
-        at_least[Level.SESSION] = self._seen.get(key, 0)
-        at_least[Level.BOUNDED] = arena.known_at(key, began_s - CLOCK_RATE * max_age_ms / 1000)
-        if version < at_least[level]:
-            text = f"version {version} of {key}, asked for at {began_s:.6f} s: it must have been {at_least[level]}"
-            world.fail(f"{level.value} read", text)
-        if reply.age_ms is not None and version < arena.known_at(key, began_s - CLOCK_RATE * reply.age_ms / 1000):
-            world.fail(
-                "age of a read", f"version {version} of {key} is older than the {reply.age_ms} ms that were told"
+        version = msgspec.json.decode(reply.result, type=int)
+        min_versions = {
+            ConsistencyLevel.STRONG: history.latest_observed_version(key, started_s),
+            ConsistencyLevel.EVENTUAL: 0,
+        }
+        min_versions[ConsistencyLevel.SESSION] = self._seen_versions.get(key, 0)
+        min_versions[ConsistencyLevel.BOUNDED] = history.latest_observed_version(
+            key, started_s - CLOCK_DRIFT_FACTOR * max_age_ms / 1000
+        )
+        if version < min_versions[level]:
+            text = (
+                f"a read of {key} at {started_s:.6f} s returned version {version}, expected at least "
+                f"{min_versions[level]}"
             )
-        self._seen[key] = max(self._seen.get(key, 0), version)
-        arena.answered(world.now_s(), {key: version})
+            world.fail(f"{level.value} read", text)
+        if reply.age_ms is not None and version < history.latest_observed_version(
+            key, started_s - CLOCK_DRIFT_FACTOR * reply.age_ms / 1000
+        ):
+            world.fail(
+                "age of a read", f"version {version} of {key} is older than its reported age of {reply.age_ms} ms"
+            )
+        self._seen_versions[key] = max(self._seen_versions.get(key, 0), version)
+        history.record_versions(world.now_s(), {key: version})
         world.coverage[f"{level.value} reads"] += 1
         world.progress()
 
 
-async def live(pause_s: float, world: ClientWorld) -> None:
-    """A client's life."""
-    arena = arena_of(world)
+async def run_client(pause_s: float, world: ClientWorld) -> None:
+    """Run random activities until the workload stops. `pause_s` is the average delay between them."""
+    history = get_history(world)
     async with (
-        StateMachineClient(world.servers, world.random, CALL_LIMIT_S) as one,
-        StateMachineClient(world.servers, world.random, CALL_LIMIT_S) as other,
+        StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as first,
+        StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as second,
     ):
-        player = Player(arena, world, (one, other))
+        client = WorkloadClient(history, world, (first, second))
         while not world.stopping:
-            changes = [player.touch, player.touch, player.transact, player.transact, player.end_lives]
-            await world.random.choice([*changes, player.use_journals, player.look, player.look])()
+            writes = [
+                client.call_method,
+                client.call_method,
+                client.run_transaction,
+                client.run_transaction,
+                client.delete_or_recreate,
+            ]
+            await world.random.choice([*writes, client.use_journals, client.read, client.read])()
             if world.random.random() < 0.5:
-                # Else at once: another node may not have heard yet of what this client did.
+                # Otherwise continue immediately, while other nodes may not have applied this client's last write yet.
                 await asyncio.sleep(world.random.uniform(0, 4 * pause_s))
 
 
-async def finish(world: ClientWorld) -> None:
-    """All faults are over: what is in the cells must agree with what everybody was told."""
-    arena = arena_of(world)
-    # The leader's clock says when tasks are due.  A boot sets it anew, so it may be behind by the whole run.
-    until_s = 2 * world.now_s() + LONGEST_TASK_S
-    async with StateMachineClient(world.servers, world.random, CALL_LIMIT_S) as client:
+async def check_final_state(world: ClientWorld) -> None:
+    """Wait for all scheduled tasks after the faults have ended, then check the stored state against all responses."""
+    history = get_history(world)
+    # The leader's clock determines when tasks are due. A reboot resets it, so it may be behind by the length of the
+    # run.
+    deadline_s = 2 * world.now_s() + TASK_TIMEOUT_S
+    async with StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as client:
         while True:
-            logs = {key: await _log(client, key) for key in CELLS}
-            journals = {key: await _get(client, JOURNAL, key) for key in arena.journals.keys}
-            timers = [running_timer(_entries(shown)) for shown in journals.values()]
-            missing = [*arena.missing(logs), *[f"the timer of {request}" for request in timers if request]]
-            if not missing:
+            logs = {key: await _read_log(client, key) for key in CELLS}
+            journals = {key: await _read_object(client, JOURNAL, key) for key in history.journals.keys}
+            timers = [running_timer(_decode_log(read_reply)) for read_reply in journals.values()]
+            pending = [*history.pending_follow_ups(logs), *[f"the timer of {request}" for request in timers if request]]
+            if not pending:
                 break
-            if world.now_s() > until_s:
-                world.fail("tasks", f"asked for, and never done: {', '.join(missing)}")
+            if world.now_s() > deadline_s:
+                world.fail("tasks", f"scheduled tasks never ran: {', '.join(pending)}")
                 return
-            await asyncio.sleep(PAUSE_S)
-        for key, shown in journals.items():
-            entries = _entries(shown)
-            arena.journals.record_read(key, entries, shown.revision)
+            await asyncio.sleep(RETRY_DELAY_S)
+        for key, read_reply in journals.items():
+            entries = _decode_log(read_reply)
+            history.journals.record_read(key, entries, read_reply.revision)
             world.coverage["journal timers fired"] += sum(entry.startswith(FIRE) for entry in entries)
-            for check, text in arena.journals.violations(key, entries):
+            for check, text in history.journals.violations(key, entries):
                 world.fail(check, text)
                 return
-        for check, text in arena.contradictions(logs):
+        for check, text in history.violations(logs):
             world.fail(check, text)
             return
-        for text in arena.lives.contradictions(*[await _log(client, key) for key in (GRAVE, LEAF, DUST)]):
+        for text in history.deletions.violations(*[await _read_log(client, key) for key in (GRAVE, LEAF, DUST)]):
             world.fail("lives", text)
             return
 
 
-def _refused_at(problem: Problem) -> dict[str, int]:
+def _versions_in_refusal(problem: Problem) -> dict[str, int]:
     """Return the cell versions that a `Refusal` reports."""
     return msgspec.convert(msgspec.json.decode(problem.details)["arguments"][0], dict[str, int])
 
 
-def _entries(shown: Reply) -> list[str]:
+def _decode_log(read_reply: Reply) -> list[str]:
     """Return the log of a cell or journal from the response to a read."""
-    return msgspec.json.decode(shown.answer, type=dict[str, list[str]])["log"]
+    return msgspec.json.decode(read_reply.result, type=dict[str, list[str]])["log"]
 
 
-async def _log(client: StateMachineClient, key: str) -> list[str]:
-    return _entries(await _get(client, "cell", key))
+async def _read_log(client: StateMachineClient, key: str) -> list[str]:
+    return _decode_log(await _read_object(client, "cell", key))
 
 
-async def _get(client: StateMachineClient, kind: str, key: str) -> Reply:
-    request = msgspec.msgpack.encode(Request("", b"{}", key, level=Level.STRONG.value, kind=kind))
+async def _read_object(client: StateMachineClient, kind: str, key: str) -> Reply:
+    """Read an object's state with strong consistency, retrying until it succeeds."""
+    request = msgspec.msgpack.encode(Request("", b"{}", key, level=ConsistencyLevel.STRONG.value, kind=kind))
     while True:
         try:
             reply = msgspec.msgpack.decode(await client.call(request), type=Reply)
         except (Refused, OutcomeUnknown):
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)
             continue
         if reply.problem is None:
             return reply
 
 
-def arena_of(world: ClientWorld) -> Arena:
-    arena = world.shared.setdefault("arena", Arena())
-    assert isinstance(arena, Arena)
-    return arena
+def get_history(world: ClientWorld) -> ObjectsHistory:
+    history = world.shared.setdefault("arena", ObjectsHistory())
+    assert isinstance(history, ObjectsHistory)
+    return history

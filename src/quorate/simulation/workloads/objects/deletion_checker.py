@@ -1,8 +1,10 @@
-"""Cells that are deleted again and again, and what must hold of them.
+"""Checks the responses for cells that are repeatedly deleted and recreated.
 
-A *leaf* is touched as any cell.  Who buries it moves its ids into its grave, and deletes it, in one transaction: so
-grave and leaf together have all its lives, in their order.  *Dust* is deleted without any code of the user's, and
-nothing is left of it: how often it came to be and was deleted has to fit.
+The *leaf* cell is written like any other. The `bury` transaction moves its request ids to the *grave* cell and deletes
+it, so the grave followed by the leaf lists every request that changed the leaf, in order.
+
+The *dust* cell is deleted directly, without user code, and leaves no record. The check for it only compares the numbers
+of creations and deletions.
 """
 
 from __future__ import annotations
@@ -15,39 +17,44 @@ LEAF, GRAVE, DUST = "leaf", "grave", "dust"
 
 
 @dataclass(slots=True)
-class Lives:
-    """What clients were told of one run."""
+class DeletionHistory:
+    """The responses to writes and deletions of the leaf and dust cells during one run."""
 
-    touched: dict[str, int | None] = field(default_factory=dict)
-    """Request -> the version of the leaf that it made in its present life; None: that is not known."""
-    buried: dict[str, int | None] = field(default_factory=dict)
-    """Request -> how many versions the leaf had."""
-    refused: dict[str, None] = field(default_factory=dict)
-    """Requests that certainly changed nothing."""
-    births: int = 0
-    """Of dust."""
-    deaths: int = 0
-    in_doubt: int = 0
-    """Requests of which it is not known whether they were any of these."""
+    leaf_writes: dict[str, int | None] = field(default_factory=dict)
+    """Maps each request id to the version that it wrote, counted from the last deletion, or to `None` if unknown."""
+    leaf_deletes: dict[str, int | None] = field(default_factory=dict)
+    """Maps each request id to the leaf's version when it was deleted, or to `None` if unknown."""
+    rejected: dict[str, None] = field(default_factory=dict)
+    """The requests that certainly changed nothing."""
+    dust_creations: int = 0
+    dust_deletions: int = 0
+    dust_unknown_outcomes: int = 0
+    """The number of requests that may or may not have created or deleted the dust cell."""
 
-    def contradictions(self, buried: Sequence[str], leaf: Sequence[str], dust: Sequence[str]) -> Iterator[str]:
-        """`buried`: what is in the grave."""
-        counts = Counter([*buried, *leaf])
+    def violations(self, grave: Sequence[str], leaf: Sequence[str], dust: Sequence[str]) -> Iterator[str]:
+        """Yield a description of each violation, given the final logs of the three cells."""
+        counts = Counter([*grave, *leaf])
         yield from (f"{request} changed the leaf {count} times" for request, count in counts.items() if count > 1)
-        versions = 0
-        for request in [*buried, *leaf]:
-            if request in self.refused:
-                yield f"{request} was refused, and changed the leaf"
-            if request in self.buried:
-                told, versions = (self.buried[request], versions), 0
+        version = 0
+        for request in [*grave, *leaf]:
+            if request in self.rejected:
+                yield f"{request} was rejected but changed the leaf"
+            if request in self.leaf_deletes:
+                reported_and_actual, version = (self.leaf_deletes[request], version), 0
             else:
-                versions += 1
-                told = self.touched.get(request), versions
-            if told[0] not in (None, told[1]):
-                yield f"{request} was told {told[0]} of the leaf, and it was {told[1]}"
-        for request, answer in (self.touched | self.buried).items():
-            if answer is not None and request not in counts:
-                yield f"{request} was told {answer} of the leaf, and changed nothing"
-        there = 1 if dust else 0
-        if abs(self.births - self.deaths - there) > self.in_doubt:
-            yield f"dust came to be {self.births} times, was deleted {self.deaths} times, and is there {there} times"
+                version += 1
+                reported_and_actual = self.leaf_writes.get(request), version
+            if reported_and_actual[0] not in (None, reported_and_actual[1]):
+                yield (
+                    f"{request} reported leaf version {reported_and_actual[0]}, but the version was "
+                    f"{reported_and_actual[1]}"
+                )
+        for request, result in (self.leaf_writes | self.leaf_deletes).items():
+            if result is not None and request not in counts:
+                yield f"{request} reported leaf version {result} but changed nothing"
+        exists = 1 if dust else 0
+        if abs(self.dust_creations - self.dust_deletions - exists) > self.dust_unknown_outcomes:
+            yield (
+                f"the dust cell was created {self.dust_creations} times and deleted {self.dust_deletions} times, but "
+                f"{exists} remain"
+            )

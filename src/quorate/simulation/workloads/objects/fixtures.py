@@ -1,7 +1,10 @@
-"""What the objects of a simulated run can do.
+"""The object types and transactions that the objects workload calls.
 
-A *cell* holds the ids of the requests that changed it, in their order.  So it says which version of it each request
-made: how many ids there were then.
+A *cell* stores the ids of the requests that changed it, in order. Its version is the length of that list, so the final
+state shows which version each request wrote.
+
+Class, method and parameter names in this module are sent over the simulated network. Renaming them changes the digests
+of runs.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ class Refusal(ObjectError):
 
 @dataclass
 class FollowUp:
-    """A touch that is scheduled as a task."""
+    """A delayed call of `Cell.touch` that a request schedules as a task."""
 
     id: str
     key: str
@@ -30,7 +33,7 @@ class FollowUp:
 
 
 class Cell(Object):
-    """A log of the requests that changed it."""
+    """A test object that stores the ids of the requests that changed it."""
 
     log: list[str] = []  # noqa: RUF012, each object gets its own copy
 
@@ -65,11 +68,11 @@ async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], r
 
 @transaction
 async def bury(t: Transaction, id: str) -> int:
-    """Move the leaf's log to the grave and delete the leaf (see `lives`).  Return how many versions it had."""
+    """Move the leaf's log to the grave, delete the leaf and return its last version (see `deletion_checker`)."""
     grave, leaf = await t.get(Cell, GRAVE), await t.get(Cell, LEAF)
     grave.log.extend([*leaf.log, id])
     t.delete(leaf)
     return len(leaf.log)
 
 
-SERVED: Final = (Cell, touch_all, bury, Journal, append_in_transaction)
+DEFINITIONS: Final = (Cell, touch_all, bury, Journal, append_in_transaction)

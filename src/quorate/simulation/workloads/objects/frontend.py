@@ -1,4 +1,7 @@
-"""How simulated clients reach the door: requests and answers in frames (`quorate.simulation.harness.framed_wire`)."""
+"""A minimal framed protocol through which simulated clients call the objects frontend instead of using HTTP.
+
+The frame format is defined in `quorate.simulation.harness.framed_wire`.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,17 @@ from typing import Final, cast
 import msgspec
 
 from quorate.objects.protocol.messages import ObjectName, Problem
-from quorate.services.api import DoorConfig, Freshness, Level
-from quorate.services.objects.frontend import ObjectsDoor
-from quorate.simulation.harness.framed_wire import REQUEST_HEAD, BadFrame, Frames, Status, encode_reply
+from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
+from quorate.services.objects.frontend import ObjectsFrontend
+from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, Status, encode_reply
 
 DEADLINE_S: Final = 2.0
 DELETE: Final = "delete"
-"""In place of a method's name."""
+"""The value of `Request.name` that deletes the object instead of calling a method."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """A call of an object's method, or of a transaction where there is no `key`."""
+    """A request to call an object's method or, if `key` is empty, to run a transaction."""
 
     name: str
     arguments: bytes
@@ -26,34 +29,36 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     request: str = ""
     again: bool = False
     level: str = ""
-    """Of what only reads."""
+    """The consistency level. Only reads set it."""
     max_age_ms: int = 0
     token: int = 0
     kind: str = "cell"
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
-    """`quorate.services.objects.execution.result.Outcome`."""
+    """The wire form of a call's outcome: a result or a problem, with the session token, age and revision."""
 
-    answer: bytes
+    result: bytes
     problem: Problem | None
     token: int
     age_ms: int | None
     revision: int
 
 
-class SimulatedFront:
-    """`quorate.services.objects.frontend.Front`."""
+class FramedServer:
+    """A server that decodes framed requests from simulated clients and passes them to `ObjectsFrontend`."""
 
-    def __init__(self, door: ObjectsDoor, config: DoorConfig) -> None:
-        self.door: Final = door
+    def __init__(self, frontend: ObjectsFrontend, config: FrontendConfig) -> None:
+        self.frontend: Final = frontend
         self._config: Final = config
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
         loop = asyncio.get_running_loop()
         config = self._config
-        self._server = await loop.create_server(lambda: _Link(self), config.host, config.port, start_serving=False)
+        self._server = await loop.create_server(
+            lambda: _Connection(self), config.host, config.port, start_serving=False
+        )
 
     async def open(self) -> None:
         assert self._server is not None
@@ -63,39 +68,47 @@ class SimulatedFront:
         if self._server is not None:
             self._server.close()
 
-    async def answer(self, body: bytes) -> bytes:
+    async def handle_request(self, body: bytes) -> bytes:
         request = msgspec.msgpack.decode(body, type=Request)
         if not request.key:
-            outcome = await self.door.run(
-                request.name, request.arguments, request=request.request, again=request.again, deadline_s=DEADLINE_S
+            result = await self.frontend.run(
+                request.name,
+                request.arguments,
+                request_id=request.request,
+                is_retry=request.again,
+                timeout_s=DEADLINE_S,
             )
         elif request.name == DELETE:
             target = ObjectName(request.kind, request.key)
-            outcome = await self.door.delete(target, request=request.request, deadline_s=DEADLINE_S)
+            result = await self.frontend.delete(target, request_id=request.request, timeout_s=DEADLINE_S)
         else:
-            freshness = Freshness(Level(request.level), request.max_age_ms, request.token) if request.level else None
-            outcome = await self.door.call(
+            read_options = (
+                ReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
+                if request.level
+                else None
+            )
+            result = await self.frontend.call(
                 ObjectName(request.kind, request.key),
                 request.name,
                 request.arguments,
-                request=request.request,
-                again=request.again,
-                freshness=freshness,
-                deadline_s=DEADLINE_S,
+                request_id=request.request,
+                is_retry=request.again,
+                read_options=read_options,
+                timeout_s=DEADLINE_S,
             )
-        reply = Reply(outcome.answer, outcome.problem, outcome.token, outcome.age_ms, outcome.revision)
+        reply = Reply(result.value, result.problem, result.token, result.age_ms, result.revision)
         return msgspec.msgpack.encode(reply)
 
 
-class _Link(asyncio.Protocol):
-    """One client."""
+class _Connection(asyncio.Protocol):
+    """One client connection, which handles each request in its own task."""
 
     transport: asyncio.Transport
 
-    def __init__(self, front: SimulatedFront) -> None:
-        self._front = front
-        self._frames = Frames(REQUEST_HEAD)
-        self._answering: dict[asyncio.Task[None], None] = {}
+    def __init__(self, server: FramedServer) -> None:
+        self._server = server
+        self._frames = FrameDecoder(REQUEST_HEADER)
+        self._tasks: dict[asyncio.Task[None], None] = {}
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -103,18 +116,18 @@ class _Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._frames.feed(data)
         try:
-            while (body := self._frames.take()) is not None:
-                (request_id,) = REQUEST_HEAD.unpack_from(body)
-                task = asyncio.get_running_loop().create_task(self._answer(request_id, body[REQUEST_HEAD.size :]))
-                self._answering[task] = None
-                task.add_done_callback(self._answering.pop)
-        except BadFrame:
+            while (body := self._frames.next_frame()) is not None:
+                (request_id,) = REQUEST_HEADER.unpack_from(body)
+                task = asyncio.get_running_loop().create_task(self._respond(request_id, body[REQUEST_HEADER.size :]))
+                self._tasks[task] = None
+                task.add_done_callback(self._tasks.pop)
+        except FrameError:
             self.transport.abort()
 
-    async def _answer(self, request_id: int, body: bytes) -> None:
-        reply = await self._front.answer(body)
+    async def _respond(self, request_id: int, body: bytes) -> None:
+        reply = await self._server.handle_request(body)
         self.transport.write(encode_reply(request_id, Status.DONE, reply))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for task in [*self._answering]:
+        for task in [*self._tasks]:
             task.cancel()

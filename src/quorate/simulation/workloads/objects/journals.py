@@ -18,7 +18,7 @@ from zlib import crc32
 
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
-from quorate.simulation.workloads.objects.worker_process import LIMIT_S, current_process
+from quorate.simulation.workloads.objects.worker_process import METHOD_TIMEOUT_S, current_process
 
 JOURNAL: Final = "journal"
 APPEND, START, CANCEL, FIRE = "append", "start", "cancel", "fire"
@@ -26,7 +26,7 @@ APPEND, START, CANCEL, FIRE = "append", "start", "cancel", "fire"
 KEY_PERIOD_S: Final = 5.0
 """Clients move on to new journals this often, which keeps the states small."""
 SLOW_PROBABILITY: Final = 0.03
-SLOW_S: Final = (0.06, 0.25)
+SLOW_RANGE_S: Final = (0.06, 0.25)
 """Long enough for the node to move other work to its second process, and sometimes to restart the first."""
 FAILURE_PROBABILITY: Final = 0.001
 """The probability that an execution hangs, and also that it crashes its process."""
@@ -44,7 +44,9 @@ def _checksum(log: Sequence[str]) -> int:
 
 @dataclass(frozen=True)
 class Receipt:
-    """The response to a write: the log that it left, and the revision that it started on if it read that."""
+    """The response to a journal write: the log's new length and checksum and, if requested, the revision before the
+    write.
+    """
 
     length: int
     checksum: int
@@ -52,7 +54,7 @@ class Receipt:
 
 
 class Journal(Object):
-    """An append-only log with one named timer."""
+    """A test object with an append-only log and one named timer."""
 
     log: list[str] = []  # noqa: RUF012, each object gets its own copy
 
@@ -76,9 +78,9 @@ class Journal(Object):
         process = current_process()
         self.log.append(f"{action} {id} {process.random.getrandbits(32)}")
         if process.random.random() < SLOW_PROBABILITY:
-            process.spend(process.random.uniform(*SLOW_S))
+            process.spend(process.random.uniform(*SLOW_RANGE_S))
         if process.random.random() < FAILURE_PROBABILITY:
-            process.spend(2 * LIMIT_S)
+            process.spend(2 * METHOD_TIMEOUT_S)
         if process.random.random() < FAILURE_PROBABILITY:
             process.exit(1)
         return Receipt(len(self.log), _checksum(self.log), self.revision if read_revision else None)
@@ -99,15 +101,17 @@ def running_timer(log: Sequence[str]) -> str | None:
 
 
 class JournalHistory:
-    """The responses that clients received from journals during one run."""
+    """Records the responses from journals during one run and checks them against the final logs."""
 
     def __init__(self) -> None:
         self.keys: dict[str, None] = {}
         """All journals to which a request was sent."""
         self._states: list[tuple[str, str, int, int]] = []
-        """(key, id of the request that wrote the last entry or "" for a read, length, checksum)"""
+        """Each item is (key, request id, length, checksum). The id is that of the last entry's writer, or "" for a
+        read.
+        """
         self._revisions: list[tuple[str, int, int]] = []
-        """(key, length, revision)"""
+        """Each item is (key, length, revision)."""
 
     def record_write(self, key: str, request: str, receipt: Receipt) -> None:
         self._states.append((key, request, receipt.length, receipt.checksum))
@@ -125,12 +129,14 @@ class JournalHistory:
             is_prefix = length <= len(log) and checksum == _checksum(log[:length])
             if not is_prefix or (request and log[length - 1].split()[1] != request):
                 yield "stored state", f"{name}: {request or 'a read'} returned {length} entries that are not stored"
-        seen = sorted({(0, 0), *[(length, revision) for of, length, revision in self._revisions if of == key]})
-        for (length, revision), (next_length, next_revision) in pairwise(seen):
+        observed = sorted(
+            {(0, 0), *[(length, revision) for journal_key, length, revision in self._revisions if journal_key == key]}
+        )
+        for (length, revision), (next_length, next_revision) in pairwise(observed):
             if length == next_length or revision >= next_revision:
                 first, second = f"{revision} with {length} entries", f"{next_revision} with {next_length} entries"
                 yield "revisions", f"{name} had revision {first}, and revision {second}"
-        for position, entry in enumerate(log):
+        for index, entry in enumerate(log):
             action, request, _ = entry.split()
-            if action == FIRE and running_timer(log[:position]) != request:
+            if action == FIRE and running_timer(log[:index]) != request:
                 yield "cancelled tasks", f"{name}: the timer of {request} fired after it was cancelled or replaced"

@@ -1,4 +1,4 @@
-"""The store of objects under observation: all replicas must agree, and revisions and log time never go back."""
+"""An objects store that checks, during a simulation, that replicas agree and that revision and time never decrease."""
 
 from __future__ import annotations
 
@@ -7,69 +7,69 @@ from typing import Final
 from zlib import crc32
 
 from quorate.consensus.api.replica import NodeId
-from quorate.services.api import SnapshotSlices, StoreLoader
-from quorate.services.objects.store.snapshot import Head
-from quorate.services.objects.store.store import Result, Store
+from quorate.services.api import SnapshotChunks, SnapshotLoader
+from quorate.services.objects.store.snapshot import SnapshotHeader
+from quorate.services.objects.store.store import ApplyResult, Store
 from quorate.services.objects.store.table import Table
-from quorate.services.objects.store.task_index import QUEUES, TaskIndex
-from quorate.simulation.invariants.state_hash import StoreAgreement
-from quorate.simulation.workloads.etcd.observed_store import COUNT, CountedLoader, CountedSlices
+from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
+from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
 
-ROWS_PER_SLICE: Final = 4
-"""A simulated store is small; its snapshots shall have many slices, so that commits come in between."""
+ROWS_PER_CHUNK: Final = 4
+"""Simulated stores are small. Small chunks make a snapshot take many steps, so that commits can interleave with it."""
 
 
 class ObservedStore(Store):
-    """Tells what it came to."""
+    """An objects store that checks its invariants and reports its results and state for comparison across replicas."""
 
-    def __init__(self, agreement: StoreAgreement, node: NodeId) -> None:
+    def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
         super().__init__()
-        self.commands = 0
-        """Applied so far."""
-        self._agreement = agreement
+        self.applied_count = 0
+        """The number of commands applied so far."""
+        self._checker = checker
         self._node = node
 
-    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
+    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[ApplyResult]:
         before = self.revision, self.log_time_ms
         results = super().apply(commands, time_ms)
-        self.commands += len(commands)
-        self._agreement.applied(self._node, self.commands, crc32(repr((commands, time_ms, results)).encode()))
+        self.applied_count += len(commands)
+        self._checker.check_batch(self._node, self.applied_count, crc32(repr((commands, time_ms, results)).encode()))
         self._check_order(before)
         return results
 
     def _check_order(self, before: tuple[int, int]) -> None:
-        now = self.revision, self.log_time_ms
-        if any(later < earlier for earlier, later in zip(before, now, strict=True)):
-            text = f"node {self._node}: revision and log time went from {before} to {now}"
-            self._agreement.violated("revision order", text)
+        after = self.revision, self.log_time_ms
+        if any(later < earlier for earlier, later in zip(before, after, strict=True)):
+            text = f"node {self._node}: (revision, log time) went backwards from {before} to {after}"
+            self._checker.report_violation("revision order", text)
 
     def checksum(self, part: bytes) -> int:
         checksum = super().checksum(part)
-        self._agreement.summed(self._node, self.commands, part, checksum)
+        self._checker.check_partial_checksum(self._node, self.applied_count, part, checksum)
         return checksum
 
-    def snapshot(self) -> SnapshotSlices:  # type: ignore[override]
-        self.look()
+    def snapshot(self) -> SnapshotChunks:  # type: ignore[override]
+        self.check_state()
         for table in self._tables():
-            table.rows_at_once = ROWS_PER_SLICE
-        return CountedSlices(COUNT.pack(self.commands), super().snapshot())
+            table.chunk_rows = ROWS_PER_CHUNK
+        return CountedChunks(COMMAND_COUNT.pack(self.applied_count), super().snapshot())
 
-    def restore(self) -> StoreLoader:  # type: ignore[override]
-        return CountedLoader(super().restore(), self._loaded)
+    def restore(self) -> SnapshotLoader:  # type: ignore[override]
+        return CountedLoader(super().restore(), self._on_restored)
 
-    def _install(self, index: TaskIndex, head: Head, tables: tuple[Table, ...]) -> None:
+    def _install(self, index: TaskIndex, header: SnapshotHeader, tables: tuple[Table, ...]) -> None:
         before = self.revision, self.log_time_ms
-        super()._install(index, head, tables)
+        super()._install(index, header, tables)
         self._check_order(before)
 
-    def _loaded(self, commands: int) -> None:
-        self.commands = commands
-        self.look()
+    def _on_restored(self, applied_count: int) -> None:
+        self.applied_count = applied_count
+        self.check_state()
 
-    def look(self) -> None:
-        """Check that the whole state agrees with the others'."""
+    def check_state(self) -> None:
+        """Compare the whole state with the other replicas'."""
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
-        due = [self.due(1 << 47, len(self.tasks), queue) for queue in range(QUEUES)]
-        forgotten = None if self.forgotten is None else self.forgotten.ranges
-        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, forgotten, self.opaque_bytes)
-        self._agreement.is_at(self._node, self.commands, crc32(repr(state).encode()))
+        due = [self.due_tasks(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
+        expired_ranges = None if self.evicted is None else self.evicted.ranges
+        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, expired_ranges, self.opaque_bytes)
+        self._checker.check_state(self._node, self.applied_count, crc32(repr(state).encode()))

@@ -1,11 +1,12 @@
 """Simulated operating system processes for the objects worker.
 
 Everything above the operating system is production code: `WorkerPair`, the supervision in `WorkerProcess`, `Pipe`, the
-process's main loop `serve`, and `Runner`.  This module replaces the process, its socket and its shared memory.
+process's main loop `serve`, and `Executor`. This module replaces the process, its socket and its shared memory.
 
-A simulated process runs on its node's event loop but has its own CPU.  Code runs instantly, and `spend` advances the
-process's clock ahead of the node's.  The node sees output and updates of the mark only when its own clock catches up,
-and the process reads no input until then.  To the node, the process is therefore blocked while a slow method runs.
+A simulated process runs on its node's event loop but has its own CPU. Code runs instantly, and `spend` advances the
+process's clock ahead of the node's. The node sees output and updates of the progress marker only when its own clock
+catches up, and the process reads no input until then. To the node, the process is therefore blocked while a slow method
+runs.
 """
 
 from __future__ import annotations
@@ -20,51 +21,53 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from quorate.objects.model.loader import Code
-from quorate.objects.protocol.messages import Send
+from quorate.objects.model.loader import UserCode
+from quorate.objects.protocol.messages import OutboundRequest
 from quorate.objects.protocol.pipe import Pipe
-from quorate.objects.protocol.progress_marker import EXIT_ANEW, Mark
-from quorate.objects.worker.executor import World
+from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
+from quorate.objects.worker.executor import Environment
 from quorate.objects.worker.main import EXIT_CANNOT_LOAD, serve
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions
 from quorate.simulation.runtime.loop import SimulatedLoop
 from quorate.simulation.runtime.machine import EPOCH_MS
 
-LIMIT_S: Final = 1.0
+METHOD_TIMEOUT_S: Final = 1.0
 """The time limit for one method.  It is shorter than the default, so that it expires before a request's deadline."""
 
-_CURRENT: Final[ContextVar[SimulatedProcess]] = ContextVar("simulated worker process")
+_CURRENT_PROCESS: Final[ContextVar[SimulatedProcess]] = ContextVar("simulated worker process")
 
 
 @dataclass(slots=True)
-class Pace:
+class ProcessBehavior:
     """The speed and reliability of simulated worker processes.  Changes also apply to running processes."""
 
-    longest_s: float = 0.0
+    max_step_s: float = 0.0
     """The maximum random CPU time for each step of user code, in addition to what the code spends itself."""
-    restarts: float = 0.0
+    restart_probability: float = 0.0
     """The probability that the process exits instead of reading its input."""
     can_load: bool = True
     """If false, new processes fail to load the code."""
 
 
-async def _accept(request: Send) -> int:
+async def _respond_ok(request: OutboundRequest) -> int:
     return 200
 
 
-def simulated_worker(code: Code, pace: Pace, post: Callable[[Send], Awaitable[int]] = _accept) -> WorkerPair:
+def simulated_worker(
+    code: UserCode, behavior: ProcessBehavior, post: Callable[[OutboundRequest], Awaitable[int]] = _respond_ok
+) -> WorkerPair:
     """Return a production worker whose processes are simulated.  `post` handles outbound HTTP requests."""
 
     async def spawn(options: WorkerOptions, pipe: Pipe) -> SimulatedProcess:
-        return SimulatedProcess(code, pace, post, options.limit_s, pipe)
+        return SimulatedProcess(code, behavior, post, options.time_limit_s, pipe)
 
-    return WorkerPair(WorkerOptions(Path("simulated.py"), LIMIT_S), spawn)
+    return WorkerPair(WorkerOptions(Path("simulated.py"), METHOD_TIMEOUT_S), spawn)
 
 
 def current_process() -> SimulatedProcess:
     """Return the process in which the calling method or transaction runs."""
-    return _CURRENT.get()
+    return _CURRENT_PROCESS.get()
 
 
 class _Socket(asyncio.Transport):
@@ -82,8 +85,8 @@ class _Socket(asyncio.Transport):
         self._close()
 
 
-class _DelayedMark(Mark):
-    """A mark whose updates become visible at the simulated time at which the process made them."""
+class _DelayedProgressMarker(ProgressMarker):
+    """A progress marker whose updates become visible at the simulated time at which the process made them."""
 
     def __init__(self, clock_s: Callable[[], float]) -> None:
         super().__init__(-1)  # anonymous memory
@@ -91,8 +94,8 @@ class _DelayedMark(Mark):
         self._updates: deque[tuple[float, tuple[int, int, int]]] = deque()
         self._visible = self.read()
 
-    def beat(self) -> None:
-        super().beat()
+    def heartbeat(self) -> None:
+        super().heartbeat()
         self._updates.append((self._clock_s(), self.read()))
 
     def read_at(self, time_s: float) -> tuple[int, int, int]:
@@ -102,32 +105,37 @@ class _DelayedMark(Mark):
 
 
 class SimulatedProcess:
-    """One worker process.  It implements `ChildProcess` for the node, and `System` for the process's main loop."""
+    """A simulated worker process. It implements `ChildProcess` for the node and `System` for the worker's main loop."""
 
     def __init__(
-        self, code: Code, pace: Pace, post: Callable[[Send], Awaitable[int]], limit_s: float, node_pipe: Pipe
+        self,
+        code: UserCode,
+        behavior: ProcessBehavior,
+        post: Callable[[OutboundRequest], Awaitable[int]],
+        timeout_s: float,
+        node_pipe: Pipe,
     ) -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, SimulatedLoop)
         self.random: Final = Random(loop.machine.simulation.random.getrandbits(64))
         """The source of nondeterminism for user code."""
         self._loop: Final = loop
-        self._pace: Final = pace
+        self._behavior: Final = behavior
         self._node_pipe: Final = node_pipe
-        self._own_pipe: Pipe | None = None
+        self._process_pipe: Pipe | None = None
         self._input = bytearray()
         self._busy_until_s = 0.0
-        self._mark: Final = _DelayedMark(self._clock_s)
+        self._marker: Final = _DelayedProgressMarker(self._clock_s)
         self._exit_code: int | None = None
         self._ended: Final = asyncio.Event()
         self._context: Final = copy_context()
-        self._context.run(_CURRENT.set, self)
-        self._last_mark = self._mark.read()
+        self._context.run(_CURRENT_PROCESS.set, self)
+        self._last_progress = self._marker.read()
         node_pipe.connection_made(_Socket(self._receive, self.kill))
-        self._main: asyncio.Task[None] | None = None
-        if pace.can_load:
-            world = World(self.wall_ms, self.random.getrandbits, post, self._at_work, self._clock_s)
-            self._main = loop.create_task(serve(code, world, self._mark, limit_s, self))
+        self._main_task: asyncio.Task[None] | None = None
+        if behavior.can_load:
+            environment = Environment(self.wall_ms, self.random.getrandbits, post, self._on_work, self._clock_s)
+            self._main_task = loop.create_task(serve(code, environment, self._marker, timeout_s, self))
         else:
             self.exit(EXIT_CANNOT_LOAD)
 
@@ -148,24 +156,24 @@ class SimulatedProcess:
     def _clock_s(self) -> float:
         return max(self._loop.time(), self._busy_until_s)
 
-    def _at_work(self, work: int, call: int) -> None:
-        self._mark.at_work(work, call)
+    def _on_work(self, work: int, call: int) -> None:
+        self._marker.set_current_work(work, call)
         if work:
-            self.spend(self.random.uniform(0.0, self._pace.longest_s))
+            self.spend(self.random.uniform(0.0, self._behavior.max_step_s))
 
     # --- quorate.objects.worker.main.System ------------------------------------------------------
 
     async def connect(self, pipe: Pipe) -> None:
-        self._own_pipe = pipe
+        self._process_pipe = pipe
         pipe.connection_made(_Socket(self._send, lambda: pipe.connection_lost(None)))
 
     def exit(self, code: int) -> None:
         """End the process.  The calling code continues, but nothing that it does reaches the node."""
-        self._loop.call_at(self._clock_s(), self._end, code)
-        self.spend(LIMIT_S)
+        self._loop.call_at(self._clock_s(), self._terminate, code)
+        self.spend(METHOD_TIMEOUT_S)
 
     def fail(self, error: BaseException) -> None:
-        raise error  # a bug in the runner, which must fail the simulation
+        raise error  # a bug in the executor, which must fail the simulation
 
     def exit_if_forked(self) -> None:
         """Do nothing: simulated code cannot fork."""
@@ -181,27 +189,27 @@ class SimulatedProcess:
         return self._exit_code
 
     def kill(self) -> None:
-        self._end(-signal.SIGKILL)
+        self._terminate(-signal.SIGKILL)
 
     def close(self) -> None:
         self.kill()
 
-    def read_mark(self) -> tuple[int, int, int]:
+    def read_progress(self) -> tuple[int, int, int]:
         if self._exit_code is None:
-            self._last_mark = self._mark.read_at(self._loop.time())
-        return self._last_mark
+            self._last_progress = self._marker.read_at(self._loop.time())
+        return self._last_progress
 
-    def starved_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         return 0.0
 
-    def _end(self, code: int) -> None:
+    def _terminate(self, code: int) -> None:
         if self._exit_code is None:
-            self.read_mark()
+            self.read_progress()
             self._exit_code = code
             self._ended.set()
             self._node_pipe.connection_lost(None)
-            if self._main is not None:
-                self._main.cancel()
+            if self._main_task is not None:
+                self._main_task.cancel()
 
     # --- the socket --------------------------------------------------------------------------
 
@@ -215,12 +223,12 @@ class SimulatedProcess:
             return
         if self._busy_until_s > self._loop.time():
             self._loop.call_at(self._busy_until_s, self._read_input, context=self._context)
-        elif self.random.random() < self._pace.restarts:
-            self.exit(EXIT_ANEW)
+        elif self.random.random() < self._behavior.restart_probability:
+            self.exit(EXIT_RESTART)
         else:
-            assert self._own_pipe is not None, "the node sends nothing before it has the catalogue"
+            assert self._process_pipe is not None, "the node sent data before it received the worker's catalog"
             data, self._input = bytes(self._input), bytearray()
-            self._own_pipe.data_received(data)
+            self._process_pipe.data_received(data)
 
     def _send(self, data: bytes) -> None:
         self._loop.call_at(self._clock_s(), self._deliver, data)

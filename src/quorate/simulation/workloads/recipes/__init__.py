@@ -1,5 +1,5 @@
-"""Programs that use `quorate.AsyncClient` on simulated nodes, and a referee who knows the truth.
+"""Simulator workload for the client recipes (locks, queues, barriers and others) of `quorate.AsyncClient`.
 
-`workload` has the whole, `player` one program's life, `referee` what must never happen.  What programs do is in a
-module for each recipe.  Nothing here knows of faults.
+Start with `workload`, which runs the clients and the final checks. `client` holds the state of one client, and
+`checker` verifies mutual exclusion across all of them. The other modules define the activities for each recipe.
 """

@@ -1,4 +1,4 @@
-"""Barriers: who waits for whom."""
+"""Workload activities that check that barriers and double barriers never release a client too early."""
 
 from __future__ import annotations
 
@@ -7,80 +7,83 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.simulation.workloads.recipes.checker import Hold
-from quorate.simulation.workloads.recipes.client import TTLS_S, Player
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
 
-COUNT: Final = 2
-LIMIT_S: Final = 3.0
-MOURNED_S: Final = 2 * max(TTLS_S) + LIMIT_S
-"""Who gave up or died may be counted so much longer."""
+PARTICIPANT_COUNT: Final = 2
+WAIT_TIMEOUT_S: Final = 3.0
+LINGER_S: Final = 2 * max(TTL_CHOICES_S) + WAIT_TIMEOUT_S
+"""How long a double barrier may still count a participant that has given up or died."""
 
 
 @dataclass(slots=True)
 class Round:
-    """Of a double barrier."""
+    """The participants that are inside one round of a double barrier, and whether the round has ended."""
 
     inside: dict[Hold, None] = field(default_factory=dict)
-    is_over: bool = False
+    has_ended: bool = False
 
 
 @dataclass(slots=True)
-class Meetings:
-    """What is known of them."""
+class BarrierHistory:
+    """The true state of all barriers in a run. A *gate* is a simple barrier."""
 
-    gates: int = 0
-    closed: dict[int, None] = field(default_factory=dict)
-    """Gates that are certainly closed."""
-    present: dict[int, float] = field(default_factory=dict)
-    """Those who have wanted to enter the double barrier, and how long they may be counted."""
+    gate_count: int = 0
+    closed_gates: dict[int, None] = field(default_factory=dict)
+    """The gates that are certainly closed."""
+    counted_until_s: dict[int, float] = field(default_factory=dict)
+    """For each attempt to enter the double barrier, the time until which it may count as a participant."""
     rounds: dict[int, Round] = field(default_factory=dict)
-    """By token."""
+    """The rounds by fencing token."""
 
 
-async def keep_gate(player: Player) -> None:
-    """Close a gate, and open it after a while."""
-    meetings = player.arena.record(Meetings)
-    meetings.gates += 1
-    gate = meetings.gates
-    barrier = player.client.barrier(f"gate {gate}")
+async def close_and_open_barrier(actor: Actor) -> None:
+    """Close a new barrier and open it after a random delay."""
+    history = actor.shared.history(BarrierHistory)
+    history.gate_count += 1
+    gate = history.gate_count
+    barrier = actor.client.barrier(f"gate {gate}")
     await barrier.close()
-    meetings.closed[gate] = None
-    await asyncio.sleep(player.random.uniform(0.0, 1.0))
-    del meetings.closed[gate]
+    history.closed_gates[gate] = None
+    await asyncio.sleep(actor.random.uniform(0.0, 1.0))
+    del history.closed_gates[gate]
     await barrier.open()
 
 
-async def pass_gate(player: Player) -> None:
-    closed = player.arena.record(Meetings).closed
-    if closed:
-        gate = player.random.choice([*closed][-3:])
-        await player.client.barrier(f"gate {gate}").wait(LIMIT_S)
-        if gate in closed:
-            player.world.fail("barrier", f"somebody has passed gate {gate}, which is closed")
-        player.world.coverage["gates passed"] += 1
+async def wait_at_barrier(actor: Actor) -> None:
+    """Wait at a recently closed barrier, and check that the wait does not end while it is closed."""
+    closed_gates = actor.shared.history(BarrierHistory).closed_gates
+    if closed_gates:
+        gate = actor.random.choice([*closed_gates][-3:])
+        await actor.client.barrier(f"gate {gate}").wait(WAIT_TIMEOUT_S)
+        if gate in closed_gates:
+            actor.world.fail("barrier", f"a client passed gate {gate} while it was closed")
+        actor.world.coverage["gates passed"] += 1
 
 
-async def meet(player: Player) -> None:
-    """Enter and leave a double barrier together with others."""
-    meetings, world = player.arena.record(Meetings), player.world
-    key = len(meetings.present)
-    meetings.present[key] = world.now_s() + LIMIT_S + MOURNED_S
+async def use_double_barrier(actor: Actor) -> None:
+    """Enter and leave a double barrier, and check that both steps wait for the other participants."""
+    history, world = actor.shared.history(BarrierHistory), actor.world
+    attempt_id = len(history.counted_until_s)
+    history.counted_until_s[attempt_id] = world.now_s() + WAIT_TIMEOUT_S + LINGER_S
     try:
-        barrier = player.client.double_barrier("round", count=COUNT, ttl=player.random.choice(TTLS_S), timeout=LIMIT_S)
+        barrier = actor.client.double_barrier(
+            "round", count=PARTICIPANT_COUNT, ttl=actor.random.choice(TTL_CHOICES_S), timeout=WAIT_TIMEOUT_S
+        )
         await barrier.enter()
-        if sum(until_s > world.now_s() for until_s in meetings.present.values()) < COUNT:
-            world.fail("double barrier", "somebody has entered alone")
-        round_ = meetings.rounds.setdefault(barrier.token, Round())
-        hold = Hold(player, barrier, shared=True)
-        if hold.is_believed():
-            if round_.is_over:
-                world.fail("double barrier", f"round {hold.token} was entered when others had left it")
+        if sum(until_s > world.now_s() for until_s in history.counted_until_s.values()) < PARTICIPANT_COUNT:
+            world.fail("double barrier", "a client entered without enough other participants")
+        round_ = history.rounds.setdefault(barrier.token, Round())
+        hold = Hold(actor, barrier, shared=True)
+        if hold.is_reported_held():
+            if round_.has_ended:
+                world.fail("double barrier", f"a client entered round {hold.token} after others had left it")
             round_.inside[hold] = None
-        await asyncio.sleep(player.random.uniform(0.0, 0.5))
+        await asyncio.sleep(actor.random.uniform(0.0, 0.5))
         round_.inside.pop(hold, None)
         await barrier.leave()
-        if left := [other.holder.world.name for other in round_.inside if other.is_believed()]:
-            world.fail("double barrier", f"round {hold.token} has ended, and {', '.join(left)} are in it")
-        round_.is_over = True
+        if remaining := [other.holder.world.name for other in round_.inside if other.is_reported_held()]:
+            world.fail("double barrier", f"round {hold.token} ended while {', '.join(remaining)} were still inside")
+        round_.has_ended = True
         world.coverage["rounds left"] += 1
     finally:
-        meetings.present[key] = world.now_s() + MOURNED_S
+        history.counted_until_s[attempt_id] = world.now_s() + LINGER_S

@@ -1,7 +1,8 @@
-"""What is true of all programs at once, which none of them can know.
+"""Checks mutual exclusion and fencing across all clients of the recipes workload.
 
-A real resource takes no token lower than one that it has seen.  The referee looks further: as long as a program is told
-that it holds something (`held`), by its own clock and wherever that has run to, nobody else may be told so.
+A real resource only rejects fencing tokens lower than the highest it has seen. This checker has a global view and is
+stricter: while `held` is true for one client, according to that client's own clock, it must not be true for a
+conflicting client.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from typing import Protocol
 from quorate.simulation.harness.scenario import ClientWorld
 
 
-class Held(Protocol):
-    """A lock, a permit, a leadership, a job: what can be asked of it at any time."""
+class Holdable(Protocol):
+    """The common interface of locks, semaphore permits, leaderships and jobs: a held flag and a fencing token."""
 
     @property
     def held(self) -> bool: ...
@@ -22,67 +23,78 @@ class Held(Protocol):
 
 
 class Holder:
-    """One client."""
+    """A client that can hold locks, as seen by the mutual exclusion checker."""
 
     def __init__(self, world: ClientWorld) -> None:
         self.world = world
-        self.evictions = 0
-        """Operators are ending so many of its sessions: it hears of it a little later than others."""
+        self.evictions_in_progress = 0
+        """The number of forced terminations of its sessions in progress. The client may learn of them later than others
+        do.
+        """
 
 
 class Hold:
-    """One time that somebody held something."""
+    """One acquisition of a lock, permit, leadership or job by one client."""
 
-    def __init__(self, holder: Holder, held: Held, *, shared: bool) -> None:
+    def __init__(self, holder: Holder, handle: Holdable, *, shared: bool) -> None:
         self.holder = holder
-        self.token = held.token
+        self.token = handle.token
         self.shared = shared
-        self._held = held
-        self._is_over = False
+        self._handle = handle
+        self._was_lost = False
 
-    def is_believed(self) -> bool:
-        """Whether its holder is told that it goes on, and no operator has ended it without a word."""
-        if self.holder.evictions:
+    def is_reported_held(self) -> bool:
+        """Return whether the holder still sees this acquisition as held. Return false while an operator is evicting the
+        holder.
+        """
+        if self.holder.evictions_in_progress:
             return False
-        believed = self._held.held and self._held.token == self.token
-        if believed and self._is_over:
+        is_held = self._handle.held and self._handle.token == self.token
+        if is_held and self._was_lost:
             self.holder.world.fail("lock lost", f"token {self.token} is held again after it was lost")
-        self._is_over = not believed
-        return believed
+        self._was_lost = not is_held
+        return is_held
 
 
-class Resource:
-    """Something outside of the cluster that a recipe protects."""
+class FencedResource:
+    """A resource outside the cluster that checks mutual exclusion and fencing for the recipe that protects it."""
 
     def __init__(self, name: str, capacity: int) -> None:
         self.name = name
         self.newest_token = 0
-        """Of all who were told that it is theirs."""
-        self.noted = 0
-        """The newest token that certainly was written into the cluster."""
+        """The highest token of any successful acquisition."""
+        self.confirmed_token = 0
+        """The highest token that is known to have been written to the cluster."""
         self._capacity = capacity
         self._holds: list[Hold] = []
-        self._written_by = 0
+        self._last_write_token = 0
 
-    def acquired(self, holder: Holder, held: Held, *, shared: bool = False) -> Hold:
-        """Somebody was just told that it is theirs; if it is shared, others who share may hold it too."""
-        hold = Hold(holder, held, shared=shared)
-        self._holds = [other for other in self._holds if other.is_believed()]
-        if hold.is_believed():
-            rivals = [other for other in self._holds if not (shared and other.shared)]
-            if len(rivals) >= self._capacity:
-                others = ", ".join(f"{other.holder.world.name} with token {other.token}" for other in rivals)
-                holder.world.fail("mutual exclusion", f"{self.name}: token {hold.token} beside {others}")
+    def record_acquisition(self, holder: Holder, handle: Holdable, *, shared: bool = False) -> Hold:
+        """Record an acquisition and check it against the current holders. Shared holds do not conflict with each
+        other.
+        """
+        hold = Hold(holder, handle, shared=shared)
+        self._holds = [other for other in self._holds if other.is_reported_held()]
+        if hold.is_reported_held():
+            conflicts = [other for other in self._holds if not (shared and other.shared)]
+            if len(conflicts) >= self._capacity:
+                others = ", ".join(f"{other.holder.world.name} with token {other.token}" for other in conflicts)
+                holder.world.fail(
+                    "mutual exclusion", f"{self.name}: acquired with token {hold.token} while still held by {others}"
+                )
             self._holds.append(hold)
             self.newest_token = max(self.newest_token, hold.token)
         return hold
 
     def write(self, hold: Hold) -> None:
-        """Only one may write at a time; what comes too late is refused."""
+        """Accept a write unless its token is stale, and check that a current holder's token is never stale."""
         world = hold.holder.world
-        taken = hold.token >= self._written_by
-        if taken:
-            self._written_by = hold.token
-        elif hold.is_believed():
-            world.fail("fencing", f"{self.name}: token {hold.token} is held, and {self._written_by} has written")
-        world.coverage["fenced writes taken" if taken else "fenced writes refused"] += 1
+        accepted = hold.token >= self._last_write_token
+        if accepted:
+            self._last_write_token = hold.token
+        elif hold.is_reported_held():
+            world.fail(
+                "fencing",
+                f"{self.name}: token {hold.token} is still held after a write with token {self._last_write_token}",
+            )
+        world.coverage["fenced writes taken" if accepted else "fenced writes refused"] += 1

@@ -1,4 +1,4 @@
-"""One program's life: several tasks that share a client, each with one activity after another."""
+"""Shared and per-client state of the recipes workload, and the loop that runs random activities."""
 
 from __future__ import annotations
 
@@ -10,64 +10,63 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.recipes.checker import Holder, Resource
+from quorate.simulation.workloads.recipes.checker import FencedResource, Holder
 
 R = TypeVar("R")
-TASKS: Final = 2
-"""Of each program."""
-TTLS_S: Final = (1.0, 2.0, 3.0)
-"""Shorter than many faults."""
-CALL_LIMIT_S: Final = 3.0
-LIVES_S: Final = (5.0, 60.0)
-"""After so long a program closes its client and makes another one."""
+TASKS_PER_CLIENT: Final = 2
+TTL_CHOICES_S: Final = (1.0, 2.0, 3.0)
+"""These are shorter than many faults, so that sessions expire."""
+CALL_TIMEOUT_S: Final = 3.0
+LIFETIME_RANGE_S: Final = (5.0, 60.0)
+"""How long an `AsyncClient` is used before it is closed and replaced."""
 
 
 @dataclass(slots=True)
-class Arena:
-    """What all programs of a run share outside of the cluster."""
+class SharedState:
+    """The histories and external resources that all clients of a recipes run share."""
 
     pause_s: float
-    """Between two activities of a task, more or less."""
-    players: int
-    ended: dict[int, None] = field(default_factory=dict)
-    """Programs that have done all they wanted."""
-    _records: dict[object, Any] = field(default_factory=dict)
-    _resources: dict[str, Resource] = field(default_factory=dict)
+    """The average delay between two activities of a task."""
+    client_count: int
+    finished_clients: dict[int, None] = field(default_factory=dict)
+    """The clients that have completed all their work."""
+    _histories: dict[object, Any] = field(default_factory=dict)
+    _resources: dict[str, FencedResource] = field(default_factory=dict)
 
-    def record(self, kind: Callable[[], R]) -> R:
-        """What is known of one kind of things; it is made empty when it is first asked for."""
-        if kind not in self._records:
-            self._records[kind] = kind()
-        return cast(R, self._records[kind])
+    def history(self, factory: Callable[[], R]) -> R:
+        """Return the run's single instance of a history class, creating it on first use."""
+        if factory not in self._histories:
+            self._histories[factory] = factory()
+        return cast(R, self._histories[factory])
 
-    def resource(self, name: str, capacity: int = 1) -> Resource:
+    def resource(self, name: str, capacity: int = 1) -> FencedResource:
         if name not in self._resources:
-            self._resources[name] = Resource(name, capacity)
+            self._resources[name] = FencedResource(name, capacity)
         return self._resources[name]
 
 
-class Player(Holder):
-    """What activities have: a client, and the world around it."""
+class Actor(Holder):
+    """A simulated application that runs random recipe activities in several tasks on one `AsyncClient`."""
 
-    def __init__(self, arena: Arena, world: ClientWorld, client: AsyncClient) -> None:
+    def __init__(self, shared: SharedState, world: ClientWorld, client: AsyncClient) -> None:
         super().__init__(world)
-        self.arena = arena
+        self.shared = shared
         self.random = world.random
         self.client = client
 
-    def limits(self, timeouts_s: Sequence[float | None]) -> dict[str, float | None]:
-        """Of something that is held."""
-        return {"ttl": self.random.choice(TTLS_S), "timeout": self.random.choice(timeouts_s)}
+    def random_ttl_and_timeout(self, timeouts_s: Sequence[float | None]) -> dict[str, float | None]:
+        """Return random `ttl` and `timeout` keyword arguments for a lock or a similar recipe."""
+        return {"ttl": self.random.choice(TTL_CHOICES_S), "timeout": self.random.choice(timeouts_s)}
 
-    async def play(self, activities: Sequence[Activity]) -> None:
-        """Until the run stops, or this client's time is over."""
-        until_s = self.world.now_s() + self.random.uniform(*LIVES_S)
+    async def run(self, activities: Sequence[Activity]) -> None:
+        """Run random activities until the workload stops or this client's lifetime ends."""
+        deadline_s = self.world.now_s() + self.random.uniform(*LIFETIME_RANGE_S)
         async with asyncio.TaskGroup() as tasks:
-            for _ in range(TASKS):
-                tasks.create_task(self._play(activities, until_s))
+            for _ in range(TASKS_PER_CLIENT):
+                tasks.create_task(self._run_activities(activities, deadline_s))
 
-    async def _play(self, activities: Sequence[Activity], until_s: float) -> None:
-        while not self.world.stopping and self.world.now_s() < until_s:
+    async def _run_activities(self, activities: Sequence[Activity], deadline_s: float) -> None:
+        while not self.world.stopping and self.world.now_s() < deadline_s:
             try:
                 await self.random.choice(activities)(self)
             except Refused:
@@ -78,7 +77,7 @@ class Player(Holder):
                 self.world.coverage["holds lost"] += 1
             else:
                 self.world.progress()
-            await asyncio.sleep(self.arena.pause_s * self.random.uniform(0.5, 1.5))
+            await asyncio.sleep(self.shared.pause_s * self.random.uniform(0.5, 1.5))
 
 
-Activity: TypeAlias = Callable[[Player], Awaitable[None]]
+Activity: TypeAlias = Callable[[Actor], Awaitable[None]]

@@ -1,4 +1,4 @@
-"""What programs hold in memory: settings, and who serves."""
+"""Workload activities for the dynamic configuration, service discovery and lease recipes."""
 
 from __future__ import annotations
 
@@ -8,88 +8,98 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
 
-from quorate.simulation.workloads.recipes.client import TTLS_S, Player
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
 
-DEFAULT: Final = MappingProxyType({"left": 0, "right": 0})
-"""Both are always changed together."""
-ARRIVAL_LIMIT_S: Final = 10.0
-"""Without faults a change comes within moments."""
-
-
-@dataclass(slots=True)
-class Setting:
-    """One configuration.  It has one writer at a time, who only makes it greater."""
-
-    written: int = 0
-    confirmed: int = 0
-    is_written: bool = False
-    """Somebody is at it, or was when he was killed or did not learn the outcome: then it stays as it is."""
+DEFAULT_CONFIG: Final = MappingProxyType({"left": 0, "right": 0})
+"""Both fields are always updated together, so a difference reveals a partial update."""
+PROPAGATION_TIMEOUT_S: Final = 10.0
+"""Generous, because a change propagates almost immediately when there are no faults."""
 
 
 @dataclass(slots=True)
-class Settings:
-    """What is known of them."""
+class ConfigState:
+    """The true state of one configuration. It has one writer at a time, and its value only increases."""
 
-    shops: tuple[Setting, ...] = field(default_factory=lambda: tuple(Setting() for _ in range(5)))
+    last_attempted: int = 0
+    last_confirmed: int = 0
+    has_writer: bool = False
+    """Whether a write is in progress. If the writer is killed or the outcome is unknown, this stays true and blocks
+    further writes.
+    """
 
 
-async def configure(player: Player) -> None:
-    number = player.random.randrange(len(player.arena.record(Settings).shops))
-    shop = player.arena.record(Settings).shops[number]
-    if shop.is_written:
+@dataclass(slots=True)
+class ConfigHistory:
+    """The true state of all configurations in a run."""
+
+    configs: tuple[ConfigState, ...] = field(default_factory=lambda: tuple(ConfigState() for _ in range(5)))
+
+
+async def update_config(actor: Actor) -> None:
+    number = actor.random.randrange(len(actor.shared.history(ConfigHistory).configs))
+    state = actor.shared.history(ConfigHistory).configs[number]
+    if state.has_writer:
         return
-    shop.is_written = True
-    shop.written += 1
-    written = shop.written
-    config = await player.client.config(f"shop {number}", default=DEFAULT)
-    await config.update(left=written, right=written)
-    shop.confirmed = written
-    shop.is_written = False
-    player.world.coverage["settings changed"] += 1
+    state.has_writer = True
+    state.last_attempted += 1
+    value = state.last_attempted
+    config = await actor.client.config(f"shop {number}", default=DEFAULT_CONFIG)
+    await config.update(left=value, right=value)
+    state.last_confirmed = value
+    state.has_writer = False
+    actor.world.coverage["settings changed"] += 1
 
 
-async def read_settings(player: Player) -> None:
-    """They never go back, and are never seen by halves."""
-    number = player.random.randrange(len(player.arena.record(Settings).shops))
-    seen = 0
+async def read_config(actor: Actor) -> None:
+    """Follow a configuration, and check that it never goes backwards or shows a partial update."""
+    number = actor.random.randrange(len(actor.shared.history(ConfigHistory).configs))
+    last_seen = 0
 
-    def see(now: Mapping[str, int]) -> None:
-        nonlocal seen
-        if now["left"] != now["right"]:
-            player.world.fail("config", f"shop {number}: {dict(now)} is half a change")
-        if now["left"] < seen:
-            player.world.fail("config", f"shop {number} went back from {seen} to {now['left']}")
-        seen = now["left"]
+    def check(values: Mapping[str, int]) -> None:
+        nonlocal last_seen
+        if values["left"] != values["right"]:
+            actor.world.fail("config", f"shop {number}: {dict(values)} is a partial update")
+        if values["left"] < last_seen:
+            actor.world.fail("config", f"shop {number} went back from {last_seen} to {values['left']}")
+        last_seen = values["left"]
 
-    config = await player.client.config(f"shop {number}", default=DEFAULT, validate=see)
-    await asyncio.sleep(player.random.uniform(0.0, 2.0))
-    see(config.current)
-
-
-async def serve(player: Player) -> None:
-    async with player.client.register("api", address=player.world.name, ttl=player.random.choice(TTLS_S)):
-        await asyncio.sleep(player.random.uniform(0.0, 2.0))
-    player.world.coverage["services left"] += 1
+    config = await actor.client.config(f"shop {number}", default=DEFAULT_CONFIG, validate=check)
+    await asyncio.sleep(actor.random.uniform(0.0, 2.0))
+    check(config.current)
 
 
-async def lend(player: Player) -> None:
-    """A key that goes with its lease: one that stays is found in the end."""
-    async with player.client.lease(player.random.choice(TTLS_S)) as lease:
-        await player.client.put(f"lent/{player.world.name}", "here", lease=lease)
-        await asyncio.sleep(player.random.uniform(0.0, 1.0))
+async def register_service(actor: Actor) -> None:
+    async with actor.client.register("api", address=actor.world.name, ttl=actor.random.choice(TTL_CHOICES_S)):
+        await asyncio.sleep(actor.random.uniform(0.0, 2.0))
+    actor.world.coverage["services left"] += 1
 
 
-async def see_all(player: Player) -> None:
-    """Without faults, every view comes to be up to date."""
-    until_s = player.world.now_s() + ARRIVAL_LIMIT_S
-    async with player.client.register("api", address=player.world.name) as here, player.client.service("api") as api:
-        for number, shop in enumerate(player.arena.record(Settings).shops):
-            config = await player.client.config(f"shop {number}", default=DEFAULT)
-            while config["left"] < shop.confirmed:
-                if player.world.now_s() > until_s:
-                    player.world.fail("config", f"shop {number} stays at {config['left']}, not {shop.confirmed}")
+async def put_leased_key(actor: Actor) -> None:
+    """Write a key under a lease. The final check detects the key if it outlives the lease."""
+    async with actor.client.lease(actor.random.choice(TTL_CHOICES_S)) as lease:
+        await actor.client.put(f"lent/{actor.world.name}", "here", lease=lease)
+        await asyncio.sleep(actor.random.uniform(0.0, 1.0))
+
+
+async def check_views_converge(actor: Actor) -> None:
+    """Check that the cached configurations and service instances become current once the faults have ended."""
+    deadline_s = actor.world.now_s() + PROPAGATION_TIMEOUT_S
+    async with (
+        actor.client.register("api", address=actor.world.name) as registration,
+        actor.client.service("api") as api,
+    ):
+        for number, state in enumerate(actor.shared.history(ConfigHistory).configs):
+            config = await actor.client.config(f"shop {number}", default=DEFAULT_CONFIG)
+            while config["left"] < state.last_confirmed:
+                if actor.world.now_s() > deadline_s:
+                    actor.world.fail(
+                        "config",
+                        f"shop {number} is stuck at {config['left']}, expected at least {state.last_confirmed}",
+                    )
                 await asyncio.sleep(0.1)
-        while here.id not in [instance.id for instance in await api.instances()]:
-            if player.world.now_s() > until_s:
-                player.world.fail("services", f"{player.world.name} is not seen, although it serves")
+        while registration.id not in [instance.id for instance in await api.instances()]:
+            if actor.world.now_s() > deadline_s:
+                actor.world.fail(
+                    "services", f"{actor.world.name} is registered but missing from the service's instances"
+                )
             await asyncio.sleep(0.1)

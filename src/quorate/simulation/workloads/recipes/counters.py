@@ -1,4 +1,4 @@
-"""A counter that counts exactly, and a limit that holds."""
+"""Workload activities for the counter, rate limiter and transaction recipes."""
 
 from __future__ import annotations
 
@@ -8,82 +8,89 @@ from typing import Final
 from quorate.client.async_client import AsyncClient
 from quorate.errors import Conflict, Refused
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.recipes.client import Player
+from quorate.simulation.workloads.recipes.client import Actor
 
-COUNTER: Final = "pages"
-LIMITER: Final = "login"
-LIMIT: Final = 4
-PER_S: Final = 3.0
+COUNTER_NAME: Final = "pages"
+LIMITER_NAME: Final = "login"
+HITS_PER_WINDOW: Final = 4
+WINDOW_S: Final = 3.0
 
 
 @dataclass(slots=True)
-class Numbers:
-    """What is known of them."""
+class CounterHistory:
+    """The results of all counter increments and rate limiter hits in a run."""
 
     totals: dict[int, None] = field(default_factory=dict)
-    """Each that an addition of 1 came to."""
-    most_known: int = 0
-    in_doubt: int = 0
-    """Additions that may have been done, or may yet be."""
+    """The value that each increment returned, as an ordered set."""
+    max_total: int = 0
+    unknown_outcomes: int = 0
+    """The number of increments that may have been applied, or may still be."""
     hits: list[tuple[float, float]] = field(default_factory=list)
-    """When each accepted one was asked for, and when it was answered."""
+    """The (request, response) times of each accepted hit."""
 
 
-async def count(player: Player) -> None:
-    numbers, world = player.arena.record(Numbers), player.world
-    before = numbers.most_known
-    # A program that is killed meanwhile leaves it in doubt.
-    numbers.in_doubt += 1
+async def increment_counter(actor: Actor) -> None:
+    """Add 1 to the counter, and check that the result is unique and greater than all results known before the call."""
+    history, world = actor.shared.history(CounterHistory), actor.world
+    max_before = history.max_total
+    # Count the increment as unknown before sending it, because this client may be killed during the call.
+    history.unknown_outcomes += 1
     try:
-        total = await player.client.counter(COUNTER).add()
+        total = await actor.client.counter(COUNTER_NAME).add()
     except Refused:
-        numbers.in_doubt -= 1
+        history.unknown_outcomes -= 1
         raise
-    numbers.in_doubt -= 1
-    if total in numbers.totals:
-        world.fail("counter", f"two additions came to {total}")
-    if total <= before:
-        world.fail("counter", f"an addition came to {total}, which began when it was {before}")
-    numbers.totals[total] = None
-    numbers.most_known = max(numbers.most_known, total)
+    history.unknown_outcomes -= 1
+    if total in history.totals:
+        world.fail("counter", f"two increments returned the same value {total}")
+    if total <= max_before:
+        world.fail(
+            "counter", f"an increment returned {total}, but the counter was already {max_before} when it started"
+        )
+    history.totals[total] = None
+    history.max_total = max(history.max_total, total)
     world.coverage["counted"] += 1
 
 
-async def check_counter(numbers: Numbers, world: ClientWorld, client: AsyncClient) -> None:
-    value = await client.counter(COUNTER).value()
-    least, most = len(numbers.totals), len(numbers.totals) + numbers.in_doubt
-    if not least <= value <= most:
-        world.fail("counter", f"it is {value}, and should be from {least} to {most}")
+async def check_counter(history: CounterHistory, world: ClientWorld, client: AsyncClient) -> None:
+    value = await client.counter(COUNTER_NAME).value()
+    minimum, maximum = len(history.totals), len(history.totals) + history.unknown_outcomes
+    if not minimum <= value <= maximum:
+        world.fail("counter", f"the counter is {value}, expected between {minimum} and {maximum}")
 
 
-async def hit(player: Player) -> None:
-    """Accepted hits that all lie within less than the time are never more than the limit."""
-    numbers, world = player.arena.record(Numbers), player.world
-    asked_s = world.now_s()
-    if not await player.client.limiter(LIMITER, limit=LIMIT, per=PER_S).hit():
+async def hit_limiter(actor: Actor) -> None:
+    """Hit the rate limiter, and check that the accepted hits that lie entirely within one window never exceed the
+    limit.
+    """
+    history, world = actor.shared.history(CounterHistory), actor.world
+    sent_s = world.now_s()
+    if not await actor.client.limiter(LIMITER_NAME, limit=HITS_PER_WINDOW, per=WINDOW_S).hit():
         world.coverage["hits refused"] += 1
         return
-    answered_s = world.now_s()
-    numbers.hits.append((asked_s, answered_s))
-    for begin_s, _ in numbers.hits:
-        within = [each for each in numbers.hits if begin_s <= each[0] and each[1] < begin_s + PER_S]
-        if len(within) > LIMIT:
-            world.fail("limiter", f"{len(within)} hits were accepted within {PER_S:g} s: {within}")
+    returned_s = world.now_s()
+    history.hits.append((sent_s, returned_s))
+    for start_s, _ in history.hits:
+        in_window = [
+            interval for interval in history.hits if start_s <= interval[0] and interval[1] < start_s + WINDOW_S
+        ]
+        if len(in_window) > HITS_PER_WINDOW:
+            world.fail("limiter", f"{len(in_window)} hits were accepted within {WINDOW_S:g} s: {in_window}")
             return
     world.coverage["hits accepted"] += 1
 
 
-async def transfer(player: Player) -> None:
-    """Move money between two accounts: all of it, once, or nothing."""
-    client, amount = player.client, player.random.randint(1, 10)
+async def transfer(actor: Actor) -> None:
+    """Move money between two accounts in a transaction, and check that the balances still add up to zero."""
+    client, amount = actor.client, actor.random.randint(1, 10)
     try:
-        async with client.transaction() as changes:
-            left, right = await changes.get("accounts/left"), await changes.get("accounts/right")
-            changes.put("accounts/left", (left.json() if left else 0) - amount)
-            changes.put("accounts/right", (right.json() if right else 0) + amount)
+        async with client.transaction() as transaction:
+            left, right = await transaction.get("accounts/left"), await transaction.get("accounts/right")
+            transaction.put("accounts/left", (left.json() if left else 0) - amount)
+            transaction.put("accounts/right", (right.json() if right else 0) + amount)
     except Conflict:
-        player.world.coverage["transactions refused"] += 1
+        actor.world.coverage["transactions refused"] += 1
         return
-    money = sum([entry.json() async for entry in client.scan("accounts/")])
-    if money:
-        player.world.fail("transaction", f"there is {money} more on the accounts than was ever put there")
+    total_balance = sum([entry.json() async for entry in client.scan("accounts/")])
+    if total_balance:
+        actor.world.fail("transaction", f"the account balances add up to {total_balance}, expected 0")

@@ -1,4 +1,4 @@
-"""What one holds for a while: locks, leaderships, permits, and either side of a read-write lock."""
+"""Workload activities for locks, leader elections, semaphores and read-write locks."""
 
 from __future__ import annotations
 
@@ -11,146 +11,161 @@ from typing import Any, Final
 from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.errors import Compacted
-from quorate.simulation.workloads.recipes.checker import Hold, Resource
-from quorate.simulation.workloads.recipes.client import TTLS_S, Player
+from quorate.simulation.workloads.recipes.checker import FencedResource, Hold
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
 
-TIMEOUTS_S: Final = (None, None, 0.0, 0.3, 4.0)
-GPUS: Final = 2
-OBSERVED_S: Final = 4.0
+TIMEOUT_CHOICES_S: Final = (None, None, 0.0, 0.3, 4.0)
+GPU_COUNT: Final = 2
+OBSERVE_DURATION_S: Final = 4.0
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
-    """Something to hold, and what it protects."""
+class LockType:
+    """A lock-like recipe under test and the resource that it protects."""
 
     resource: str
-    make: Callable[..., AsyncBaseLock]
-    """From a client, `ttl` and `timeout`."""
+    create: Callable[..., AsyncBaseLock]
+    """Creates the lock from a client and the `ttl` and `timeout` keyword arguments."""
     capacity: int = 1
     shared: bool = False
 
 
-def _printer(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
-    return client.lock("printer", **limits)
+def _create_lock(client: AsyncClient, **options: Any) -> AsyncBaseLock:
+    return client.lock("printer", **options)
 
 
-def _throne(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
-    return client.election("throne", **limits)
+def _create_election(client: AsyncClient, **options: Any) -> AsyncBaseLock:
+    return client.election("throne", **options)
 
 
-def _gpu(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
-    return client.semaphore("gpus", limit=GPUS, **limits).permit()
+def _create_permit(client: AsyncClient, **options: Any) -> AsyncBaseLock:
+    return client.semaphore("gpus", limit=GPU_COUNT, **options).permit()
 
 
-def _reading(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
-    return client.rwlock("table", **limits).read()
+def _create_read_lock(client: AsyncClient, **options: Any) -> AsyncBaseLock:
+    return client.rwlock("table", **options).read()
 
 
-def _writing(client: AsyncClient, **limits: Any) -> AsyncBaseLock:
-    return client.rwlock("table", **limits).write()
+def _create_write_lock(client: AsyncClient, **options: Any) -> AsyncBaseLock:
+    return client.rwlock("table", **options).write()
 
 
-KINDS: Final = (
-    Kind("printer", _printer),
-    Kind("throne", _throne),
-    Kind("gpus", _gpu, capacity=GPUS),
-    Kind("table", _reading, shared=True),
-    Kind("table", _writing),
+LOCK_TYPES: Final = (
+    LockType("printer", _create_lock),
+    LockType("throne", _create_election),
+    LockType("gpus", _create_permit, capacity=GPU_COUNT),
+    LockType("table", _create_read_lock, shared=True),
+    LockType("table", _create_write_lock),
 )
 
 
-async def hold(player: Player) -> None:
-    """Wait for something, hold it for a while, and give it back."""
-    random = player.random
-    kind = random.choice(KINDS)
-    holding = kind.make(player.client, **player.limits(TIMEOUTS_S))
+async def use_lock(actor: Actor) -> None:
+    """Acquire a random type of lock, hold it for a while and release it."""
+    random = actor.random
+    lock_type = random.choice(LOCK_TYPES)
+    lock = lock_type.create(actor.client, **actor.random_ttl_and_timeout(TIMEOUT_CHOICES_S))
     if random.random() < 0.1:
-        await _give_up(player, holding)
+        await _cancel_acquire(actor, lock)
         return
-    async with holding:
-        await _use(player, holding, kind)
-    player.world.coverage[f"{kind.resource} released"] += 1
+    async with lock:
+        await _run_critical_section(actor, lock, lock_type)
+    actor.world.coverage[f"{lock_type.resource} released"] += 1
 
 
-async def _give_up(player: Player, holding: AsyncBaseLock) -> None:
-    """Be cancelled while waiting for it, or just after."""
-    acquiring = asyncio.ensure_future(holding.acquire())
-    await asyncio.wait([acquiring], timeout=player.random.uniform(0.0, 0.05))
-    acquiring.cancel()
-    await asyncio.wait([acquiring])
-    if not acquiring.cancelled() and acquiring.exception() is None:
-        await holding.release()
-    player.world.coverage["holds given up"] += 1
+async def _cancel_acquire(actor: Actor, lock: AsyncBaseLock) -> None:
+    """Cancel an acquisition while it is waiting or just after it has succeeded."""
+    acquire_task = asyncio.ensure_future(lock.acquire())
+    await asyncio.wait([acquire_task], timeout=actor.random.uniform(0.0, 0.05))
+    acquire_task.cancel()
+    await asyncio.wait([acquire_task])
+    if not acquire_task.cancelled() and acquire_task.exception() is None:
+        await lock.release()
+    actor.world.coverage["holds given up"] += 1
 
 
-async def _use(player: Player, holding: AsyncBaseLock, kind: Kind) -> None:
-    random, world = player.random, player.world
-    resource = player.arena.resource(kind.resource, kind.capacity)
-    held = resource.acquired(player, holding, shared=kind.shared)
-    world.coverage[f"{kind.resource} held"] += 1
+async def _run_critical_section(actor: Actor, lock: AsyncBaseLock, lock_type: LockType) -> None:
+    random, world = actor.random, actor.world
+    resource = actor.shared.resource(lock_type.resource, lock_type.capacity)
+    hold = resource.record_acquisition(actor, lock, shared=lock_type.shared)
+    world.coverage[f"{lock_type.resource} held"] += 1
     for _ in range(random.randint(1, 5)):
-        await _write(player, resource, holding, held, kind)
+        await _fenced_write(actor, resource, lock, hold, lock_type)
         if random.random() < 0.03:
             await world.block(random.uniform(1.0, 6.0))
-            await _write(player, resource, holding, held, kind)
-        # Only what waits for something can be ended by a loss.
-        was_held = holding.held
+            await _fenced_write(actor, resource, lock, hold, lock_type)
+        # Losing the lock can interrupt the block only at an `await`, so it must not survive this sleep if the lock is
+        # already lost.
+        was_held = lock.held
         await asyncio.sleep(random.choice((0.01, 0.1, 1.0)) * random.random())
         if not was_held:
-            world.fail("lock lost", f"{kind.resource}: the block of token {held.token} goes on behind its loss")
+            world.fail(
+                "lock lost",
+                f"{lock_type.resource}: the block with token {hold.token} kept running after the lock was lost",
+            )
 
 
-async def _write(player: Player, resource: Resource, holding: AsyncBaseLock, held: Hold, kind: Kind) -> None:
-    """To something outside of the cluster, and to a key in it, whose fence are the servers."""
-    if kind.capacity > 1 or kind.shared:
+async def _fenced_write(
+    actor: Actor, resource: FencedResource, lock: AsyncBaseLock, hold: Hold, lock_type: LockType
+) -> None:
+    """Write to the external resource, and sometimes to a ledger key in a transaction that the servers fence."""
+    if lock_type.capacity > 1 or lock_type.shared:
         return
-    resource.write(held)
-    if player.random.random() < 0.3:
-        key = f"ledger/{kind.resource}"
-        async with player.client.transaction() as changes:
-            changes.require(holding)
-            changes.put(key, held.token)
-        resource.noted = max(resource.noted, held.token)
+    resource.write(hold)
+    if actor.random.random() < 0.3:
+        key = f"ledger/{lock_type.resource}"
+        async with actor.client.transaction() as transaction:
+            transaction.require(lock)
+            transaction.put(key, hold.token)
+        resource.confirmed_token = max(resource.confirmed_token, hold.token)
 
 
-async def read_ledger(player: Player) -> None:
-    """What holders have written never goes back."""
-    kind = player.random.choice(KINDS)
-    least = player.arena.resource(kind.resource, kind.capacity).noted
-    entry = await player.client.get(f"ledger/{kind.resource}")
-    if least and (entry is None or entry.json() < least):
-        player.world.fail("fencing", f"{kind.resource}: {entry and entry.text} was written behind {least}")
+async def read_ledger(actor: Actor) -> None:
+    """Check that a ledger key never holds an older token than one that is known to have been written."""
+    lock_type = actor.random.choice(LOCK_TYPES)
+    min_token = actor.shared.resource(lock_type.resource, lock_type.capacity).confirmed_token
+    entry = await actor.client.get(f"ledger/{lock_type.resource}")
+    if min_token and (entry is None or entry.json() < min_token):
+        actor.world.fail(
+            "fencing", f"{lock_type.resource}: token {entry and entry.text} was written after token {min_token}"
+        )
 
 
-async def watch_ledger(player: Player) -> None:
-    """As a watch tells it, neither."""
-    newest: dict[str, int] = {}
+async def watch_ledger(actor: Actor) -> None:
+    """Watch the ledger keys, and check that their tokens never decrease."""
+    last_tokens: dict[str, int] = {}
     with suppress(TimeoutError, Compacted):
-        async with asyncio.timeout(OBSERVED_S), player.client.watch("ledger/", prefix=True) as changes:
+        async with asyncio.timeout(OBSERVE_DURATION_S), actor.client.watch("ledger/", prefix=True) as changes:
             async for change in changes:
                 token = change.entry.json() if change.entry else 0
-                if token < newest.get(change.key, 0):
-                    player.world.fail("fencing", f"{change.key} goes from {newest[change.key]} back to {token}")
-                newest[change.key] = token
-                player.world.coverage["changes watched"] += 1
+                if token < last_tokens.get(change.key, 0):
+                    actor.world.fail(
+                        "fencing", f"{change.key} went backwards from {last_tokens[change.key]} to {token}"
+                    )
+                last_tokens[change.key] = token
+                actor.world.coverage["changes watched"] += 1
 
 
-async def observe(player: Player) -> None:
-    """See the leaders come, each once and in order."""
-    world = player.world
-    newest = player.arena.resource("throne").newest_token
-    election = player.client.election("throne")
+async def observe_leaders(actor: Actor) -> None:
+    """Observe an election, and check that leaders are reported in order and at most once each."""
+    world = actor.world
+    min_token = actor.shared.resource("throne").newest_token
+    election = actor.client.election("throne")
     with suppress(TimeoutError):
-        async with asyncio.timeout(OBSERVED_S), aclosing(election.observe()) as leaders:
+        async with asyncio.timeout(OBSERVE_DURATION_S), aclosing(election.observe()) as leaders:
             async for leader in leaders:
-                if leader.token < newest:
-                    world.fail("observed leaders", f"token {leader.token} is shown behind {newest}")
-                newest = leader.token + 1
+                if leader.token < min_token:
+                    world.fail(
+                        "observed leaders",
+                        f"observed a leader with token {leader.token}, expected at least {min_token}",
+                    )
+                min_token = leader.token + 1
                 world.coverage["leaders observed"] += 1
 
 
-async def take_in_turn(player: Player) -> None:
-    """Nobody who has left may stand in the way of others."""
-    for kind in KINDS:
-        async with kind.make(player.client, ttl=TTLS_S[0], timeout=None) as holding:
-            player.arena.resource(kind.resource, kind.capacity).acquired(player, holding, shared=kind.shared)
+async def acquire_all_locks(actor: Actor) -> None:
+    """Acquire each type of lock in sequence, to check that no abandoned claim blocks it."""
+    for lock_type in LOCK_TYPES:
+        async with lock_type.create(actor.client, ttl=TTL_CHOICES_S[0], timeout=None) as lock:
+            actor.shared.resource(lock_type.resource, lock_type.capacity).record_acquisition(
+                actor, lock, shared=lock_type.shared
+            )

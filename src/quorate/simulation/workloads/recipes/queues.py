@@ -1,4 +1,4 @@
-"""Jobs: put by anybody, done by anybody, never lost, never with two workers at once."""
+"""Workload activities that check that the job queue never loses a job or gives it to two workers at the same time."""
 
 from __future__ import annotations
 
@@ -11,68 +11,74 @@ from typing import Final
 from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.queue import QueueEmpty
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.recipes.client import TTLS_S, Player
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
 
-NAME: Final = "jobs"
-ATTEMPTS: Final = 2
-TIMEOUTS_S: Final = (0.0, 0.5, 3.0)
-QUIET_S: Final = 6.0
-"""Longer than any delay, and than it takes to miss a worker."""
+QUEUE_NAME: Final = "jobs"
+MAX_ATTEMPTS: Final = 2
+TIMEOUT_CHOICES_S: Final = (0.0, 0.5, 3.0)
+DRAIN_TIMEOUT_S: Final = 6.0
+"""Longer than any job's delay, and longer than it takes to detect a dead worker."""
 
 
 @dataclass(slots=True)
-class Jobs:
-    """What is known of all jobs of a run; each is a number."""
+class JobHistory:
+    """The true state of all jobs in a run. Each job's value is a unique number."""
 
-    numbers: int = 0
-    put: dict[int, None] = field(default_factory=dict)
-    """Certainly in the queue, once."""
-    ending: dict[int, None] = field(default_factory=dict)
-    """Some worker was about to say that it is done."""
-    done: dict[int, None] = field(default_factory=dict)
-    """Certainly not in the queue any more."""
+    last_number: int = 0
+    enqueued: dict[int, None] = field(default_factory=dict)
+    """The jobs that were certainly enqueued."""
+    completing: dict[int, None] = field(default_factory=dict)
+    """The jobs that a worker was about to mark as done."""
+    completed: dict[int, None] = field(default_factory=dict)
+    """The jobs that were certainly marked as done."""
     ids: dict[int, str] = field(default_factory=dict)
     attempts: dict[int, int] = field(default_factory=dict)
     """The latest attempt of each job that a worker has started.  Every started attempt must count."""
 
 
 class Failed(Exception):
-    """The worker could not do it."""
+    """Raised by a worker to simulate a failed job."""
 
 
-async def put(player: Player) -> None:
-    jobs, random = player.arena.record(Jobs), player.random
-    jobs.numbers += 1
-    number = jobs.numbers
+async def enqueue_job(actor: Actor) -> None:
+    jobs, random = actor.shared.history(JobHistory), actor.random
+    jobs.last_number += 1
+    number = jobs.last_number
     delay_s = random.choice((0.0, 0.0, 0.0, 2.0 * random.random()))
-    await player.client.queue(NAME).put(number, priority=random.randint(0, 2), delay=delay_s)
-    jobs.put[number] = None
-    player.world.coverage["jobs put"] += 1
+    await actor.client.queue(QUEUE_NAME).put(number, priority=random.randint(0, 2), delay=delay_s)
+    jobs.enqueued[number] = None
+    actor.world.coverage["jobs put"] += 1
 
 
-async def work(player: Player) -> None:
+async def process_job(actor: Actor) -> None:
     """Take one job, and finish it, fail it, or let a time limit cancel it."""
-    jobs, random, world = player.arena.record(Jobs), player.random, player.world
-    queue = player.client.queue(NAME, ttl=random.choice(TTLS_S), attempts=ATTEMPTS, retry_after=random.random())
+    jobs, random, world = actor.shared.history(JobHistory), actor.random, actor.world
+    queue = actor.client.queue(
+        QUEUE_NAME, ttl=random.choice(TTL_CHOICES_S), attempts=MAX_ATTEMPTS, retry_after=random.random()
+    )
     try:
-        async with asyncio.timeout(None) as time_limit, queue.get(timeout=random.choice(TIMEOUTS_S)) as job:
+        async with asyncio.timeout(None) as time_limit, queue.get(timeout=random.choice(TIMEOUT_CHOICES_S)) as job:
             number = job.value
-            player.arena.resource(f"job {number}").acquired(player, job)
-            if number in jobs.done:
-                world.fail("jobs", f"job {number} is given out although it was done")
+            actor.shared.resource(f"job {number}").record_acquisition(actor, job)
+            if number in jobs.completed:
+                world.fail("jobs", f"job {number} was delivered again after it was completed")
             if jobs.ids.setdefault(number, job.id) != job.id:
                 world.fail("jobs", f"job {number} is in the queue twice, as {jobs.ids[number]} and {job.id}")
-            if job.attempt <= jobs.attempts.get(number, 0) or job.attempt > ATTEMPTS:
-                world.fail("jobs", f"job {number} runs as attempt {job.attempt} after {jobs.attempts.get(number)}")
+            if job.attempt <= jobs.attempts.get(number, 0) or job.attempt > MAX_ATTEMPTS:
+                world.fail(
+                    "jobs",
+                    f"job {number} has invalid attempt number {job.attempt}; the previous attempt was "
+                    f"{jobs.attempts.get(number)}",
+                )
             jobs.attempts[number] = job.attempt
             await asyncio.sleep(random.choice((0.01, 0.1, 1.0, 4.0)) * random.random())
-            fate = random.random()
-            if fate < 0.1:
+            roll = random.random()
+            if roll < 0.1:
                 time_limit.reschedule(asyncio.get_running_loop().time())
                 await asyncio.Event().wait()
-            if fate < 0.2:
+            if roll < 0.2:
                 raise Failed
-            jobs.ending[number] = None
+            jobs.completing[number] = None
     except Failed:
         world.coverage["jobs failed"] += 1
     except TimeoutError:
@@ -80,25 +86,29 @@ async def work(player: Player) -> None:
             raise
         world.coverage["jobs timed out"] += 1
     else:
-        jobs.done[number] = None
+        jobs.completed[number] = None
         world.coverage["jobs done"] += 1
 
 
-async def finish(jobs: Jobs, world: ClientWorld, client: AsyncClient) -> None:
-    """Whoever put a job can rely on it: now that all workers are gone, the rest can be had by another one."""
+async def drain_and_check(jobs: JobHistory, world: ClientWorld, client: AsyncClient) -> None:
+    """Drain the queue after all workers have stopped, and check that every job was completed or became a dead
+    letter.
+    """
     with suppress(QueueEmpty):
         while True:
-            async with client.queue(NAME).get(timeout=QUIET_S) as job:
-                jobs.ending[job.value] = None
-    left: dict[int, str] = {}
-    async for entry in client.scan(f"quorate/queues/{NAME}/"):
+            async with client.queue(QUEUE_NAME).get(timeout=DRAIN_TIMEOUT_S) as job:
+                jobs.completing[job.value] = None
+    remaining: dict[int, str] = {}
+    async for entry in client.scan(f"quorate/queues/{QUEUE_NAME}/"):
         if entry.lease:
-            continue  # a place in the line for jobs
+            continue  # a waiting worker's key, not a job
         number = json.loads(entry.value).get("value")
-        if number in left or number in jobs.done:
-            world.fail("jobs", f"job {number} was done or is there twice, and one is still {entry.key}")
-        left[number] = entry.key
-    dead = [number for number, key in left.items() if "/dead/" in key]
+        if number in remaining or number in jobs.completed:
+            world.fail(
+                "jobs", f"job {number} is still stored at {entry.key}, although it is completed or has another copy"
+            )
+        remaining[number] = entry.key
+    dead = [number for number, key in remaining.items() if "/dead/" in key]
     world.coverage["dead letters"] += len(dead)
-    if lost := [number for number in jobs.put if number not in jobs.ending and number not in dead]:
-        world.fail("jobs", f"jobs {lost} were put, and nobody can have them")
+    if lost := [number for number in jobs.enqueued if number not in jobs.completing and number not in dead]:
+        world.fail("jobs", f"jobs {lost} were enqueued but lost")

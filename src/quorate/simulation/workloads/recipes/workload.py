@@ -1,4 +1,4 @@
-"""Recipes as a campaign of the simulator (`quorate.simulation.harness.api.CampaignService`)."""
+"""Runs the recipes workload's clients and final checks, and connects them to the simulator's campaigns."""
 
 from __future__ import annotations
 
@@ -8,85 +8,99 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
-from quorate.simulation.harness.api import WatchedService
+from quorate.simulation.harness.api import ObservedService
 from quorate.simulation.harness.scenario import ClientWorld, Scenario, ScenarioUnderTest, ScenarioWorkload
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.recipes import barriers, config_discovery, counters, locks, maintenance, queues
-from quorate.simulation.workloads.recipes.client import CALL_LIMIT_S, Activity, Arena, Player
+from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, Activity, Actor, SharedState
 
-INSPECTION_CALL_LIMIT_S: Final = 15.0
+INSPECTION_CALL_TIMEOUT_S: Final = 15.0
 """The final inspection must not time out. A node whose disk stays slow can take several seconds to serve a read."""
-LOOK_S: Final = 0.1
-LONGEST_LEASE_S: Final = 20.0
-"""With a moment more.  What the recipes choose themselves is 10 s."""
+POLL_INTERVAL_S: Final = 0.1
+LEASE_EXPIRY_TIMEOUT_S: Final = 20.0
+"""Longer than any lease. The recipes' default TTL is 10 s."""
 
 
 ACTIVITIES: Final[tuple[Activity, ...]] = (
-    *(locks.hold,) * 6,
+    *(locks.use_lock,) * 6,
     *(locks.read_ledger, locks.watch_ledger),
-    locks.observe,
-    maintenance.evict,
+    locks.observe_leaders,
+    maintenance.revoke_session,
     maintenance.compact,
-    maintenance.unlock,
-    *(queues.put, queues.work) * 3,
-    *(counters.count, counters.hit) * 2,
+    maintenance.force_release_lock,
+    *(queues.enqueue_job, queues.process_job) * 3,
+    *(counters.increment_counter, counters.hit_limiter) * 2,
     counters.transfer,
-    *(barriers.keep_gate, barriers.pass_gate, barriers.meet, barriers.meet),
-    *(config_discovery.configure, config_discovery.read_settings, config_discovery.serve, config_discovery.lend),
+    *(
+        barriers.close_and_open_barrier,
+        barriers.wait_at_barrier,
+        barriers.use_double_barrier,
+        barriers.use_double_barrier,
+    ),
+    *(
+        config_discovery.update_config,
+        config_discovery.read_config,
+        config_discovery.register_service,
+        config_discovery.put_leased_key,
+    ),
 )
 
 
-async def live(arena: Arena, world: ClientWorld) -> None:
-    """One client after another, until the run stops."""
-    while world.number not in arena.ended:
-        async with _client(world) as client:
-            player = Player(arena, world, client)
-            await player.play(ACTIVITIES)
+async def run_client(shared: SharedState, world: ClientWorld) -> None:
+    """Run activities on a series of `AsyncClient` instances until the workload stops."""
+    while world.number not in shared.finished_clients:
+        async with _create_client(world) as client:
+            actor = Actor(shared, world, client)
+            await actor.run(ACTIVITIES)
             if world.stopping:
-                await _insist(player)
-                arena.ended[world.number] = None
-                # Whoever left something in others' way must still be there, else it would go with his session.
-                while len(arena.ended) < arena.players:
+                await _check_liveness(actor)
+                shared.finished_clients[world.number] = None
+                # Keep this client open until all have finished. Closing its session would remove any leaked claim and
+                # hide the bug.
+                while len(shared.finished_clients) < shared.client_count:
                     world.progress()
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _client(world: ClientWorld, timeout_s: float = CALL_LIMIT_S) -> AsyncClient:
+def _create_client(world: ClientWorld, timeout_s: float = CALL_TIMEOUT_S) -> AsyncClient:
     return AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock, timeout=timeout_s)
 
 
-async def _insist(player: Player) -> None:
-    """All faults are over: now everything must be possible."""
+async def _check_liveness(actor: Actor) -> None:
+    """Check that every lock can be acquired and every cached view converges, now that the faults have ended."""
     while True:
         try:
-            await locks.take_in_turn(player)
-            await config_discovery.see_all(player)
+            await locks.acquire_all_locks(actor)
+            await config_discovery.check_views_converge(actor)
         except (Refused, OutcomeUnknown, LockLost):
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         else:
             return
 
 
-async def inspect(arena: Arena, world: ClientWorld) -> None:
-    """Nothing may be left of programs that are gone, a little after their leases have run out."""
-    async with _client(world, INSPECTION_CALL_LIMIT_S) as client:
-        until_s = world.now_s() + LONGEST_LEASE_S
-        while left := [entry.key async for entry in client.scan() if entry.lease]:
-            if world.now_s() > until_s:
-                world.fail("leftovers", f"all clients are gone, and these keys are left: {', '.join(left)}")
+async def check_final_state(shared: SharedState, world: ClientWorld) -> None:
+    """Check that no leased keys outlive the clients, then check the final state of the queue and the counter."""
+    async with _create_client(world, INSPECTION_CALL_TIMEOUT_S) as client:
+        deadline_s = world.now_s() + LEASE_EXPIRY_TIMEOUT_S
+        while leased_keys := [entry.key async for entry in client.scan() if entry.lease]:
+            if world.now_s() > deadline_s:
+                world.fail(
+                    "leftovers",
+                    f"these leased keys still exist after all clients have stopped: {', '.join(leased_keys)}",
+                )
                 return
-            await asyncio.sleep(LOOK_S)
-        await queues.finish(arena.record(queues.Jobs), world, client)
-        await counters.check_counter(arena.record(counters.Numbers), world, client)
+            await asyncio.sleep(POLL_INTERVAL_S)
+        await queues.drain_and_check(shared.history(queues.JobHistory), world, client)
+        await counters.check_counter(shared.history(counters.CounterHistory), world, client)
 
 
 class RecipesUnderTest:
-    """`quorate.AsyncClient` and its recipes, on nodes that serve etcd's API."""
+    """Tests `quorate.AsyncClient` and its recipes in the simulator, against nodes that serve the etcd API."""
 
     name = "recipes"
-    clients_return = True
-    clients_hurry = False
+    clients_can_restart = True
+    supports_write_burst = False
     required_coverage: tuple[str, ...] = (
         *("printer held", "throne held", "gpus held", "table held", "holds lost", "holds given up", "sessions evicted"),
         *("compactions", "locks released by an operator"),
@@ -102,13 +116,13 @@ class RecipesUnderTest:
         *("settings changed", "services left", "transactions refused", "clients crashed", "unknown outcomes"),
     )
 
-    def __init__(self, served: WatchedService) -> None:
-        self._served = served
-        self.service, self.look = served.service, served.look
-        self.position, self.describe = served.position, served.describe
+    def __init__(self, base_service: ObservedService) -> None:
+        self._base_service = base_service
+        self.service, self.check_state = base_service.service, base_service.check_state
+        self.state_version, self.describe = base_service.state_version, base_service.describe
 
     def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> ScenarioWorkload:
-        players = plan.clients if plan.client_numbers is None else len(plan.client_numbers)
-        arena = Arena(pause_s=plan.clients / plan.operations_per_s, players=players)
-        scenario = Scenario(partial(live, arena), partial(inspect, arena))
-        return ScenarioUnderTest(scenario, self._served).workload(simulation, servers, plan)
+        client_count = plan.clients if plan.client_numbers is None else len(plan.client_numbers)
+        shared = SharedState(pause_s=plan.clients / plan.operations_per_s, client_count=client_count)
+        scenario = Scenario(partial(run_client, shared), partial(check_final_state, shared))
+        return ScenarioUnderTest(scenario, self._base_service).workload(simulation, servers, plan)

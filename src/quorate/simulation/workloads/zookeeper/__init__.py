@@ -1,6 +1,6 @@
-"""Clients of a simulated ZooKeeper service that do a bit of everything, and record what they saw.
+"""Simulator workload for the ZooKeeper service: clients send a random mix of requests and record the responses.
 
-`workload` has the whole, `client` one client's life, `session` a session that records every call; what the clients do
-is in `values`, `locks`, `ephemerals` and `connections`.  Nothing here knows of faults.  The records and the checks on
-them are `quorate.checking.zookeeper`.
+Start with `workload`, which runs the clients and lists their activities. `client` holds the state of one client, and
+`session` wraps a ZooKeeper session to record every call. `observed_store` checks invariants inside the servers. The
+other modules define the activities. The history format and its checks are in `quorate.checking.zookeeper`.
 """

@@ -1,4 +1,4 @@
-"""One client's life: a session at a time, one activity after another, at a pace, until it is told to stop."""
+"""Options, shared state and per-client state of the ZooKeeper workload."""
 
 from __future__ import annotations
 
@@ -8,197 +8,216 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from quorate.checking.zookeeper.records import Hold, Session, Use, WatchKind
+from quorate.checking.zookeeper.records import LockAcquisition, ResourceAccess, Session, WatchKind
 from quorate.simulation.workloads.zookeeper.session import RecordedSession, Recorder
 
-OPEN_LIMIT_S: Final = 10.0
-TIMEOUTS_MS: Final = ((2_000, 6_000), (2_000, 6_000), (6_000, 12_000))
-"""Of sessions: most are short, so that a run of a minute sees some expire; some bear a server that is cut off."""
-REGISTERS: Final = "/registers"
-KEYS: Final = "/keys"
-LOCKS: Final = ("/locks/a", "/locks/b")
-EPHEMERALS: Final = "/ephemerals"
-SEQUENCE: Final = "/sequence"
-OWN: Final = "/own"
-CONTAINERS: Final = ("/container-a", "/container-b", "/container-c")
-SHARED: Final = "/shared"
-"""Of ephemerals whose paths are used again."""
-FOLDERS: Final = (REGISTERS, KEYS, "/locks", *LOCKS, EPHEMERALS, SEQUENCE, OWN, SHARED)
+OPEN_TIMEOUT_S: Final = 10.0
+SESSION_TIMEOUT_RANGES_MS: Final = ((2_000, 6_000), (2_000, 6_000), (6_000, 12_000))
+"""Most sessions are short, so that some expire in a one-minute run. The longer ones survive a partitioned server."""
+REGISTERS_DIR: Final = "/registers"
+KEYS_DIR: Final = "/keys"
+LOCK_DIRS: Final = ("/locks/a", "/locks/b")
+EPHEMERALS_DIR: Final = "/ephemerals"
+SEQUENTIAL_DIR: Final = "/sequence"
+PRIVATE_DIR: Final = "/own"
+CONTAINER_PATHS: Final = ("/container-a", "/container-b", "/container-c")
+SHARED_DIR: Final = "/shared"
+"""The parent of the ephemeral znodes whose paths are reused."""
+DIRECTORIES: Final = (
+    REGISTERS_DIR,
+    KEYS_DIR,
+    "/locks",
+    *LOCK_DIRS,
+    EPHEMERALS_DIR,
+    SEQUENTIAL_DIR,
+    PRIVATE_DIR,
+    SHARED_DIR,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadOptions:
-    """How much there is to do.  Each client has its own random numbers, drawn from the seed."""
+    """The size and shape of the ZooKeeper workload. Each client derives its own random generator from the seed."""
 
     seed: int
     clients: int = 10
     operations_per_s: float = 100.0
-    """Of all clients together, while they are not kept waiting."""
+    """The target rate of all clients together. Slow responses lower the actual rate."""
     keys: int = 10
-    """Half of them are registers, which are always there; the other half come and go."""
+    """The number of keys. Half of them are registers, which always exist. The others are created and deleted
+    repeatedly.
+    """
     max_operations: int | None = None
-    """Of each client."""
-    hurries: tuple[tuple[float, float], ...] = ()
-    """From when to when half of the clients write without waiting for answers, in true time."""
+    """The limit per client."""
+    write_bursts: tuple[tuple[float, float], ...] = ()
+    """The (start, end) intervals, in true time, during which half of the clients write without waiting for
+    responses.
+    """
 
     def registers(self) -> list[str]:
-        return [f"{REGISTERS}/{number}" for number in range(max(1, self.keys // 2))]
+        return [f"{REGISTERS_DIR}/{number}" for number in range(max(1, self.keys // 2))]
 
-    def keys_that_come_and_go(self) -> list[str]:
-        return [f"{KEYS}/{number}" for number in range(max(1, self.keys - self.keys // 2))]
+    def transient_keys(self) -> list[str]:
+        return [f"{KEYS_DIR}/{number}" for number in range(max(1, self.keys - self.keys // 2))]
 
 
 @dataclass(slots=True, eq=False)
-class Ephemeral:
-    """An ephemeral that was created and answered for, for those who look whether it is still there."""
+class TrackedEphemeral:
+    """An ephemeral znode that is known to have been created, tracked so that clients can check whether it still
+    exists.
+    """
 
     path: str
-    made_zxid: int
+    create_zxid: int
     session: Session
-    deleted: bool = False
-    """Its creator has tried to delete it."""
-    seen_gone: bool = False
+    delete_attempted: bool = False
+    """Whether its creator has tried to delete it."""
+    observed_missing: bool = False
 
 
-class Resource:
-    """What the locks guard.  It is outside of the cluster, and takes no token below one that it has seen."""
+class FencedResource:
+    """A lock-protected resource outside the cluster that rejects fencing tokens lower than the highest it has seen."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
-        self._highest: dict[str, int] = {}
+        self._highest_tokens: dict[str, int] = {}
 
-    def use(self, hold: Hold) -> bool:
-        """Whether it took the holder's token."""
-        accepted = hold.token >= self._highest.get(hold.lock, 0)
+    def use(self, hold: LockAcquisition) -> bool:
+        """Record an access by a lock holder, and return whether its token was accepted."""
+        accepted = hold.token >= self._highest_tokens.get(hold.lock, 0)
         if accepted:
-            self._highest[hold.lock] = hold.token
+            self._highest_tokens[hold.lock] = hold.token
         at_s = self._recorder.now_s()
-        self._recorder.history.uses.append(Use(hold.lock, hold.session, hold.token, at_s, accepted))
+        self._recorder.history.accesses.append(ResourceAccess(hold.lock, hold.session, hold.token, at_s, accepted))
         self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses refused"] += 1
         return accepted
 
 
 @dataclass(slots=True)
-class World:
-    """What all clients of a run share.  No asyncio in it: each client has a loop of its own."""
+class SharedState:
+    """State that all clients of a run share. It holds no asyncio objects, because each client has its own event
+    loop.
+    """
 
     servers: Sequence[str]
     options: WorkloadOptions
     recorder: Recorder
-    resource: Resource
-    ephemerals: list[Ephemeral] = field(default_factory=list)
-    """Not seen to be gone, and not deleted."""
-    in_sequence: list[str] = field(default_factory=list)
-    """Sequential nodes whose creation was answered and whose deletion nobody has tried."""
+    resource: FencedResource
+    ephemerals: list[TrackedEphemeral] = field(default_factory=list)
+    """The ephemeral znodes that no client has deleted or found missing."""
+    sequential_paths: list[str] = field(default_factory=list)
+    """The sequential znodes that were created and that no client has tried to delete."""
     containers: set[str] = field(default_factory=set)
-    """That were made at some time."""
+    """The containers that have been created at least once."""
     shared_paths: dict[str, None] = field(default_factory=dict)
-    """Those under `SHARED` that somebody has created."""
-    prepared: bool = False
-    """What must be there before anything else is there."""
-    prepare_again_at_s: float = 0.0
+    """The paths under `SHARED_DIR` that have been created at least once."""
+    is_set_up: bool = False
+    """Whether the parent znodes and the registers have been created."""
+    next_setup_at_s: float = 0.0
     stopping: bool = False
 
 
-class Client:
-    """`session` is the current one.  What it does with it is in the modules of the activities."""
+class WorkloadClient:
+    """One simulated ZooKeeper client's current session, random generator and rate limit, passed to each activity."""
 
-    def __init__(self, world: World, number: int) -> None:
-        self.world = world
+    def __init__(self, shared: SharedState, number: int) -> None:
+        self.shared = shared
         self.number = number
         self.name = f"client-{number}"
-        self.random = Random(f"{world.options.seed}/{self.name}")
+        self.random = Random(f"{shared.options.seed}/{self.name}")
         self.session: RecordedSession | None = None
-        self.completed = 0
-        """Calls answered in former sessions."""
-        self.in_sequence: list[str] = []
-        """Sequential nodes that it has made and not deleted, oldest first."""
-        self._made = 0
-        self._values = 0
-        self._gap_s = world.options.clients / world.options.operations_per_s
+        self._past_completed_count = 0
+        """The number of responses received in earlier sessions."""
+        self.sequential_paths: list[str] = []
+        """The sequential znodes that this client has created and not deleted, oldest first."""
+        self._past_call_count = 0
+        self._value_count = 0
+        self._call_interval_s = shared.options.clients / shared.options.operations_per_s
         self._next_at_s = 0.0
-        self._paced_calls = 0
+        self._throttled_calls = 0
 
     # --- sessions ----------------------------------------------------------------------------
 
     async def ensure_session(self) -> RecordedSession | None:
-        """The current session, or a new one where it is over; None where none can be had for now."""
-        if self.session is not None and not self.session.is_over():
+        """Return the current session, opening a new one if it has ended. Return `None` if opening fails."""
+        if self.session is not None and not self.session.has_ended():
             return self.session
-        self.forget_session()
-        session = self.new_session(self.random.randrange(*self.random.choice(TIMEOUTS_MS)))
-        if not await session.open(OPEN_LIMIT_S):
-            self._count(session)
+        self.discard_session()
+        session = self.new_session(self.random.randrange(*self.random.choice(SESSION_TIMEOUT_RANGES_MS)))
+        if not await session.open(OPEN_TIMEOUT_S):
+            self._add_call_counts(session)
             return None
         self.session = session
         return session
 
     def new_session(self, timeout_ms: int) -> RecordedSession:
-        world = self.world
-        return RecordedSession(world.recorder, self.name, world.servers, self.random, timeout_ms)
+        shared = self.shared
+        return RecordedSession(shared.recorder, self.name, shared.servers, self.random, timeout_ms)
 
-    def forget_session(self) -> None:
+    def discard_session(self) -> None:
         if self.session is not None:
-            self._count(self.session)
+            self._add_call_counts(self.session)
             self.session = None
 
-    def _count(self, session: RecordedSession) -> None:
-        self._made += session.calls
-        self.completed += session.completed
+    def _add_call_counts(self, session: RecordedSession) -> None:
+        self._past_call_count += session.call_count
+        self._past_completed_count += session.completed_count
 
-    def count_aside(self, session: RecordedSession) -> None:
-        """A session that was opened beside the current one is done with."""
-        self._count(session)
+    def count_extra_session(self, session: RecordedSession) -> None:
+        """Add the calls of a finished extra session to this client's totals."""
+        self._add_call_counts(session)
 
-    def calls_made(self) -> int:
-        return self._made + (0 if self.session is None else self.session.calls)
+    def call_count(self) -> int:
+        return self._past_call_count + (0 if self.session is None else self.session.call_count)
 
-    def calls_completed(self) -> int:
-        return self.completed + (0 if self.session is None else self.session.completed)
+    def completed_count(self) -> int:
+        return self._past_completed_count + (0 if self.session is None else self.session.completed_count)
 
-    # --- pace --------------------------------------------------------------------------------
+    # --- rate limiting -----------------------------------------------------------------------
 
-    def may_go_on(self) -> bool:
-        most = self.world.options.max_operations
-        return not self.world.stopping and (most is None or self.calls_made() < most)
+    def should_continue(self) -> bool:
+        limit = self.shared.options.max_operations
+        return not self.shared.stopping and (limit is None or self.call_count() < limit)
 
-    async def pace(self) -> None:
-        """Wait until as much time has passed as the calls since the last time were worth."""
+    async def throttle(self) -> None:
+        """Sleep long enough for the calls made since the last invocation to stay within the target rate."""
         now_s = asyncio.get_running_loop().time()
-        calls = self.calls_made()
-        worth_s = max(calls - self._paced_calls, 1) * self._gap_s * self.random.uniform(0.5, 1.5)
-        self._paced_calls = calls
-        # After a standstill nobody makes up for what was not done.
-        self._next_at_s = max(self._next_at_s + worth_s, now_s - 1.0)
+        calls = self.call_count()
+        delay_s = max(calls - self._throttled_calls, 1) * self._call_interval_s * self.random.uniform(0.5, 1.5)
+        self._throttled_calls = calls
+        # After a stall, catch up on at most one second of missed calls.
+        self._next_at_s = max(self._next_at_s + delay_s, now_s - 1.0)
         if self._next_at_s > now_s:
-            await asyncio.sleep(min(self._next_at_s - now_s, 2 * worth_s))
+            await asyncio.sleep(min(self._next_at_s - now_s, 2 * delay_s))
 
-    def is_in_hurry(self) -> bool:
-        now_s = self.world.recorder.now_s()
-        return self.number % 2 == 1 and any(begin_s <= now_s < end_s for begin_s, end_s in self.world.options.hurries)
+    def is_in_write_burst(self) -> bool:
+        now_s = self.shared.recorder.now_s()
+        return self.number % 2 == 1 and any(
+            start_s <= now_s < end_s for start_s, end_s in self.shared.options.write_bursts
+        )
 
-    # --- small things that activities need -----------------------------------------------------
+    # --- helpers for activities ----------------------------------------------------------------
 
     def new_value(self) -> str:
-        """Unlike any other that is ever written."""
-        self._values += 1
-        return f"{self.name}.{self._values}"
+        """Return a value that is unique within the run."""
+        self._value_count += 1
+        return f"{self.name}.{self._value_count}"
 
-    def some_register(self) -> str:
-        return self.random.choice(self.world.options.registers())
+    def random_register(self) -> str:
+        return self.random.choice(self.shared.options.registers())
 
-    def some_key(self) -> str:
-        return self.random.choice(self.world.options.keys_that_come_and_go())
+    def random_key(self) -> str:
+        return self.random.choice(self.shared.options.transient_keys())
 
-    async def look_at_watched(self, session: RecordedSession) -> None:
-        """Read what is watched, as it is now: a watch that was lost shows."""
-        if session.watches and not session.is_over():
+    async def read_watched_paths(self, session: RecordedSession) -> None:
+        """Read the current state of every watched path, so that the checker can detect a lost notification."""
+        if session.watches and not session.has_ended():
             await session.sync()
-        for live in list(session.watches):
-            if session.is_over():
+        for watch in list(session.watches):
+            if session.has_ended():
                 return
-            path = live.record.path
-            if live.record.kind is WatchKind.CHILD:
+            path = watch.record.path
+            if watch.record.kind is WatchKind.CHILD:
                 await session.children(path)
             else:
                 await session.exists(path)

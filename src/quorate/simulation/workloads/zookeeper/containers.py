@@ -1,25 +1,27 @@
-"""Containers: parents that whoever needs one makes, and the server deletes when nobody does."""
+"""Workload activity for container znodes, which clients create on demand and the server deletes once empty."""
 
 from __future__ import annotations
 
 from quorate.checking.zookeeper.records import NO_NODE
-from quorate.simulation.workloads.zookeeper.client import CONTAINERS, Client
+from quorate.simulation.workloads.zookeeper.client import CONTAINER_PATHS, WorkloadClient
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
 
-async def use_container(client: Client, session: RecordedSession) -> None:
-    """Put something in and take it out again; meanwhile it must be there, and so its container."""
-    container = client.random.choice(CONTAINERS)
+async def use_container(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create a child in a container, check that it exists and delete it. If the container is missing, create it
+    instead.
+    """
+    container = client.random.choice(CONTAINER_PATHS)
     value = client.new_value()
     created = await session.create(f"{container}/{value}", value, ephemeral=True)
-    if created.is_judged() and created.code == NO_NODE:
+    if created.has_reliable_zxid() and created.code == NO_NODE:
         if await session.create_container(container):
-            world = client.world
-            if container in world.containers:
-                world.recorder.coverage["containers vanished"] += 1
-            world.containers.add(container)
-    elif created.is_done():
-        await client.pace()
-        for call in (session.exists, session.delete):
-            if not session.is_over():
-                await call(created.path)
+            shared = client.shared
+            if container in shared.containers:
+                shared.recorder.coverage["containers vanished"] += 1
+            shared.containers.add(container)
+    elif created.is_ok():
+        await client.throttle()
+        for operation in (session.exists, session.delete):
+            if not session.has_ended():
+                await operation(created.path)

@@ -1,65 +1,68 @@
-"""Ephemerals: some clients make them, others look whether they are there."""
+"""Workload activities that create ephemeral znodes and check whether those of any client still exist."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
 from quorate.checking.zookeeper.records import NO_NODE, Call
-from quorate.simulation.workloads.zookeeper.client import EPHEMERALS, Client, Ephemeral
+from quorate.simulation.workloads.zookeeper.client import EPHEMERALS_DIR, TrackedEphemeral, WorkloadClient
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
-MOST_EPHEMERALS = 4
-"""Of one session at a time."""
+MAX_EPHEMERALS_PER_SESSION = 4
 
 
-async def use_ephemeral(client: Client, session: RecordedSession) -> None:
-    chance = client.random.random()
-    if chance < 0.35:
-        own = [known for known in client.world.ephemerals if known.session is session.record]
-        if len(own) < MOST_EPHEMERALS:
-            await make_ephemeral(client, session)
+async def use_ephemeral(client: WorkloadClient, session: RecordedSession) -> None:
+    roll = client.random.random()
+    if roll < 0.35:
+        owned = [ephemeral for ephemeral in client.shared.ephemerals if ephemeral.session is session.record]
+        if len(owned) < MAX_EPHEMERALS_PER_SESSION:
+            await create_ephemeral(client, session)
         else:
-            await delete_ephemeral(client, session, client.random.choice(own))
-    elif chance < 0.65:
-        listed = await session.children(EPHEMERALS, synced=chance < 0.5)
-        if listed.is_done():
-            note_those_gone(client, listed)
-    elif client.world.ephemerals:
-        known = client.random.choice(client.world.ephemerals)
-        seen = await session.exists(known.path, synced=chance < 0.8)
-        if seen.is_judged() and seen.code == NO_NODE and seen.zxid >= known.made_zxid:
-            note_gone(client, [known])
+            await delete_ephemeral(client, session, client.random.choice(owned))
+    elif roll < 0.65:
+        listing = await session.children(EPHEMERALS_DIR, synced=roll < 0.5)
+        if listing.is_ok():
+            mark_missing_from_listing(client, listing)
+    elif client.shared.ephemerals:
+        ephemeral = client.random.choice(client.shared.ephemerals)
+        exists_call = await session.exists(ephemeral.path, synced=roll < 0.8)
+        if (
+            exists_call.has_reliable_zxid()
+            and exists_call.code == NO_NODE
+            and exists_call.zxid >= ephemeral.create_zxid
+        ):
+            mark_missing(client, [ephemeral])
 
 
-async def make_ephemeral(client: Client, session: RecordedSession) -> None:
+async def create_ephemeral(client: WorkloadClient, session: RecordedSession) -> None:
     value = client.new_value()
-    created = await session.create(f"{EPHEMERALS}/{value}", value, ephemeral=True)
-    if created.is_done():
-        client.world.ephemerals.append(Ephemeral(created.path, created.zxid, session.record))
+    created = await session.create(f"{EPHEMERALS_DIR}/{value}", value, ephemeral=True)
+    if created.is_ok():
+        client.shared.ephemerals.append(TrackedEphemeral(created.path, created.zxid, session.record))
 
 
-async def delete_ephemeral(client: Client, session: RecordedSession, own: Ephemeral) -> None:
-    own.deleted = True
-    client.world.ephemerals.remove(own)
-    await session.delete(own.path)
+async def delete_ephemeral(client: WorkloadClient, session: RecordedSession, ephemeral: TrackedEphemeral) -> None:
+    ephemeral.delete_attempted = True
+    client.shared.ephemerals.remove(ephemeral)
+    await session.delete(ephemeral.path)
 
 
-def note_those_gone(client: Client, listed: Call) -> None:
-    """Of those that were there when the list was asked for, some may be missing."""
-    names: Collection[str] = frozenset(listed.children)
-    note_gone(
+def mark_missing_from_listing(client: WorkloadClient, listing: Call) -> None:
+    """Mark the ephemeral znodes that were created before `listing` was read but do not appear in it."""
+    names: Collection[str] = frozenset(listing.children)
+    mark_missing(
         client,
         [
-            known
-            for known in client.world.ephemerals
-            if known.made_zxid <= listed.zxid and known.path.rpartition("/")[2] not in names
+            ephemeral
+            for ephemeral in client.shared.ephemerals
+            if ephemeral.create_zxid <= listing.zxid and ephemeral.path.rpartition("/")[2] not in names
         ],
     )
 
 
-def note_gone(client: Client, gone: Collection[Ephemeral]) -> None:
-    for known in gone:
-        if not known.deleted and not known.seen_gone:
-            known.seen_gone = True
-            client.world.ephemerals.remove(known)
-            client.world.recorder.coverage["ephemerals vanished"] += 1
+def mark_missing(client: WorkloadClient, missing: Collection[TrackedEphemeral]) -> None:
+    for ephemeral in missing:
+        if not ephemeral.delete_attempted and not ephemeral.observed_missing:
+            ephemeral.observed_missing = True
+            client.shared.ephemerals.remove(ephemeral)
+            client.shared.recorder.coverage["ephemerals vanished"] += 1

@@ -1,42 +1,51 @@
-"""Requests that are legal and heavy: hundreds of znodes that come, are listed and go at once."""
+"""Workload activities with expensive ZooKeeper requests that create, list or delete hundreds of znodes."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Final
 
-from quorate.checking.zookeeper.records import Kind, Part
-from quorate.simulation.workloads.zookeeper.client import OPEN_LIMIT_S, OWN, TIMEOUTS_MS, Client
-from quorate.simulation.workloads.zookeeper.ephemerals import make_ephemeral
+from quorate.checking.zookeeper.records import CallType, MultiOp
+from quorate.simulation.workloads.zookeeper.client import (
+    OPEN_TIMEOUT_S,
+    PRIVATE_DIR,
+    SESSION_TIMEOUT_RANGES_MS,
+    WorkloadClient,
+)
+from quorate.simulation.workloads.zookeeper.ephemerals import create_ephemeral
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
-MANY: Final = (350, 450)
-"""Znodes: the simulator takes time for each, so that this many at once would cost a leader its place."""
+ZNODE_COUNT_RANGE: Final = (350, 450)
+"""The simulator charges CPU time for each znode. Processing this many in one step would cost a leader its
+leadership.
+"""
 
 
-async def use_many_znodes(client: Client, session: RecordedSession) -> None:
-    """One multi creates them and another one deletes them."""
-    parent = f"{OWN}/{client.new_value()}"
-    paths = [f"{parent}/{number}" for number in range(client.random.randrange(*MANY))]
+async def use_many_znodes(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create many znodes in one multi, list them, and delete them in another multi."""
+    parent = f"{PRIVATE_DIR}/{client.new_value()}"
+    paths = [f"{parent}/{number}" for number in range(client.random.randrange(*ZNODE_COUNT_RANGE))]
     values = {path: client.new_value() for path in (parent, *paths)}
-    created = await session.multi([Part(Kind.CREATE, path, value) for path, value in values.items()])
-    if created.is_done() and not session.is_over():
+    created = await session.multi([MultiOp(CallType.CREATE, path, value) for path, value in values.items()])
+    if created.is_ok() and not session.has_ended():
         await session.children(parent)
-    if not session.is_over():
-        await session.multi([Part(Kind.DELETE, path) for path in (*paths, parent)])
-    client.world.recorder.coverage["many znodes at once"] += 1
+    if not session.has_ended():
+        await session.multi([MultiOp(CallType.DELETE, path) for path in (*paths, parent)])
+    client.shared.recorder.coverage["many znodes at once"] += 1
 
 
-async def end_large_session(client: Client, session: RecordedSession) -> None:
-    """A session beside the current one ends with all its ephemerals.
+async def end_large_session(client: WorkloadClient, session: RecordedSession) -> None:
+    """Open an extra session, create many ephemeral znodes in it, and close or abandon it.
 
-    Its calls are not counted: the client would pause for as long as they are worth.
+    Its calls do not count toward the rate limit, because they would make the client sleep for a long time.
     """
-    large = client.new_session(client.random.randrange(*TIMEOUTS_MS[0]))
-    if await large.open(OPEN_LIMIT_S):
-        await asyncio.gather(*(make_ephemeral(client, large) for _ in range(client.random.randrange(*MANY))))
+    large_session = client.new_session(client.random.randrange(*SESSION_TIMEOUT_RANGES_MS[0]))
+    if await large_session.open(OPEN_TIMEOUT_S):
+        await asyncio.gather(
+            *(create_ephemeral(client, large_session) for _ in range(client.random.randrange(*ZNODE_COUNT_RANGE)))
+        )
         if client.random.random() < 0.5:
-            await large.close()
+            await large_session.close()
         else:
-            large.leave()
-        client.world.recorder.coverage["many ephemerals at once"] += 1
+            large_session.abandon()
+        client.shared.recorder.coverage["many ephemerals at once"] += 1

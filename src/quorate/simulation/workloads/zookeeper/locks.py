@@ -1,6 +1,7 @@
-"""Locks: ephemeral sequential claims, each waiting for the one in front, and a resource that takes fencing tokens.
+"""Workload activity that acquires ZooKeeper locks and uses a fenced resource while it holds them.
 
-Source: the lock recipe of ZooKeeper's documentation ("ZooKeeper Recipes and Solutions").
+Each contender creates an ephemeral sequential znode, its claim, and waits for the preceding claim to be deleted. This
+follows the lock recipe in "ZooKeeper Recipes and Solutions".
 """
 
 from __future__ import annotations
@@ -8,88 +9,100 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.checking.zookeeper.records import Hold
-from quorate.simulation.workloads.zookeeper.client import LOCKS, Client
+from quorate.checking.zookeeper.records import LockAcquisition
+from quorate.simulation.workloads.zookeeper.client import LOCK_DIRS, WorkloadClient
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 from quorate.simulation.workloads.zookeeper.values import use_register
 
-WAIT_S: Final = 6.0
-"""After so long a client gives its claim up."""
-FREEZE_CHANCE: Final = 0.12
-"""How often a holder stands still for longer than its session lasts, and then goes on as if nothing had been."""
+ACQUIRE_TIMEOUT_S: Final = 6.0
+"""How long a client waits for a lock before it withdraws its claim."""
+PAUSE_PROBABILITY: Final = 0.12
+"""The probability that a holder pauses for longer than its session timeout and then continues as if it still held the
+lock.
+"""
 
 
-async def use_lock(client: Client, session: RecordedSession) -> None:
-    lock = client.random.choice(LOCKS)
+async def use_lock(client: WorkloadClient, session: RecordedSession) -> None:
+    lock = client.random.choice(LOCK_DIRS)
     claim = await session.create(f"{lock}/{client.new_value()}-", None, ephemeral=True, sequential=True)
     if claim.is_unknown():
-        # A claim that nobody knows of would block the lock for as long as the session lives.
-        session.leave()
+        # The claim may exist under an unknown name, and would block the lock for as long as the session lives.
+        session.abandon()
         return
-    if not claim.is_done():
+    if not claim.is_ok():
         return
     hold = await _acquire(client, session, lock, claim.path, claim.czxid)
     if hold is None:
-        await _withdraw(session, claim.path, None)
+        await _delete_claim(session, claim.path, None)
         return
-    client.world.recorder.history.holds.append(hold)
-    client.world.recorder.coverage["locks acquired"] += 1
-    await _work(client, session, hold)
+    client.shared.recorder.history.acquisitions.append(hold)
+    client.shared.recorder.coverage["locks acquired"] += 1
+    await _run_critical_section(client, session, hold)
 
 
-async def _acquire(client: Client, session: RecordedSession, lock: str, claim: str, token: int) -> Hold | None:
-    """Wait until the claim is first in line.  None where that takes too long, or the claim is gone."""
+async def _acquire(
+    client: WorkloadClient, session: RecordedSession, lock: str, claim_path: str, token: int
+) -> LockAcquisition | None:
+    """Wait until the claim is the oldest. Return `None` on timeout, if the claim is gone, or if the client must
+    stop.
+    """
     loop = asyncio.get_running_loop()
-    give_up_at_s = loop.time() + WAIT_S
-    name = claim.rpartition("/")[2]
-    while loop.time() < give_up_at_s and client.may_go_on() and not session.is_over():
-        listed = await session.children(lock)
-        if not listed.is_done():
+    deadline_s = loop.time() + ACQUIRE_TIMEOUT_S
+    name = claim_path.rpartition("/")[2]
+    while loop.time() < deadline_s and client.should_continue() and not session.has_ended():
+        listing = await session.children(lock)
+        if not listing.is_ok():
             continue
-        line = sorted(listed.children, key=_number)
-        if name not in line:
+        queue = sorted(listing.children, key=_sequence_suffix)
+        if name not in queue:
             return None
-        place = line.index(name)
-        if place == 0:
-            return Hold(lock, claim, session.number, token, listed.zxid, client.world.recorder.now_s())
-        seen = await session.exists(f"{lock}/{line[place - 1]}", watch=True)
-        if not seen.is_done():
+        index = queue.index(name)
+        if index == 0:
+            return LockAcquisition(
+                lock, claim_path, session.number, token, listing.zxid, client.shared.recorder.now_s()
+            )
+        exists_call = await session.exists(f"{lock}/{queue[index - 1]}", watch=True)
+        if not exists_call.is_ok():
             continue
-        live = next((live for live in session.watches if live.record.path == seen.path), None)
-        while live is not None and not live.woken.is_set() and loop.time() < give_up_at_s and client.may_go_on():
-            if session.is_over():
+        watch = next((watch for watch in session.watches if watch.record.path == exists_call.path), None)
+        while (
+            watch is not None and not watch.finished.is_set() and loop.time() < deadline_s and client.should_continue()
+        ):
+            if session.has_ended():
                 return None
             await use_register(client, session)
-            await client.pace()
+            await client.throttle()
     return None
 
 
-async def _work(client: Client, session: RecordedSession, hold: Hold) -> None:
-    resource = client.world.resource
+async def _run_critical_section(client: WorkloadClient, session: RecordedSession, hold: LockAcquisition) -> None:
+    resource = client.shared.resource
     for _ in range(client.random.randrange(1, 4)):
         if not resource.use(hold):
             break
-        await client.pace()
-    if client.random.random() < FREEZE_CHANCE:
+        await client.throttle()
+    if client.random.random() < PAUSE_PROBABILITY:
         session.zk.suspend()
         await asyncio.sleep(session.record.timeout_ms / 1000 + client.random.uniform(1.0, 3.0))
         resource.use(hold)
         session.zk.resume()
-    await _withdraw(session, hold.claim, hold)
+    await _delete_claim(session, hold.claim, hold)
 
 
-async def _withdraw(session: RecordedSession, claim: str, hold: Hold | None) -> None:
-    """Delete the claim; where that cannot be done the session must go, and the claim with it."""
+async def _delete_claim(session: RecordedSession, claim_path: str, hold: LockAcquisition | None) -> None:
+    """Delete the claim. If that cannot be confirmed, abandon the session, so that the claim is deleted when it
+    expires.
+    """
     for _ in range(3):
-        if session.is_over():
+        if session.has_ended():
             return
-        deleted = await session.delete(claim)
-        if hold is not None and (hold.release is None or deleted.is_done()):
+        deleted = await session.delete(claim_path)
+        if hold is not None and (hold.release is None or deleted.is_ok()):
             hold.release = deleted
         if not deleted.is_unknown():
             return
-    session.leave()
+    session.abandon()
 
 
-def _number(name: str) -> str:
+def _sequence_suffix(name: str) -> str:
     return name[-10:]

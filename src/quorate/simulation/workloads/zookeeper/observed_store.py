@@ -1,15 +1,13 @@
-"""The ZooKeeper store under observation.
+"""A ZooKeeper store that checks its invariants during a simulation and compares its state with other replicas'.
 
-The door reads the store's tree, sessions and zxid directly, so what watches is the store
-itself: a subclass that does what its parent does and looks at the outcome.  Checked, beside
-the agreement of all replicas:
+The frontend reads the store's tree, sessions and zxid directly, so the checks are in a subclass instead of a wrapper.
+It checks that all replicas agree, and also:
 
-    zxid order          every command takes exactly one
-    time order          the time that batches are applied with never goes back, over a snapshot neither
-    ephemeral owner     an ephemeral znode's owner is a live session, and the list by which the znode will be
-                        deleted with its session names it
-    state machine agreement   also of a store that was loaded from a snapshot: it is what the store was, from
-                        which the snapshot was made
+- "zxid order": Every command increments the zxid by exactly one.
+- "time order": The time at which batches are applied never decreases, even across a snapshot.
+- "ephemeral owner": The owner of every ephemeral znode is a live session, and the znode is in the list of those to
+  delete with that session.
+- "state machine agreement": A store that was restored from a snapshot equals the store that wrote the snapshot.
 """
 
 from __future__ import annotations
@@ -23,120 +21,128 @@ from zlib import crc32
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.services.api import DoorConfig, Group, Service
-from quorate.services.zookeeper.frontend import ZooKeeperDoor
+from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.session import SessionTimeouts
-from quorate.services.zookeeper.store.snapshot import Loaded, SnapshotWriter
+from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotWriter
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import Result
-from quorate.simulation.invariants.state_hash import StoreAgreement
+from quorate.simulation.invariants.state_hash import StateHashChecker
 
-_owner_in: Final = Struct(">44xq").unpack_from
-"""The ephemeralOwner of `protocol.STAT`."""
+_unpack_owner: Final = Struct(">44xq").unpack_from
+"""Reads the `ephemeralOwner` field from a packed `protocol.STAT`."""
 _encode: Final = msgspec.msgpack.encode
-NODES_PER_SLICE: Final = 8
-"""A simulated store is small; its snapshots shall have many slices, so that writes come in between."""
-WORK_AT_ONCE: Final = 1
-"""As little as goes, so that commands of a simulated workload take several calls, too."""
-CONTAINER_ROUND_MS: Final = 500
-"""Simulated clusters do not live long; their containers go soon after their last child."""
+NODES_PER_CHUNK: Final = 8
+"""Simulated stores are small. Small chunks make a snapshot take many steps, so that writes can interleave with it."""
+WORK_PER_APPLY: Final = 1
+"""The smallest possible budget, so that even the workload's small commands take several steps to apply."""
+CONTAINER_SCAN_INTERVAL_MS: Final = 500
+"""Simulated runs are short, so empty containers must be deleted quickly."""
 SESSION_TIMEOUTS: Final = SessionTimeouts(min_ms=1_000)
 """Short sessions are allowed, so that many expire during a run."""
-EXPIRED_IN_TICK: Final = 1
+MAX_EXPIRIES_PER_TICK: Final = 1
 """Sessions that time out together wait in the leader's queue, as thousands do in production."""
 
 
-def observed_zookeeper(agreement: StoreAgreement, node: NodeId) -> Service:
-    """The service for one node; the agreement is that of its group."""
-    return replace(ZOOKEEPER, create_store=lambda: ObservedStore(agreement, node), create_door=_create_door)
+def make_observed_zookeeper(checker: StateHashChecker, node: NodeId) -> Service:
+    """Return the ZooKeeper service for one node, with a store that reports to the group's state hash checker."""
+    return replace(ZOOKEEPER, create_store=lambda: ObservedStore(checker, node), create_frontend=_create_frontend)
 
 
-def _create_door(store: Store, group: Group, config: DoorConfig) -> ZooKeeperDoor:
-    door = ZooKeeperDoor(store, group, config, SESSION_TIMEOUTS)
-    door.sessions.expired_in_tick = EXPIRED_IN_TICK
-    door.containers.round_ms = CONTAINER_ROUND_MS
-    return door
+def _create_frontend(store: Store, group: Group, config: FrontendConfig) -> ZooKeeperFrontend:
+    frontend = ZooKeeperFrontend(store, group, config, SESSION_TIMEOUTS)
+    frontend.sessions.max_expiries_per_tick = MAX_EXPIRIES_PER_TICK
+    frontend.container_reaper.scan_interval_ms = CONTAINER_SCAN_INTERVAL_MS
+    return frontend
 
 
-class FinelySlicedStore(Store):
-    """A store whose snapshots take many slices although it is small, so that writes come between them."""
+class SmallChunkStore(Store):
+    """A ZooKeeper store that writes snapshots in very small chunks, so that writes can interleave with them."""
 
     def snapshot(self) -> SnapshotWriter:
         writer = super().snapshot()
-        writer.nodes_per_slice = NODES_PER_SLICE
+        writer.nodes_per_chunk = NODES_PER_CHUNK
         return writer
 
 
-class ObservedStore(FinelySlicedStore):
-    """A ZooKeeper store that tells what it came to."""
+class ObservedStore(SmallChunkStore):
+    """A ZooKeeper store that checks its invariants and reports its results and state for comparison across replicas."""
 
-    def __init__(self, agreement: StoreAgreement, node: NodeId) -> None:
+    def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
         super().__init__()
-        self.work_at_once = WORK_AT_ONCE
-        self._agreement = agreement
+        self.work_per_apply = WORK_PER_APPLY
+        self._checker = checker
         self._node = node
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
-        before = self.zxid
+        zxid_before = self.zxid
         if time_ms < self.time_ms:
-            text = f"node {self._node}: at zxid {self.zxid} time goes back, from {self.time_ms} to {time_ms} ms"
-            self._agreement.violated("time order", text)
-        znodes = self.tree.node_count
+            text = f"node {self._node} at zxid {self.zxid}: time went backwards from {self.time_ms} ms to {time_ms} ms"
+            self._checker.report_violation("time order", text)
+        node_count_before = self.tree.node_count
         results = super().apply(commands, time_ms)
-        self._agreement.changed(abs(self.tree.node_count - znodes), len(results) < len(commands))
-        done = commands[: len(results)]
-        if self.zxid != before + len(done):
-            text = f"node {self._node}: {len(done)} commands led from zxid {before} to {self.zxid}"
-            self._agreement.violated("zxid order", text)
-        if done:
-            self._agreement.applied(self._node, self.zxid, crc32(_encode((done, time_ms, results))))
+        self._checker.on_changes(abs(self.tree.node_count - node_count_before), len(results) < len(commands))
+        applied = commands[: len(results)]
+        if self.zxid != zxid_before + len(applied):
+            text = f"node {self._node}: {len(applied)} commands changed the zxid from {zxid_before} to {self.zxid}"
+            self._checker.report_violation("zxid order", text)
+        if applied:
+            self._checker.check_batch(self._node, self.zxid, crc32(_encode((applied, time_ms, results))))
         if not self.tree.ephemerals.keys() <= self.sessions.keys():
-            self._blame_owners()
+            self._check_owners_exist()
         return results
 
     def checksum(self, part: bytes) -> int:
         checksum = super().checksum(part)
-        self._agreement.summed(self._node, self.zxid, part, checksum)
+        self._checker.check_partial_checksum(self._node, self.zxid, part, checksum)
         return checksum
 
     def snapshot(self) -> SnapshotWriter:
-        self.look()
+        self.check_state()
         return super().snapshot()
 
-    def _install(self, loaded: Loaded) -> None:
-        super()._install(loaded)
-        self.look()
+    def _install(self, state: LoadedState) -> None:
+        super()._install(state)
+        self.check_state()
 
-    def look(self) -> None:
-        """Check the whole state, and that it agrees with the others'.  Takes about 1 us for each znode."""
-        self._blame_owners()
-        total = crc32(_encode((self.zxid, self.time_ms)))
+    def check_state(self) -> None:
+        """Check the ephemeral owners and compare the whole state with the other replicas'. Takes about 1 us per
+        znode.
+        """
+        self._check_owners_exist()
+        state_hash = crc32(_encode((self.zxid, self.time_ms)))
         for session in self.sessions.values():
-            total += crc32(_encode(session))
+            state_hash += crc32(_encode(session))
         for path in self.tree.containers:
-            total += crc32(path)
-        owned = 0
-        waiting = [(b"", self.tree.root)]
-        while waiting:
-            path, znode = waiting.pop()
-            # A sum does not care in which order the children lie in their dict.
-            total += crc32(znode.acl, crc32(znode.stat, crc32(znode.data_buffer, crc32(path))))
-            (owner,) = _owner_in(znode.stat)
+            state_hash += crc32(path)
+        ephemeral_count = 0
+        stack = [(b"", self.tree.root)]
+        while stack:
+            path, znode = stack.pop()
+            # Summing makes the hash independent of the order of the children in their dict.
+            state_hash += crc32(znode.acl, crc32(znode.stat, crc32(znode.data_buffer, crc32(path))))
+            (owner,) = _unpack_owner(znode.stat)
             if owner:
-                owned += 1
+                ephemeral_count += 1
                 if path not in self.tree.ephemerals.get(owner, ()):
-                    self._blame(f"{path!r} is not in the list of its session {owner:#x}")
+                    self._report_owner_violation(
+                        f"{path!r} is missing from the ephemeral znodes of its session {owner:#x}"
+                    )
             for name, child in znode.children.items():
-                waiting.append((path + b"/" + name, child))
-        listed = sum(map(len, self.tree.ephemerals.values()))
-        if listed != owned:
-            self._blame(f"{listed} are listed, {owned} are there")
-        self._agreement.is_at(self._node, self.zxid, total)
+                stack.append((path + b"/" + name, child))
+        listed_count = sum(map(len, self.tree.ephemerals.values()))
+        if listed_count != ephemeral_count:
+            self._report_owner_violation(
+                f"the sessions list {listed_count} ephemeral znodes, but the tree has {ephemeral_count}"
+            )
+        self._checker.check_state(self._node, self.zxid, state_hash)
 
-    def _blame_owners(self) -> None:
+    def _check_owners_exist(self) -> None:
         for session_id in sorted(self.tree.ephemerals.keys() - self.sessions.keys()):
-            self._blame(f"session {session_id:#x} is gone and owns {sorted(self.tree.ephemerals[session_id])}")
+            self._report_owner_violation(
+                f"session {session_id:#x} has ended but still owns {sorted(self.tree.ephemerals[session_id])}"
+            )
 
-    def _blame(self, text: str) -> None:
-        self._agreement.violated("ephemeral owner", f"node {self._node} at zxid {self.zxid}: {text}")
+    def _report_owner_violation(self, text: str) -> None:
+        self._checker.report_violation("ephemeral owner", f"node {self._node} at zxid {self.zxid}: {text}")

@@ -1,4 +1,7 @@
-"""One ZooKeeper session whose calls are recorded: none raises what the server or the network did, the record tells."""
+"""A ZooKeeper session wrapper that records every call and watch event in a history for the checker.
+
+Server and network errors are stored in the record instead of being raised.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,18 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, TypeAlias
 
-from quorate.checking.zookeeper.records import NO_NODE, Call, End, History, Kind, Part, Session, Watch, WatchKind
-from quorate.client.zookeeper.client import State, ZooKeeperClient, ZooKeeperTransaction
+from quorate.checking.zookeeper.records import (
+    NO_NODE,
+    Call,
+    CallType,
+    History,
+    MultiOp,
+    Session,
+    SessionEnd,
+    Watch,
+    WatchKind,
+)
+from quorate.client.zookeeper.client import SessionState, ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper.errors import (
     ClientClosed,
     ConnectionLoss,
@@ -21,40 +34,43 @@ from quorate.client.zookeeper.errors import (
 from quorate.client.zookeeper.watches import Watcher, WatchEvent
 from quorate.wire.zookeeper.protocol import Stat
 
-_UNKNOWN: Final = (ConnectionLoss, SessionExpired, SessionMoved, ClientClosed)
-"""Also where the call was perhaps never sent: nobody is worse off if it is held to be possible."""
+_UNKNOWN_OUTCOME_ERRORS: Final = (ConnectionLoss, SessionExpired, SessionMoved, ClientClosed)
+"""These errors may also mean that the call was never sent. Recording it as unknown only makes the checker more
+lenient.
+"""
 
 
-Note: TypeAlias = Callable[[str, str, str], object]
-"""(client, "invoke" or "return", what)"""
+TraceCallback: TypeAlias = Callable[[str, str, str], object]
+"""Receives the client's name, the event type ("invoke" or "return") and a description."""
 
 
 @dataclass(slots=True)
 class Recorder:
-    """What all clients of a run record into.  `now_s` is true time."""
+    """Collects the history and coverage counters of all clients in a run. `now_s` returns true time."""
 
     now_s: Callable[[], float]
-    note: Note | None = None
-    """Told what clients do, where a run is traced."""
+    on_trace: TraceCallback | None = None
+    """Called for each client event if the run is traced."""
     history: History = field(default_factory=History)
     coverage: Counter[str] = field(default_factory=Counter)
 
 
-class LiveWatch:
-    """A watch's record, and a way to wait for it."""
+class RecordedWatch:
+    """A ZooKeeper watch's history record, with an event to wait on until it fires."""
 
-    __slots__ = ("record", "woken")
+    __slots__ = ("finished", "record")
 
     def __init__(self, record: Watch) -> None:
         self.record = record
-        self.woken = asyncio.Event()
-        """It fired, or its session has ended."""
+        self.finished = asyncio.Event()
+        """Set when the watch fires or its session ends."""
 
 
 class RecordedSession:
-    """Calls give back their records.  Once `record.end` is set, the session is over.
+    """A ZooKeeper session whose calls are added to the history and return their record instead of raising errors.
 
-    `is_key` says that a path is one of those whose history is linearizable.
+    The session has ended once `record.end` is set. `is_linearizable` marks a call as part of the history that is
+    checked for linearizability.
     """
 
     def __init__(
@@ -67,25 +83,25 @@ class RecordedSession:
         history.sessions.append(self.record)
         self.number = self.record.number
         self.process = ""
-        self.calls = 0
-        self.completed = 0
-        self.watches: list[LiveWatch] = []
-        """Those that have not fired."""
-        self._processes = 0
+        self.call_count = 0
+        self.completed_count = 0
+        self.watches: list[RecordedWatch] = []
+        """The watches that have not fired yet."""
+        self._process_count = 0
         self._server = ""
-        self.own_path = ""
-        """A node that this session created and nobody else writes."""
-        self._renew_process()
+        self.private_path = ""
+        """The path of a znode that this session created and that no other session writes."""
+        self._start_new_process()
 
-    # --- life --------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------
 
-    async def open(self, limit_s: float) -> bool:
-        """False where no server took it in time; it is over then."""
+    async def open(self, timeout_s: float) -> bool:
+        """Open the session. If no server accepts it in time, abandon it and return false."""
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 await self.zk.start()
         except (TimeoutError, ZooKeeperError):
-            self.leave()
+            self.abandon()
             return False
         self.record.session_id = self.zk.session_id
         self.record.timeout_ms = self.zk.timeout_ms
@@ -94,109 +110,110 @@ class RecordedSession:
         return True
 
     async def close(self) -> None:
-        """Ask the server to end the session; without an answer it is left to expire."""
-        if self.is_over():
+        """Request that the server close the session. If no response arrives, leave it to expire."""
+        if self.has_ended():
             return
-        call = self._begin(Call(self.number, Kind.CLOSE, "", self.recorder.now_s()))
+        call = self._record_invocation(Call(self.number, CallType.CLOSE, "", self.recorder.now_s()))
         if await self.zk.close():
-            self._answered(call)
-            self._end(End.CLOSED)
+            self._record_response(call)
+            self._record_end(SessionEnd.CLOSED)
             self.recorder.coverage["sessions closed"] += 1
         else:
-            self._unknown(call, "not confirmed")
-            self._end(End.LEFT)
+            self._record_unknown_outcome(call, "not confirmed")
+            self._record_end(SessionEnd.ABANDONED)
 
-    def leave(self) -> None:
-        """Stop without a word: the session ends when it expires."""
+    def abandon(self) -> None:
+        """Disconnect without closing the session, so that it expires."""
         self.zk.abandon()
         if self.record.end is None:
-            self._end(End.LEFT)
+            self._record_end(SessionEnd.ABANDONED)
             self.recorder.coverage["sessions left"] += 1
 
-    def is_over(self) -> bool:
-        if self.record.end is None and self.zk.state is State.EXPIRED:
-            self._expired()
+    def has_ended(self) -> bool:
+        if self.record.end is None and self.zk.state is SessionState.EXPIRED:
+            self._record_expiry()
         return self.record.end is not None
 
-    def _expired(self) -> None:
+    def _record_expiry(self) -> None:
         if self.record.end is None:
-            self._end(End.EXPIRED)
+            self._record_end(SessionEnd.EXPIRED)
             self.recorder.coverage["sessions expired"] += 1
 
-    def _end(self, end: End) -> None:
+    def _record_end(self, end: SessionEnd) -> None:
         self.record.end = end
         self.record.ended_at = self.recorder.now_s()
-        if self.zk.vouched_at_s is not None:
-            # Clients' clocks run as true time does.
-            ago_s = asyncio.get_running_loop().time() - self.zk.vouched_at_s
-            self.record.vouched_at = self.record.ended_at - ago_s
+        if self.zk.confirmed_at_s is not None:
+            # Client clocks run at the same rate as true time, so an interval on one is valid on the other.
+            elapsed_s = asyncio.get_running_loop().time() - self.zk.confirmed_at_s
+            self.record.renewed_at = self.record.ended_at - elapsed_s
             self.recorder.coverage["sessions vouched for"] += 1
-        self.record.unasked_events = self.zk.unasked_events
+        self.record.unexpected_events = self.zk.unmatched_events
         self.record.broken_connections = self.zk.broken_connections
 
     # --- reads -------------------------------------------------------------------------------
 
     async def get(self, path: str, *, synced: bool = False, watch: bool = False) -> Call:
-        call = self._begin(
-            Call(self.number, Kind.GET, path, self.recorder.now_s(), None, self.process if synced else "", synced)
+        call = self._record_invocation(
+            Call(self.number, CallType.GET, path, self.recorder.now_s(), None, self.process if synced else "", synced)
         )
-        live = self._watch(WatchKind.DATA, path) if watch else None
+        recorded_watch = self._new_watch(WatchKind.DATA, path) if watch else None
         try:
-            syncing = await self._sync_ahead(path) if synced else None
-            data, stat = await self.zk.get(path, self._watcher(live))
-            if syncing is not None:
-                # Answered before the read, or lost with an earlier connection.
-                syncing.result()
+            sync_task = await self._start_sync(path) if synced else None
+            data, stat = await self.zk.get(path, self._make_watcher(recorded_watch))
+            if sync_task is not None:
+                # The sync either completed before the read, or was lost with an earlier connection, in which case this
+                # raises.
+                sync_task.result()
         except ZooKeeperError as error:
-            return self._failed(call, error)
+            return self._record_error(call, error)
         call.value = data.decode()
-        return self._shown(call, stat, live)
+        return self._record_stat(call, stat, recorded_watch)
 
-    async def _sync_ahead(self, path: str) -> asyncio.Task[None]:
-        """Send a sync, and do not wait for its answer: what is sent next follows on its heels."""
-        syncing = asyncio.ensure_future(self.zk.sync(path))
-        # If the read fails, nobody asks any more how the sync ended.
-        syncing.add_done_callback(lambda done: done.cancelled() or done.exception())
+    async def _start_sync(self, path: str) -> asyncio.Task[None]:
+        """Send a sync without waiting for its response, so that the next request is pipelined directly behind it."""
+        sync_task = asyncio.ensure_future(self.zk.sync(path))
+        # Retrieve the exception here, because the caller ignores the sync's result if the read fails.
+        sync_task.add_done_callback(lambda task: task.cancelled() or task.exception())
         await asyncio.sleep(0)
-        return syncing
+        return sync_task
 
     async def exists(self, path: str, *, synced: bool = False, watch: bool = False) -> Call:
-        call = self._begin(Call(self.number, Kind.EXISTS, path, self.recorder.now_s(), synced=synced))
-        live = self._watch(WatchKind.DATA, path) if watch else None
+        call = self._record_invocation(Call(self.number, CallType.EXISTS, path, self.recorder.now_s(), synced=synced))
+        recorded_watch = self._new_watch(WatchKind.DATA, path) if watch else None
         try:
             if synced:
                 await self.zk.sync(path)
-            stat = await self.zk.exists(path, self._watcher(live))
+            stat = await self.zk.exists(path, self._make_watcher(recorded_watch))
         except ZooKeeperError as error:
-            return self._failed(call, error)
+            return self._record_error(call, error)
         if stat is not None:
-            return self._shown(call, stat, live)
+            return self._record_stat(call, stat, recorded_watch)
         call.code = NO_NODE
-        self._answered(call)
-        if live is not None:
-            live.record.kind = WatchKind.EXIST
-            self._set(call, live)
+        self._record_response(call)
+        if recorded_watch is not None:
+            recorded_watch.record.kind = WatchKind.EXIST
+            self._record_watch_set(call, recorded_watch)
         return call
 
     async def children(self, path: str, *, synced: bool = False, watch: bool = False) -> Call:
-        call = self._begin(Call(self.number, Kind.CHILDREN, path, self.recorder.now_s(), synced=synced))
-        live = self._watch(WatchKind.CHILD, path) if watch else None
+        call = self._record_invocation(Call(self.number, CallType.CHILDREN, path, self.recorder.now_s(), synced=synced))
+        recorded_watch = self._new_watch(WatchKind.CHILD, path) if watch else None
         try:
             if synced:
                 await self.zk.sync(path)
-            names, stat = await self.zk.get_children2(path, self._watcher(live))
+            names, stat = await self.zk.get_children2(path, self._make_watcher(recorded_watch))
         except ZooKeeperError as error:
-            return self._failed(call, error)
+            return self._record_error(call, error)
         call.children = tuple(names)
-        return self._shown(call, stat, live)
+        return self._record_stat(call, stat, recorded_watch)
 
     async def sync(self) -> Call:
-        call = self._begin(Call(self.number, Kind.SYNC, "/", self.recorder.now_s(), synced=True))
+        call = self._record_invocation(Call(self.number, CallType.SYNC, "/", self.recorder.now_s(), synced=True))
         try:
             await self.zk.sync()
         except ZooKeeperError as error:
-            return self._failed(call, error)
-        return self._answered(call)
+            return self._record_error(call, error)
+        return self._record_response(call)
 
     # --- writes ------------------------------------------------------------------------------
 
@@ -208,19 +225,19 @@ class RecordedSession:
         expected_version: int = -1,
         expected_value: str | None = None,
     ) -> Call:
-        is_own = path == self.own_path
-        call = Call(self.number, Kind.SET, path, self.recorder.now_s(), value, "" if is_own else self.process)
+        is_private = path == self.private_path
+        call = Call(self.number, CallType.SET, path, self.recorder.now_s(), value, "" if is_private else self.process)
         call.expected_version = expected_version
         call.expected_value = expected_value
-        if is_own:
-            # What is sent while there is no connection goes over the next one.
-            call.connection = self.zk.connections + (self.zk.state is not State.CONNECTED)
-        self._begin(call)
+        if is_private:
+            # A request that is made while disconnected is sent on the next connection.
+            call.connection = self.zk.connections + (self.zk.state is not SessionState.CONNECTED)
+        self._record_invocation(call)
         try:
             stat = await self.zk.set(path, value.encode(), expected_version)
         except ZooKeeperError as error:
-            return self._failed(call, error)
-        return self._shown(call, stat, None)
+            return self._record_error(call, error)
+        return self._record_stat(call, stat, None)
 
     async def create(
         self,
@@ -229,153 +246,167 @@ class RecordedSession:
         *,
         ephemeral: bool = False,
         sequential: bool = False,
-        is_key: bool = False,
+        is_linearizable: bool = False,
     ) -> Call:
-        """The record's path becomes that of the node made."""
-        call = Call(self.number, Kind.CREATE, path, self.recorder.now_s(), value, self.process if is_key else "")
+        """Create a znode. On success, the record's path is the actual path, including any sequence number."""
+        call = Call(
+            self.number, CallType.CREATE, path, self.recorder.now_s(), value, self.process if is_linearizable else ""
+        )
         call.ephemeral = ephemeral
         call.sequential = sequential
-        self._begin(call)
+        self._record_invocation(call)
         try:
             call.path, stat = await self.zk.create2(
                 path, (value or "").encode(), ephemeral=ephemeral, sequential=sequential
             )
         except ZooKeeperError as error:
-            return self._failed(call, error)
-        return self._shown(call, stat, None)
+            return self._record_error(call, error)
+        return self._record_stat(call, stat, None)
 
     async def create_container(self, path: str) -> bool:
-        """Whether it was made.  Not a record: the server deletes it whenever it is empty."""
+        """Create a container and return whether that succeeded. This is not recorded, because the server may delete it
+        at any time when empty.
+        """
         try:
             await self.zk.create_container(path)
         except ZooKeeperError:
             return False
         return True
 
-    async def delete(self, path: str, *, is_key: bool = False) -> Call:
-        call = self._begin(
-            Call(self.number, Kind.DELETE, path, self.recorder.now_s(), process=self.process if is_key else "")
+    async def delete(self, path: str, *, is_linearizable: bool = False) -> Call:
+        call = self._record_invocation(
+            Call(
+                self.number,
+                CallType.DELETE,
+                path,
+                self.recorder.now_s(),
+                process=self.process if is_linearizable else "",
+            )
         )
         try:
             await self.zk.delete(path)
         except ZooKeeperError as error:
-            return self._failed(call, error)
-        return self._answered(call)
+            return self._record_error(call, error)
+        return self._record_response(call)
 
-    async def multi(self, parts: Sequence[Part]) -> Call:
-        """Of a check, `version` is the one to check."""
-        call = Call(self.number, Kind.MULTI, "", self.recorder.now_s(), process=self.process, parts=tuple(parts))
-        self._begin(call)
+    async def multi(self, parts: Sequence[MultiOp]) -> Call:
+        """Run `parts` atomically. For a check, `version` is the expected version. For a set, it receives the new
+        version.
+        """
+        call = Call(self.number, CallType.MULTI, "", self.recorder.now_s(), process=self.process, parts=tuple(parts))
+        self._record_invocation(call)
         transaction = ZooKeeperTransaction()
         for part in parts:
             data = (part.value or "").encode()
-            if part.kind is Kind.SET:
+            if part.kind is CallType.SET:
                 transaction.set(part.path, data)
-            elif part.kind is Kind.CREATE:
+            elif part.kind is CallType.CREATE:
                 transaction.create(part.path, data)
-            elif part.kind is Kind.DELETE:
+            elif part.kind is CallType.DELETE:
                 transaction.delete(part.path)
             else:
                 transaction.check(part.path, part.version)
         try:
             results = await self.zk.multi(transaction)
         except ZooKeeperError as error:
-            return self._failed(call, error)
+            return self._record_error(call, error)
         for part, result in zip(parts, results, strict=True):
-            if part.kind is Kind.SET and result.stat is not None:
+            if part.kind is CallType.SET and result.stat is not None:
                 part.version = result.stat.version
-        return self._answered(call)
+        return self._record_response(call)
 
-    # --- records -----------------------------------------------------------------------------
+    # --- recording ---------------------------------------------------------------------------
 
-    def _begin(self, call: Call) -> Call:
+    def _record_invocation(self, call: Call) -> Call:
         self.recorder.history.calls.append(call)
-        self.calls += 1
-        note = self.recorder.note
-        if note is not None:
-            note(self.record.client, "invoke", _describe(call))
+        self.call_count += 1
+        on_trace = self.recorder.on_trace
+        if on_trace is not None:
+            on_trace(self.record.client, "invoke", _describe(call))
         return call
 
-    def _answered(self, call: Call) -> Call:
+    def _record_response(self, call: Call) -> Call:
         zk = self.zk
         call.returned_at = self.recorder.now_s()
-        call.zxid = zk.answer_zxid
-        call.arrival = zk.answer_arrival
-        self.completed += 1
+        call.zxid = zk.reply_zxid
+        call.arrival = zk.reply_sequence
+        self.completed_count += 1
         self.recorder.coverage[call.kind.value] += 1
         if zk.server != self._server:
             self._server = zk.server
             self.recorder.coverage["sessions moved"] += 1
-        note = self.recorder.note
-        if note is not None:
-            note(self.record.client, "return", f"{_describe(call)}: {call.code or 'ok'} as of zxid {call.zxid:#x}")
+        on_trace = self.recorder.on_trace
+        if on_trace is not None:
+            on_trace(self.record.client, "return", f"{_describe(call)}: {call.code or 'ok'} as of zxid {call.zxid:#x}")
         return call
 
-    def _shown(self, call: Call, stat: Stat, live: LiveWatch | None) -> Call:
+    def _record_stat(self, call: Call, stat: Stat, recorded_watch: RecordedWatch | None) -> Call:
         call.czxid = stat.czxid
         call.mzxid = stat.mzxid
         call.pzxid = stat.pzxid
         call.version = stat.version
         call.owner = stat.ephemeral_owner
-        self._answered(call)
-        if live is not None:
-            self._set(call, live)
+        self._record_response(call)
+        if recorded_watch is not None:
+            self._record_watch_set(call, recorded_watch)
         return call
 
-    def _failed(self, call: Call, error: ZooKeeperError) -> Call:
-        if not isinstance(error, _UNKNOWN):
+    def _record_error(self, call: Call, error: ZooKeeperError) -> Call:
+        if not isinstance(error, _UNKNOWN_OUTCOME_ERRORS):
             call.code = error.code
-            return self._answered(call)
-        self._unknown(call, str(error))
+            return self._record_response(call)
+        self._record_unknown_outcome(call, str(error))
         if isinstance(error, SessionExpired):
-            self._expired()
+            self._record_expiry()
         return call
 
-    def _unknown(self, call: Call, why: str) -> None:
+    def _record_unknown_outcome(self, call: Call, reason: str) -> None:
         self.recorder.coverage["unknown outcomes"] += 1
-        note = self.recorder.note
-        if note is not None:
-            note(self.record.client, "return", f"{_describe(call)}: unknown, {why}")
-        self._renew_process()
+        on_trace = self.recorder.on_trace
+        if on_trace is not None:
+            on_trace(self.record.client, "return", f"{_describe(call)}: unknown, {reason}")
+        self._start_new_process()
 
-    def _renew_process(self) -> None:
-        """An operation of unknown outcome may still run, so its process does nothing more."""
-        self._processes += 1
-        self.process = f"{self.record.client}.{self.number}.{self._processes}"
+    def _start_new_process(self) -> None:
+        """Switch to a new logical process in the history, because an operation with an unknown outcome may still be in
+        flight.
+        """
+        self._process_count += 1
+        self.process = f"{self.record.client}.{self.number}.{self._process_count}"
 
     # --- watches -----------------------------------------------------------------------------
 
-    def _watch(self, kind: WatchKind, path: str) -> LiveWatch:
-        live = LiveWatch(Watch(self.number, kind, path))
-        self.recorder.history.watches.append(live.record)
-        return live
+    def _new_watch(self, kind: WatchKind, path: str) -> RecordedWatch:
+        recorded_watch = RecordedWatch(Watch(self.number, kind, path))
+        self.recorder.history.watches.append(recorded_watch.record)
+        return recorded_watch
 
-    def _watcher(self, live: LiveWatch | None) -> Watcher | None:
-        if live is None:
+    def _make_watcher(self, recorded_watch: RecordedWatch | None) -> Watcher | None:
+        if recorded_watch is None:
             return None
 
         def on_event(event: WatchEvent) -> None:
             if event.event_type != WatchEvent.SESSION_ENDED:
-                record = live.record
-                record.fired_times += 1
-                record.fired_arrival = self.zk.arrivals
+                record = recorded_watch.record
+                record.fire_count += 1
+                record.fired_arrival = self.zk.messages_received
                 record.event_type = event.event_type
                 self.recorder.coverage["watches fired"] += 1
-            if live in self.watches:
-                self.watches.remove(live)
-            live.woken.set()
+            if recorded_watch in self.watches:
+                self.watches.remove(recorded_watch)
+            recorded_watch.finished.set()
 
         return on_event
 
-    def _set(self, call: Call, live: LiveWatch) -> None:
-        live.record.set_zxid = call.zxid
-        live.record.set_arrival = call.arrival
-        if not live.woken.is_set():
-            self.watches.append(live)
+    def _record_watch_set(self, call: Call, recorded_watch: RecordedWatch) -> None:
+        recorded_watch.record.set_zxid = call.zxid
+        recorded_watch.record.set_arrival = call.arrival
+        if not recorded_watch.finished.is_set():
+            self.watches.append(recorded_watch)
 
 
 def _describe(call: Call) -> str:
-    if call.kind is Kind.MULTI:
+    if call.kind is CallType.MULTI:
         return "multi " + ", ".join(f"{part.kind.value} {part.path}" for part in call.parts)
     synced = "synced " if call.synced else ""
     value = "" if call.value is None else f" {call.value}"

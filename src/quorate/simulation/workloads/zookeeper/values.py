@@ -1,165 +1,173 @@
-"""What clients do with data: registers, keys that come and go, several at once, in bursts, watched, in sequence."""
+"""Workload activities for ZooKeeper data: reads, writes, multis, pipelined writes, watches and sequential znodes."""
 
 from __future__ import annotations
 
 import asyncio
 
-from quorate.checking.zookeeper.records import Call, Kind, Part, WatchKind
-from quorate.simulation.workloads.zookeeper.client import EPHEMERALS, KEYS, OWN, SEQUENCE, Client
+from quorate.checking.zookeeper.records import Call, CallType, MultiOp, WatchKind
+from quorate.simulation.workloads.zookeeper.client import (
+    EPHEMERALS_DIR,
+    KEYS_DIR,
+    PRIVATE_DIR,
+    SEQUENTIAL_DIR,
+    WorkloadClient,
+)
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
-MOST_WATCHES = 6
-"""Of one session at a time."""
-STAY_S = (1.0, 5.0)
-MOST_IN_BURST = 8
-BURST_GAPS_S = (0.003, 0.003, 0.03)
-PIPELINE_GAP_S = (0.002, 0.01)
-"""Long enough for each set to be an entry of its own."""
-MOST_IN_SEQUENCE = 5
-"""Sequential nodes of one client at a time."""
+MAX_WATCHES_PER_SESSION = 6
+WATCH_DURATION_RANGE_S = (1.0, 5.0)
+MAX_BURST_SIZE = 8
+BURST_GAP_CHOICES_S = (0.003, 0.003, 0.03)
+PIPELINE_GAP_RANGE_S = (0.002, 0.01)
+"""The delay between pipelined sets. It is long enough for each set to get its own log entry."""
+MAX_SEQUENTIAL_PER_CLIENT = 5
 
 
-async def use_register(client: Client, session: RecordedSession) -> None:
-    path = client.some_register()
-    chance = client.random.random()
-    if chance < 0.3:
+async def use_register(client: WorkloadClient, session: RecordedSession) -> None:
+    path = client.random_register()
+    roll = client.random.random()
+    if roll < 0.3:
         await session.get(path, synced=True)
-    elif chance < 0.45:
+    elif roll < 0.45:
         await session.get(path)
-    elif chance < 0.75:
+    elif roll < 0.75:
         await session.set(path, client.new_value())
     else:
-        read = await session.get(path, synced=chance < 0.85)
-        if read.is_done() and not session.is_over():
+        read = await session.get(path, synced=roll < 0.85)
+        if read.is_ok() and not session.has_ended():
             await session.set(path, client.new_value(), expected_version=read.version, expected_value=read.value)
 
 
-async def use_key(client: Client, session: RecordedSession) -> None:
-    path = client.some_key()
-    chance = client.random.random()
-    if chance < 0.3:
-        await session.create(path, client.new_value(), is_key=True)
-    elif chance < 0.5:
-        await session.delete(path, is_key=True)
-    elif chance < 0.65:
+async def use_key(client: WorkloadClient, session: RecordedSession) -> None:
+    path = client.random_key()
+    roll = client.random.random()
+    if roll < 0.3:
+        await session.create(path, client.new_value(), is_linearizable=True)
+    elif roll < 0.5:
+        await session.delete(path, is_linearizable=True)
+    elif roll < 0.65:
         await session.set(path, client.new_value())
-    elif chance < 0.85:
+    elif roll < 0.85:
         await session.get(path, synced=True)
-    elif chance < 0.93:
+    elif roll < 0.93:
         await session.exists(path)
     else:
-        await session.children(KEYS, synced=chance < 0.96)
+        await session.children(KEYS_DIR, synced=roll < 0.96)
 
 
-async def use_several(client: Client, session: RecordedSession) -> None:
-    """A multi that sets registers, and may fail for a key that is there or is not, or for a version."""
-    registers = client.world.options.registers()
-    chosen = client.random.sample(registers, min(len(registers), client.random.randrange(2, 4)))
-    parts = [Part(Kind.SET, path, client.new_value()) for path in chosen]
-    chance = client.random.random()
-    if chance < 0.25:
-        parts.append(Part(Kind.CREATE, client.some_key(), client.new_value()))
-    elif chance < 0.5:
-        parts.append(Part(Kind.DELETE, client.some_key()))
-    elif chance < 0.75:
-        read = await session.get(chosen[0])
-        if session.is_over() or not read.is_done():
+async def write_multiple_registers(client: WorkloadClient, session: RecordedSession) -> None:
+    """Set several registers in one multi, often with a create, delete or version check that may make it fail."""
+    registers = client.shared.options.registers()
+    paths = client.random.sample(registers, min(len(registers), client.random.randrange(2, 4)))
+    parts = [MultiOp(CallType.SET, path, client.new_value()) for path in paths]
+    roll = client.random.random()
+    if roll < 0.25:
+        parts.append(MultiOp(CallType.CREATE, client.random_key(), client.new_value()))
+    elif roll < 0.5:
+        parts.append(MultiOp(CallType.DELETE, client.random_key()))
+    elif roll < 0.75:
+        read = await session.get(paths[0])
+        if session.has_ended() or not read.is_ok():
             return
-        parts.append(Part(Kind.CHECK, chosen[0], version=read.version + (1 if chance < 0.7 else 0)))
+        parts.append(MultiOp(CallType.CHECK, paths[0], version=read.version + (1 if roll < 0.7 else 0)))
     await session.multi(parts)
 
 
-async def use_burst(client: Client, session: RecordedSession) -> None:
-    """Sets of a node of the session's own, sent without waiting for answers, and a read behind them."""
-    if not await _find_own_node(client, session):
+async def write_short_burst(client: WorkloadClient, session: RecordedSession) -> None:
+    """Pipeline a few sets of the session's private znode, followed by a read."""
+    if not await _ensure_private_znode(client, session):
         return
-    longest_gap_s = client.random.choice(BURST_GAPS_S)
-    sent: list[asyncio.Task[Call]] = []
-    for _ in range(client.random.randrange(2, MOST_IN_BURST)):
-        # Some together, some a little later: one segment may be lost with what was under way, and the next not.
+    max_gap_s = client.random.choice(BURST_GAP_CHOICES_S)
+    tasks: list[asyncio.Task[Call]] = []
+    for _ in range(client.random.randrange(2, MAX_BURST_SIZE)):
+        # Delay some of the requests, so that one TCP segment can be lost with its connection while a later one is
+        # delivered.
         if client.random.random() < 0.5:
-            await asyncio.sleep(client.random.uniform(0.0, longest_gap_s))
-        sent.append(asyncio.ensure_future(session.set(session.own_path, client.new_value())))
-    await asyncio.gather(*sent, session.get(session.own_path))
+            await asyncio.sleep(client.random.uniform(0.0, max_gap_s))
+        tasks.append(asyncio.ensure_future(session.set(session.private_path, client.new_value())))
+    await asyncio.gather(*tasks, session.get(session.private_path))
 
 
-async def pipeline(client: Client, session: RecordedSession) -> None:
-    """The same, many of them, as long as the hurry lasts."""
-    if not await _find_own_node(client, session):
+async def pipeline_sets(client: WorkloadClient, session: RecordedSession) -> None:
+    """Pipeline sets of the session's private znode until the write burst ends."""
+    if not await _ensure_private_znode(client, session):
         return
-    sent: list[asyncio.Task[Call]] = []
-    while client.is_in_hurry() and not session.is_over():
-        sent.append(asyncio.ensure_future(session.set(session.own_path, client.new_value())))
-        await asyncio.sleep(client.random.uniform(*PIPELINE_GAP_S))
-    client.world.recorder.coverage["writes pipelined"] += len(sent)
-    await asyncio.gather(*sent)
+    tasks: list[asyncio.Task[Call]] = []
+    while client.is_in_write_burst() and not session.has_ended():
+        tasks.append(asyncio.ensure_future(session.set(session.private_path, client.new_value())))
+        await asyncio.sleep(client.random.uniform(*PIPELINE_GAP_RANGE_S))
+    client.shared.recorder.coverage["writes pipelined"] += len(tasks)
+    await asyncio.gather(*tasks)
 
 
-async def _find_own_node(client: Client, session: RecordedSession) -> bool:
-    """False where there is none, or no session any more."""
-    if session.own_path:
-        # What became of the last set, if its connection was lost.
-        await session.get(session.own_path)
+async def _ensure_private_znode(client: WorkloadClient, session: RecordedSession) -> bool:
+    """Create or read the session's private znode. Return false if it does not exist or the session has ended."""
+    if session.private_path:
+        # Reveal the outcome of the last set, in case its connection was lost.
+        await session.get(session.private_path)
     else:
-        created = await session.create(f"{OWN}/{session.number}", client.new_value())
-        if created.is_done():
-            session.own_path = created.path
-    return bool(session.own_path) and not session.is_over()
+        created = await session.create(f"{PRIVATE_DIR}/{session.number}", client.new_value())
+        if created.is_ok():
+            session.private_path = created.path
+    return bool(session.private_path) and not session.has_ended()
 
 
-async def use_watch(client: Client, session: RecordedSession) -> None:
-    if len(session.watches) >= MOST_WATCHES:
+async def use_watch(client: WorkloadClient, session: RecordedSession) -> None:
+    """Set a random type of watch, or sync if the session has reached its limit."""
+    if len(session.watches) >= MAX_WATCHES_PER_SESSION:
         await session.sync()
         return
-    chance = client.random.random()
-    key = client.some_key()
-    if chance < 0.25:
-        await session.get(client.some_register(), watch=True)
-    elif chance < 0.7:
-        children = chance >= 0.6
+    roll = client.random.random()
+    key = client.random_key()
+    if roll < 0.25:
+        await session.get(client.random_register(), watch=True)
+    elif roll < 0.7:
+        is_child_watch = roll >= 0.6
         if any(
-            live.record.path == key and (live.record.kind is WatchKind.CHILD) != children for live in session.watches
+            watch.record.path == key and (watch.record.kind is WatchKind.CHILD) != is_child_watch
+            for watch in session.watches
         ):
-            # Of a node that went while its client was away, ZooKeeper tells once for each kind of watch on it.
+            # Avoid mixing watch types on one znode. If it is deleted while the client is disconnected, ZooKeeper sends
+            # one event per type.
             await session.sync()
-        elif children:
-            # Nothing is ever made under a key: what such a watch tells is that the key itself went.
+        elif is_child_watch:
+            # Keys never have children, so this watch fires only when the key itself is deleted.
             await session.children(key, watch=True)
-        elif chance < 0.4:
+        elif roll < 0.4:
             await session.get(key, watch=True)
         else:
             await session.exists(key, watch=True)
-    elif chance < 0.8 and client.world.ephemerals:
-        known = client.random.choice(client.world.ephemerals)
-        await session.exists(known.path, watch=True)
+    elif roll < 0.8 and client.shared.ephemerals:
+        ephemeral = client.random.choice(client.shared.ephemerals)
+        await session.exists(ephemeral.path, watch=True)
     else:
-        await session.children(KEYS if chance < 0.9 else EPHEMERALS, watch=True)
+        await session.children(KEYS_DIR if roll < 0.9 else EPHEMERALS_DIR, watch=True)
 
 
-async def stay_watching(client: Client, session: RecordedSession) -> None:
-    """Watch what changes once, write nothing for a while, and read what the server itself knows.
+async def watch_without_writing(client: WorkloadClient, session: RecordedSession) -> None:
+    """Watch znodes that change only once, and send only local reads for a while.
 
-    So a session stays with a server that has lost its leader, as one that asks for writes does not.  And what is missed
-    is not hidden by an event of the next change.
+    A session that does not write stays connected to a server that has lost its leader. Because the znodes change only
+    once, a later event cannot hide a missed one.
     """
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + client.random.uniform(*STAY_S)
-    known = client.world.in_sequence
-    paths = client.random.sample(known, min(len(known), MOST_WATCHES))
-    while client.may_go_on() and not session.is_over() and loop.time() < until_s:
-        if paths and len(session.watches) < MOST_WATCHES:
+    deadline_s = loop.time() + client.random.uniform(*WATCH_DURATION_RANGE_S)
+    candidates = client.shared.sequential_paths
+    paths = client.random.sample(candidates, min(len(candidates), MAX_WATCHES_PER_SESSION))
+    while client.should_continue() and not session.has_ended() and loop.time() < deadline_s:
+        if paths and len(session.watches) < MAX_WATCHES_PER_SESSION:
             await session.get(paths.pop(), watch=True)
         else:
-            await session.get(client.some_register())
-        await client.pace()
+            await session.get(client.random_register())
+        await client.throttle()
 
 
-async def use_sequence(client: Client, session: RecordedSession) -> None:
-    created = await session.create(f"{SEQUENCE}/{client.name}-", client.new_value(), sequential=True)
-    if created.is_done():
-        client.in_sequence.append(created.path)
-        client.world.in_sequence.append(created.path)
-    if len(client.in_sequence) > MOST_IN_SEQUENCE and not session.is_over():
-        oldest = client.in_sequence.pop(0)
-        client.world.in_sequence.remove(oldest)
+async def create_sequential(client: WorkloadClient, session: RecordedSession) -> None:
+    created = await session.create(f"{SEQUENTIAL_DIR}/{client.name}-", client.new_value(), sequential=True)
+    if created.is_ok():
+        client.sequential_paths.append(created.path)
+        client.shared.sequential_paths.append(created.path)
+    if len(client.sequential_paths) > MAX_SEQUENTIAL_PER_CLIENT and not session.has_ended():
+        oldest = client.sequential_paths.pop(0)
+        client.shared.sequential_paths.remove(oldest)
         await session.delete(oldest)

@@ -1,4 +1,4 @@
-"""Users, part by part: sets of keys, records in snapshots, tokens, passwords."""
+"""Unit tests for the parts of etcd auth: key range sets, snapshot records, tokens and passwords."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.etcd.auth import passwords
-from quorate.services.etcd.auth.authenticator import Callers
-from quorate.services.etcd.auth.jwt_tokens import JwtTokens, read_keys
-from quorate.services.etcd.auth.passwords import Passwords
+from quorate.services.etcd.auth.authenticator import Authenticator
+from quorate.services.etcd.auth.jwt_tokens import JwtTokens, load_jwt_config
+from quorate.services.etcd.auth.passwords import PasswordHasher
 from quorate.services.etcd.auth.tokens import SimpleTokens
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.rpc import auth_interceptor
 from quorate.services.etcd.service import make_service
 from quorate.services.etcd.store import auth_store, commands
-from quorate.services.etcd.store.key_ranges import NO_END, Ranges
+from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, Refusal
+from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from tests.support.etcd.recorded_call import RecordedCall
-from tests.support.etcd.store_helpers import apply_all, sweep
-from tests.support.etcd.watch_harness import bench, creation
+from tests.support.etcd.store_helpers import apply_all, finish_compaction
+from tests.support.etcd.watch_harness import create_request, watch_harness
 
 KEYS = [bytes(key) for key in (b"\0", b"a", b"a\0", b"aa", b"b", b"ba", b"c", b"\xff")]
 KEY = st.sampled_from(KEYS)
@@ -44,43 +44,43 @@ def is_in(key: bytes, range_: tuple[bytes, bytes]) -> bool:
 
 
 @given(st.lists(RANGE, max_size=5), RANGE)
-def test_a_range_is_covered_if_each_of_its_keys_is(
-    ranges: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes]
+def test_range_is_covered_only_if_all_its_keys_are(
+    ranges: list[tuple[bytes, bytes]], requested: tuple[bytes, bytes]
 ) -> None:
-    """`KEYS` are close enough to one another that a gap between ranges has one of them in it, or none at all."""
-    sound = [(start, end) for start, end in ranges if end in (b"", NO_END) or start < end]
-    covered = Ranges(sound)
+    """`KEYS` is dense enough that every non-empty gap between ranges contains one of its keys."""
+    valid_ranges = [(start, end) for start, end in ranges if end in (b"", NO_END) or start < end]
+    covered = KeyRangeSet(valid_ranges)
     for key in KEYS:
-        assert covered.has(key) == any(is_in(key, range_) for range_ in sound)
-    if covered.covers(*asked):
-        assert all(covered.has(key) for key in KEYS if is_in(key, asked))
-    elif any(is_in(asked[0], range_) and _holds(range_, asked) for range_ in sound):
-        pytest.fail("one of the ranges alone covers it")
+        assert covered.contains(key) == any(is_in(key, range_) for range_ in valid_ranges)
+    if covered.covers(*requested):
+        assert all(covered.contains(key) for key in KEYS if is_in(key, requested))
+    elif any(is_in(requested[0], range_) and _contains_range(range_, requested) for range_ in valid_ranges):
+        pytest.fail("a single range of the set covers the requested range")
 
 
-def _holds(range_: tuple[bytes, bytes], asked: tuple[bytes, bytes]) -> bool:
-    ends = [b"\xff\xff" if end == NO_END else end or start + b"\0" for start, end in (range_, asked)]
-    return range_[0] <= asked[0] and ends[1] <= ends[0]
+def _contains_range(range_: tuple[bytes, bytes], requested: tuple[bytes, bytes]) -> bool:
+    ends = [b"\xff\xff" if end == NO_END else end or start + b"\0" for start, end in (range_, requested)]
+    return range_[0] <= requested[0] and ends[1] <= ends[0]
 
 
 # --- records -------------------------------------------------------------------------------------------
 
 
-def change(which: bytes, request: Message) -> bytes:
-    return commands.ACCOUNTS + which + request.SerializeToString()
+def auth_command(opcode: bytes, request: Message) -> bytes:
+    return commands.AUTH + opcode + request.SerializeToString()
 
 
-def guarded_store() -> Store:
+def auth_enabled_store() -> Store:
     store = Store()
     permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"a")
     changes = [
-        change(auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
-        change(auth_store.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="YW5u")),
-        change(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name="r")),
-        change(auth_store.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)),
-        change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
-        change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="r")),
-        change(auth_store.ENABLE, pb.AuthEnableRequest()),
+        auth_command(auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
+        auth_command(auth_store.ADD_USER, pb.AuthUserAddRequest(name="ann", hashedPassword="YW5u")),
+        auth_command(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name="r")),
+        auth_command(auth_store.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)),
+        auth_command(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
+        auth_command(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="ann", role="r")),
+        auth_command(auth_store.ENABLE, pb.AuthEnableRequest()),
     ]
     assert [result.error for result in apply_all(store, changes)] == [None] * len(changes)
     return store
@@ -90,39 +90,45 @@ def put(key: bytes) -> bytes:
     return commands.PUT + pb.PutRequest(key=key, value=b"1").SerializeToString()
 
 
-def test_a_snapshot_has_users_and_roles_and_what_they_may() -> None:
-    store, restored = guarded_store(), Store()
+def test_snapshot_preserves_users_roles_and_permissions() -> None:
+    store, restored = auth_enabled_store(), Store()
     loader = restored.restore()
-    for slice_ in store.snapshot():
-        loader.feed(slice_)
+    for chunk in store.snapshot():
+        loader.feed(chunk)
     loader.finish()
     assert restored.digest() == store.digest()
-    assert [*map(restored.checksum, restored.parts())] == [*map(store.checksum, store.parts())]
-    revision = store.accounts.revision
-    asked = [commands.as_user("ann", revision) + put(key) for key in (b"a", b"b")]
-    asked += [commands.as_user("ann", revision - 1) + put(b"a"), put(b"a"), commands.expire(1, 1), commands.AS]
-    for each in (store, restored):
-        assert [result.error for result in apply_all(each, asked)] == [
+    assert [*map(restored.checksum, restored.checksum_parts())] == [*map(store.checksum, store.checksum_parts())]
+    revision = store.auth_store.revision
+    batch = [commands.encode_user_prefix("ann", revision) + put(key) for key in (b"a", b"b")]
+    batch += [
+        commands.encode_user_prefix("ann", revision - 1) + put(b"a"),
+        put(b"a"),
+        commands.expire(1, 1),
+        commands.AS_USER,
+    ]
+    for replica in (store, restored):
+        assert [result.error for result in apply_all(replica, batch)] == [
             *(None, EtcdError.PERMISSION_DENIED, EtcdError.AUTH_REVISION_OLD, EtcdError.NO_USER),
             *(None, EtcdError.MALFORMED),
         ]
-    sweep(store)
+    finish_compaction(store)
 
 
-def test_replicas_with_different_roles_are_told_apart() -> None:
-    one, other = guarded_store(), guarded_store()
-    other.accounts.roles["r"] = type(other.accounts.roles["r"])("r")
-    differing = [part for part in one.parts() if one.checksum(part) != other.checksum(part)]
+def test_checksum_detects_different_roles() -> None:
+    store, other = auth_enabled_store(), auth_enabled_store()
+    other.auth_store.roles["r"] = type(other.auth_store.roles["r"])("r")
+    differing = [part for part in store.checksum_parts() if store.checksum(part) != other.checksum(part)]
     assert len(differing) == 1
 
 
-def test_users_and_roles_have_no_more_room_than_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth_store, "MAX_BYTES", 1_000)
+def test_auth_store_has_its_own_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auth_store, "MAX_AUTH_STORE_BYTES", 1_000)
     store = Store()
-    add = [change(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name=f"r{number}")) for number in range(5)]
+    add = [auth_command(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name=f"r{number}")) for number in range(5)]
     assert [result.error for result in apply_all(store, add)] == [None] * 3 + [EtcdError.NO_SPACE] * 2
     assert (
-        apply_all(store, [change(auth_store.DELETE_ROLE, pb.AuthRoleDeleteRequest(role="r0")), add[3]])[1].error is None
+        apply_all(store, [auth_command(auth_store.DELETE_ROLE, pb.AuthRoleDeleteRequest(role="r0")), add[3]])[1].error
+        is None
     )
 
 
@@ -135,54 +141,54 @@ def call_with(token: str) -> RecordedCall:
     return call
 
 
-def test_a_token_lives_from_use_to_use_on_each_node() -> None:
-    store = guarded_store()
+def test_token_ttl_is_extended_by_use_on_each_node() -> None:
+    store = auth_enabled_store()
     store.time_ms = 1_000_000
-    tokens = SimpleTokens(store.accounts, 300)
-    here, there = (Callers(store, tokens, now_ms) for now_ms in (50, 7_000))
-    call = call_with(tokens.issue(store.accounts.users["ann"], here.cluster_ms))
+    tokens = SimpleTokens(store.auth_store, 300)
+    issuing_node, other_node = (Authenticator(store, tokens, now_ms) for now_ms in (50, 7_000))
+    call = call_with(tokens.issue(store.auth_store.users["ann"], issuing_node.cluster_time_ms))
     for now_ms in range(50, 2_000, 250):
-        here.tick(now_ms)
-        assert here.rights(call).name == "ann"
-    there.tick(7_299)
-    assert there.rights(call).name == "ann"
-    store.accounts.apply(auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
-    there.tick(7_550)
-    assert there.rights(call).name == "ann", "a change of others is none of its own"
-    there.tick(7_900)
-    late = Callers(store, tokens, 0)
-    late.tick(301)
-    for callers in (there, late):
-        with pytest.raises(Refusal, match="invalid auth token"):
-            callers.rights(call)
+        issuing_node.tick(now_ms)
+        assert issuing_node.permissions(call).name == "ann"
+    other_node.tick(7_299)
+    assert other_node.permissions(call).name == "ann"
+    store.auth_store.apply(auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
+    other_node.tick(7_550)
+    assert other_node.permissions(call).name == "ann", "an unrelated auth change must not invalidate the token"
+    other_node.tick(7_900)
+    late_node = Authenticator(store, tokens, 0)
+    late_node.tick(301)
+    for authenticator in (other_node, late_node):
+        with pytest.raises(EtcdRequestError, match="invalid auth token"):
+            authenticator.permissions(call)
 
 
-def test_a_token_of_the_first_moment_is_valid_in_the_next() -> None:
-    store = guarded_store()
+def test_token_issued_right_after_cluster_time_is_set_stays_valid() -> None:
+    store = auth_enabled_store()
     store.time_ms = 0
-    tokens = SimpleTokens(store.accounts, 300)
-    callers = Callers(store, tokens, 50)
+    tokens = SimpleTokens(store.auth_store, 300)
+    authenticator = Authenticator(store, tokens, 50)
     store.time_ms = 1_000_000
-    call = call_with(tokens.issue(store.accounts.users["ann"], callers.cluster_ms))
-    callers.tick(100)
-    assert callers.rights(call).name == "ann"
+    call = call_with(tokens.issue(store.auth_store.users["ann"], authenticator.cluster_time_ms))
+    authenticator.tick(100)
+    assert authenticator.permissions(call).name == "ann"
 
 
-def test_a_token_is_remembered_as_it_was_given_out() -> None:
-    """Else whoever has one fills the memory."""
-    store = guarded_store()
-    tokens = SimpleTokens(store.accounts, 300)
-    callers = Callers(store, tokens, 0)
-    token = tokens.issue(store.accounts.users["ann"], callers.cluster_ms)
-    assert callers.rights(call_with(f"Bearer {token}")).name == "ann"
-    for written in (f"{token}!", f"{token[:9]} {token[9:]}", f"{token}===", f"Bearer Bearer {token}"):
-        with pytest.raises(Refusal, match="invalid auth token"):
-            callers.rights(call_with(written))
-    assert len(callers._known) == 1
+def test_only_canonical_token_encoding_is_accepted_and_cached() -> None:
+    """Otherwise a client could exhaust memory by sending many spellings of one valid token."""
+    store = auth_enabled_store()
+    tokens = SimpleTokens(store.auth_store, 300)
+    authenticator = Authenticator(store, tokens, 0)
+    token = tokens.issue(store.auth_store.users["ann"], authenticator.cluster_time_ms)
+    assert authenticator.permissions(call_with(f"Bearer {token}")).name == "ann"
+    for variant in (f"{token}!", f"{token[:9]} {token[9:]}", f"{token}===", f"Bearer Bearer {token}"):
+        with pytest.raises(EtcdRequestError, match="invalid auth token"):
+            authenticator.permissions(call_with(variant))
+    assert len(authenticator._users_by_token) == 1
 
 
-def pem_files(folder: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey) -> tuple[Path, Path]:
-    private, public = folder / "jwt.key", folder / "jwt.pem"
+def pem_files(directory: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey) -> tuple[Path, Path]:
+    private, public = directory / "jwt.key", directory / "jwt.pem"
     private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     public.write_bytes(key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     return private, public
@@ -191,32 +197,36 @@ def pem_files(folder: Path, key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey)
 def test_jwt_with_a_deeply_nested_header_is_invalid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """PyJWT 2.8 parses the header as this test does, and lets the RecursionError escape."""
     (tmp_path / "key").write_bytes(bytes(32))
-    tokens = JwtTokens(read_keys(f"jwt,sign-method=HS256,priv-key={tmp_path / 'key'}"), guarded_store().accounts, int)
+    tokens = JwtTokens(
+        load_jwt_config(f"jwt,sign-method=HS256,priv-key={tmp_path / 'key'}"), auth_enabled_store().auth_store, int
+    )
     monkeypatch.setattr(jwt, "decode", lambda token, *_: json.loads(token))
-    assert tokens.read("[" * 1_000_000, 0) is None
+    assert tokens.verify("[" * 1_000_000, 0) is None
 
 
-def test_a_signed_token_ends_with_its_time_and_with_any_change_of_users(tmp_path: Path) -> None:
+def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> None:
     private, public = pem_files(tmp_path, ec.generate_private_key(ec.SECP256R1()))
-    store = guarded_store()
+    store = auth_enabled_store()
     clock_ms = [5_000_000]
-    keys = read_keys(f"jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1m30s")
-    tokens = JwtTokens(keys, store.accounts, lambda: clock_ms[0])
-    verifier = JwtTokens(read_keys(f"jwt,sign-method=ES256,pub-key={public}"), store.accounts, lambda: clock_ms[0])
-    token = tokens.issue(store.accounts.users["ann"], 0)
+    keys = load_jwt_config(f"jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1m30s")
+    tokens = JwtTokens(keys, store.auth_store, lambda: clock_ms[0])
+    verifier = JwtTokens(
+        load_jwt_config(f"jwt,sign-method=ES256,pub-key={public}"), store.auth_store, lambda: clock_ms[0]
+    )
+    token = tokens.issue(store.auth_store.users["ann"], 0)
     claims = jwt.decode(token, public.read_bytes(), ["ES256"], {"verify_exp": False})
-    assert claims == {"username": "ann", "revision": store.accounts.revision, "exp": 5_090}
-    callers = Callers(store, verifier, 0)
-    assert callers.rights(call_with(token)).may_write(b"a")
-    assert callers.rights(call_with(f"Bearer {token}")).may_write(b"a")
-    store.accounts.apply(auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
-    assert callers.rights(call_with(token)).key_error is EtcdError.AUTH_REVISION_OLD
+    assert claims == {"username": "ann", "revision": store.auth_store.revision, "exp": 5_090}
+    authenticator = Authenticator(store, verifier, 0)
+    assert authenticator.permissions(call_with(token)).may_write(b"a")
+    assert authenticator.permissions(call_with(f"Bearer {token}")).may_write(b"a")
+    store.auth_store.apply(auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="other").SerializeToString())
+    assert authenticator.permissions(call_with(token)).key_error is EtcdError.AUTH_REVISION_OLD
     clock_ms[0] += 90_001
-    callers.tick(90_001)
-    with pytest.raises(Refusal, match="invalid auth token"):
-        callers.rights(call_with(token))
-    with pytest.raises(Refusal, match="verify-only"):
-        verifier.issue(store.accounts.users["ann"], 0)
+    authenticator.tick(90_001)
+    with pytest.raises(EtcdRequestError, match="invalid auth token"):
+        authenticator.permissions(call_with(token))
+    with pytest.raises(EtcdRequestError, match="verify-only"):
+        verifier.issue(store.auth_store.users["ann"], 0)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +241,7 @@ def test_a_signed_token_ends_with_its_time_and_with_any_change_of_users(tmp_path
         ("jwt,sign-method=RS256,priv-key=/nowhere/jwt.key", "No such file"),
     ],
 )
-def test_a_setting_for_tokens_that_cannot_be_is_refused(setting: str, problem: str) -> None:
+def test_invalid_auth_token_setting_is_rejected(setting: str, problem: str) -> None:
     with pytest.raises(OSError, match=problem):
         make_service(EtcdOptions(auth_token=setting))
 
@@ -239,61 +249,61 @@ def test_a_setting_for_tokens_that_cannot_be_is_refused(setting: str, problem: s
 # --- passwords -----------------------------------------------------------------------------------------
 
 
-def test_passwords_are_checked_beside_the_loop_by_turns_and_known_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(passwords, "MAX_WAITING", 8)
+def test_password_checks_run_off_loop_round_robin_and_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "MAX_QUEUED_JOBS", 8)
 
-    async def use() -> None:
-        checker = Passwords(4, Random(1))
+    async def run() -> None:
+        hasher = PasswordHasher(4, Random(1))
         hashed: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        checker.hash("right", RecordedCall(), hashed.set_result)
-        right = await hashed
+        hasher.hash("right", RecordedCall(), hashed.set_result)
+        password_hash = await hashed
         done: list[tuple[str, bool]] = []
         all_done = asyncio.Event()
-        many, one = RecordedCall(), RecordedCall()
-        many.peer, one.peer = "many", "one"
+        busy_client, quiet_client = RecordedCall(), RecordedCall()
+        busy_client.peer, quiet_client.peer = "many", "one"
 
-        def note(who: str) -> Callable[[bool], None]:
-            def then(is_right: bool) -> None:
-                done.append((who, is_right))
+        def make_callback(label: str) -> Callable[[bool], None]:
+            def on_checked(is_valid: bool) -> None:
+                done.append((label, is_valid))
                 if len(done) == 6:
                     all_done.set()
 
-            return then
+            return on_checked
 
-        with pytest.raises(Refusal, match="too many requests"):
+        with pytest.raises(EtcdRequestError, match="too many requests"):
             for number in range(100):
-                checker.check(f"wrong {number}", right, many, note("many"))
+                hasher.check(f"wrong {number}", password_hash, busy_client, make_callback("many"))
         before = len(done)
-        assert not before, "nothing was checked in the loop"
-        checker.stop()
-        checker = Passwords(4, Random(1))
+        assert not before, "no check may run on the event loop"
+        hasher.stop()
+        hasher = PasswordHasher(4, Random(1))
         for number in range(5):
-            checker.check(f"wrong {number}", right, many, note("many"))
-        checker.check("right", right, one, note("one"))
-        gone = RecordedCall()
-        gone.finished = True
-        checker.check("right", right, gone, note("gone"))
+            hasher.check(f"wrong {number}", password_hash, busy_client, make_callback("many"))
+        hasher.check("right", password_hash, quiet_client, make_callback("one"))
+        finished_call = RecordedCall()
+        finished_call.finished = True
+        hasher.check("right", password_hash, finished_call, make_callback("gone"))
         await all_done.wait()
-        assert ("one", True) in done[:-1], "it did not wait for all of the others"
+        assert ("one", True) in done[:-1], "the quiet client must not wait for all checks of the busy client"
         assert done.count(("many", False)) == 5
-        checker.check("right", right, one, note("again"))
-        assert done[-1] == ("again", True), "at once"
-        checker.stop()
+        hasher.check("right", password_hash, quiet_client, make_callback("again"))
+        assert done[-1] == ("again", True), "a cached result is returned immediately"
+        hasher.stop()
 
-    asyncio.run(asyncio.wait_for(use(), 20))
-
-
-# --- streams of somebody whom a node does not know yet -------------------------------------------------
+    asyncio.run(asyncio.wait_for(run(), 20))
 
 
-def test_a_stream_that_ends_with_its_first_message_leaves_nothing() -> None:
-    """Messages wait for a barrier, and are handed over together."""
-    with bench() as it:
+# --- streams whose token the node cannot verify yet ----------------------------------------------------
+
+
+def test_deferred_stream_failing_on_first_message_leaks_no_watch() -> None:
+    """The messages wait for a read index and are then delivered together."""
+    with watch_harness() as harness:
         call = RecordedCall()
-        waiting = call.handler = auth_interceptor._Waiting(call, it.watching.open)
-        for message in (b"no request", creation(b"a").SerializeToString()):
-            waiting.message(message)
-        it.do(waiting.go_on)
-        it.turns(10)
+        deferred = call.handler = auth_interceptor._DeferredStream(call, harness.manager.open)
+        for message in (b"no request", create_request(b"a").SerializeToString()):
+            deferred.on_message(message)
+        harness.call_in_loop(deferred.open)
+        harness.run_iterations(10)
         assert call.failure is not None
-        assert it.watching.count() == 0
+        assert harness.manager.watcher_count() == 0

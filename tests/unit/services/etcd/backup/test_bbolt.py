@@ -1,4 +1,4 @@
-"""Databases of bbolt: what is written is read back, by us and by etcd's tools; what is damaged is refused."""
+"""Tests for the bbolt reader and writer: databases round-trip, and corrupt files are rejected."""
 
 from __future__ import annotations
 
@@ -10,13 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.etcd.backup.bbolt.pages import PAGE_BYTES
-from quorate.services.etcd.backup.bbolt.reader import DamagedDatabase, NotADatabase, open_database, read_bucket
+from quorate.services.etcd.backup.bbolt.reader import (
+    CorruptDatabaseError,
+    NotADatabaseError,
+    open_database,
+    read_bucket,
+)
 from quorate.services.etcd.backup.bbolt.writer import Bucket, DatabaseWriter
 
 Content = Mapping[bytes, Mapping[bytes, bytes]]
 
 
-def written(content: Content) -> bytes:
+def write_database(content: Content) -> bytes:
     buckets = [Bucket(name, sorted(entries.items()).copy) for name, entries in sorted(content.items())]
     writer = DatabaseWriter(buckets)
     for _ in writer.measure():
@@ -26,53 +31,53 @@ def written(content: Content) -> bytes:
     return data
 
 
-def read(data: bytes, names: Content) -> dict[bytes, dict[bytes, bytes]]:
+def read_database(data: bytes, names: Content) -> dict[bytes, dict[bytes, bytes]]:
     database = open_database(data)
     return {name: dict(read_bucket(database, name)) for name in names}
 
 
-texts = st.binary(min_size=1, max_size=40)
-buckets = st.dictionaries(texts, st.binary(max_size=3 * PAGE_BYTES), max_size=8)
+names_strategy = st.binary(min_size=1, max_size=40)
+buckets = st.dictionaries(names_strategy, st.binary(max_size=3 * PAGE_BYTES), max_size=8)
 
 
-@given(st.dictionaries(texts, buckets, min_size=1, max_size=4))
-def test_what_was_written_is_read(content: Content) -> None:
-    assert read(written(content), content) == content
+@given(st.dictionaries(names_strategy, buckets, min_size=1, max_size=4))
+def test_database_round_trips(content: Content) -> None:
+    assert read_database(write_database(content), content) == content
 
 
-def many(count: int, key_bytes: int = 17) -> dict[bytes, bytes]:
+def make_entries(count: int, key_bytes: int = 17) -> dict[bytes, bytes]:
     return {number.to_bytes(key_bytes): b"v" * (number % 300) for number in range(count)}
 
 
-def test_trees_of_several_levels() -> None:
-    content = {b"deep": many(20_000), b"with long keys": many(50, 3000)}
-    data = written(content)
-    assert read(data, content) == content
+def test_multi_level_trees_round_trip() -> None:
+    content = {b"deep": make_entries(20_000), b"with long keys": make_entries(50, 3000)}
+    data = write_database(content)
+    assert read_database(data, content) == content
     assert not dict(read_bucket(open_database(data), b"missing"))
 
 
-def test_what_is_cut_off_or_no_database_is_refused() -> None:
-    data = written({b"key": many(500)})
-    with pytest.raises(DamagedDatabase, match="it is cut off"):
+def test_truncated_and_foreign_files_are_rejected() -> None:
+    data = write_database({b"key": make_entries(500)})
+    with pytest.raises(CorruptDatabaseError, match="the file is truncated"):
         open_database(data[:-PAGE_BYTES])
     for foreign in (b"", b"QUORBKUP" + bytes(5000), bytes(9000)):
-        with pytest.raises(NotADatabase):
+        with pytest.raises(NotADatabaseError):
             open_database(foreign)
 
 
-def test_damage_is_an_error_or_harmless() -> None:
-    """Never another exception, and no loop without an end."""
-    content = {b"key": many(2000)}
-    data = written(content)
-    draw = random.Random(1)
-    refused = 0
+def test_bit_flip_is_either_detected_or_harmless() -> None:
+    """Corruption must never cause an unexpected exception or an infinite loop."""
+    content = {b"key": make_entries(2000)}
+    data = write_database(content)
+    rng = random.Random(1)
+    rejected = 0
     for _ in range(150):
-        damaged = bytearray(data)
-        # In the head or the elements of a page, where the structure is.
-        place = draw.randrange(len(data) // PAGE_BYTES) * PAGE_BYTES + draw.randrange(200)
-        damaged[place] ^= 1 << draw.randrange(8)
+        corrupted = bytearray(data)
+        # Flip a bit in a page's header or element table, which define its structure.
+        offset = rng.randrange(len(data) // PAGE_BYTES) * PAGE_BYTES + rng.randrange(200)
+        corrupted[offset] ^= 1 << rng.randrange(8)
         try:
-            read(bytes(damaged), content)
-        except (DamagedDatabase, NotADatabase):
-            refused += 1
-    assert refused > 75
+            read_database(bytes(corrupted), content)
+        except (CorruptDatabaseError, NotADatabaseError):
+            rejected += 1
+    assert rejected > 75

@@ -1,4 +1,4 @@
-"""The store as etcd's database: nothing of it is lost on the way there and back, whatever goes on meanwhile."""
+"""Tests that exporting the store as an etcd database and importing it again loses nothing, even during writes."""
 
 from __future__ import annotations
 
@@ -8,43 +8,49 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.runtime.steps import finish
+from quorate.runtime.steps import run_to_completion
 from quorate.services.etcd.backup.bbolt.reader import open_database
 from quorate.services.etcd.backup.bbolt.writer import Bucket, DatabaseWriter
-from quorate.services.etcd.backup.bbolt_export import KEY, META, REVISION, SCHEDULED_COMPACTION, buckets
-from quorate.services.etcd.backup.bbolt_import import load
+from quorate.services.etcd.backup.bbolt_export import (
+    KEY_BUCKET,
+    META_BUCKET,
+    REVISION_KEY,
+    SCHEDULED_COMPACTION_KEY,
+    build_buckets,
+)
+from quorate.services.etcd.backup.bbolt_import import load_state
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.etcd.store_helpers import apply_all, command_of
+from tests.support.etcd.store_helpers import apply_all, encode_command
 
-EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
+ALL_KEYS_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
 
-def written(store: Store, meanwhile: Callable[[], object] = lambda: None) -> bytes:
-    writer = DatabaseWriter(finish(buckets(store.export(), 7, 3)))
+def export_database(store: Store, between_steps: Callable[[], object] = lambda: None) -> bytes:
+    writer = DatabaseWriter(run_to_completion(build_buckets(store.export(), 7, 3)))
     for _ in writer.measure():
-        meanwhile()
+        between_steps()
     file = []
     for pages in writer.write():
         file.append(pages)
-        meanwhile()
+        between_steps()
     return b"".join(file)
 
 
-def read(file: bytes) -> Store:
+def import_database(file: bytes) -> Store:
     store = Store()
-    store.install(load(open_database(file)))
+    store.install(load_state(open_database(file)))
     return store
 
 
-def content(store: Store) -> tuple[object, ...]:
-    """All that clients can see."""
+def visible_state(store: Store) -> tuple[object, ...]:
+    """Return all the state that clients can observe."""
     return (
         *(store.revision, store.compacted_revision, store.size_bytes),
         {lease.lease_id: (lease.ttl_s, sorted(lease.keys)) for lease in store.leases.values()},
-        [*store.changes(store.compacted_revision)],
-        store.range(EVERYTHING).body,
+        [*store.changes_since(store.compacted_revision)],
+        store.range(ALL_KEYS_REQUEST).body,
     )
 
 
@@ -66,68 +72,75 @@ changes = st.one_of(
 
 
 @given(st.lists(changes, max_size=25), st.integers(0, 30))
-def test_what_is_written_is_read(history: list[pb.PutRequest | bytes], swept: int) -> None:
+def test_export_and_import_preserve_visible_state(
+    history: list[pb.PutRequest | bytes], compacted_versions: int
+) -> None:
     store = Store()
-    apply_all(store, [command_of(change) for change in history], 1_000)
-    store.sweep(swept)
-    file = written(store)
-    assert content(read(file)) == content(store)
-    while store.sweep(1_000):
+    apply_all(store, [encode_command(change) for change in history], 1_000)
+    store.compact_step(compacted_versions)
+    file = export_database(store)
+    assert visible_state(import_database(file)) == visible_state(store)
+    while store.compact_step(1_000):
         pass
-    assert written(store) == file, "nobody can tell how far the sweep is"
+    assert export_database(store) == file, "the export must not depend on the progress of compaction"
 
 
-def test_a_file_is_of_one_moment_whatever_goes_on() -> None:
-    store, quiet = Store(), Store()
-    for each in (store, quiet):
+def test_export_is_isolated_from_concurrent_writes_and_compaction() -> None:
+    store, idle_store = Store(), Store()
+    for replica in (store, idle_store):
         puts = [pb.PutRequest(key=b"%d" % (number % 700), value=bytes(100)) for number in range(2_000)]
-        apply_all(each, [command_of(put) for put in puts], 1_000)
-        apply_all(each, [command_of(pb.CompactionRequest(revision=900))], 1_000)
+        apply_all(replica, [encode_command(put) for put in puts], 1_000)
+        apply_all(replica, [encode_command(pb.CompactionRequest(revision=900))], 1_000)
     steps = 0
 
-    def go_on() -> None:
+    def mutate() -> None:
         nonlocal steps
         steps += 1
-        gone = pb.DeleteRangeRequest(key=b"%d" % steps, range_end=b"%d" % (steps + 9))
-        apply_all(store, [command_of(gone), command_of(pb.CompactionRequest(revision=900 + 100 * steps))], 1_000)
-        store.sweep(500)
+        deletion = pb.DeleteRangeRequest(key=b"%d" % steps, range_end=b"%d" % (steps + 9))
+        apply_all(
+            store, [encode_command(deletion), encode_command(pb.CompactionRequest(revision=900 + 100 * steps))], 1_000
+        )
+        store.compact_step(500)
 
-    assert written(store, go_on) == written(quiet) and steps > 8
-    while store.sweep(1_000):
+    assert export_database(store, mutate) == export_database(idle_store) and steps > 8
+    while store.compact_step(1_000):
         pass
-    assert store._keyspace.history.count < 1_500, "what was held for the file is given back"
+    assert store._keyspace.history.count < 1_500, "the versions pinned for the export should have been released"
 
 
-def test_revisions_that_were_skipped_by_etcdutl() -> None:
-    """`snapshot restore --bump-revision 1000 --mark-compacted` of etcd 3.6."""
+def test_import_accepts_revisions_skipped_by_etcdutl() -> None:
+    """The file mimics the output of `snapshot restore --bump-revision 1000 --mark-compacted` in etcd 3.6."""
     store = Store()
-    apply_all(store, [command_of(pb.PutRequest(key=b"a", value=b"1")), command_of(pb.PutRequest(key=b"a", value=b"2"))])
-    changes, skipped = [*finish(buckets(store.export(), 7, 3))], REVISION.pack(1_003, b"_", 0)
-    [versions] = [bucket.entries for bucket in changes if bucket.name == KEY]
+    apply_all(
+        store,
+        [encode_command(pb.PutRequest(key=b"a", value=b"1")), encode_command(pb.PutRequest(key=b"a", value=b"2"))],
+    )
+    changes, skipped = [*run_to_completion(build_buckets(store.export(), 7, 3))], REVISION_KEY.pack(1_003, b"_", 0)
+    [versions] = [bucket.entries for bucket in changes if bucket.name == KEY_BUCKET]
     writer = DatabaseWriter(
         [
-            Bucket(KEY, lambda: [*versions(), (skipped, b"")]),
-            Bucket(META, lambda: [(SCHEDULED_COMPACTION, skipped)]),
+            Bucket(KEY_BUCKET, lambda: [*versions(), (skipped, b"")]),
+            Bucket(META_BUCKET, lambda: [(SCHEDULED_COMPACTION_KEY, skipped)]),
         ]
     )
     assert not [*writer.measure()]
-    loaded = read(b"".join(writer.write()))
+    loaded = import_database(b"".join(writer.write()))
     assert (loaded.revision, loaded.compacted_revision) == (1_003, 1_003)
-    assert loaded.range(EVERYTHING).body == store.range(EVERYTHING).body
-    assert content(read(written(loaded))) == content(loaded)
+    assert loaded.range(ALL_KEYS_REQUEST).body == store.range(ALL_KEYS_REQUEST).body
+    assert visible_state(import_database(export_database(loaded))) == visible_state(loaded)
 
 
 @pytest.mark.parametrize(
-    ("entry", "why"),
+    ("entry", "message"),
     [
-        ((b"revision", b""), "is no revision"),
-        ((bytes(7) + b"\x05_" + bytes(8), b"\xff"), "is no KeyValue"),
-        ((bytes(7) + b"\x05_" + bytes(8), b"\x0a\x01k\x18\x04"), "calls itself 4"),
-        ((bytes(7) + b"\x05_" + bytes(8), b"\x0a\x01k\x10\x05\x18\x05\x20\x01"), "it comes after revision 1"),
+        ((b"revision", b""), "is not a valid revision key"),
+        ((bytes(7) + b"\x05_" + bytes(8), b"\xff"), "is not a valid KeyValue message"),
+        ((bytes(7) + b"\x05_" + bytes(8), b"\x0a\x01k\x18\x04"), "has mod_revision 4"),
+        ((bytes(7) + b"\x05_" + bytes(8), b"\x0a\x01k\x10\x05\x18\x05\x20\x01"), "does not directly follow revision 1"),
     ],
 )
-def test_what_no_etcd_has_written(entry: tuple[bytes, bytes], why: str) -> None:
-    writer = DatabaseWriter([Bucket(KEY, lambda: [entry])])
+def test_import_rejects_invalid_key_bucket_entries(entry: tuple[bytes, bytes], message: str) -> None:
+    writer = DatabaseWriter([Bucket(KEY_BUCKET, lambda: [entry])])
     assert not [*writer.measure()]
-    with pytest.raises(ValueError, match=why):
-        load(open_database(b"".join(writer.write())))
+    with pytest.raises(ValueError, match=message):
+        load_state(open_database(b"".join(writer.write())))

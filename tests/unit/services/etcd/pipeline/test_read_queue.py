@@ -1,4 +1,4 @@
-"""How reads of the door wait for their barrier and are answered, one turn of the loop at a time."""
+"""Tests for the etcd frontend's read queue and scheduler, run one event loop iteration at a time."""
 
 from __future__ import annotations
 
@@ -9,397 +9,405 @@ from google.protobuf.message import Message
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.steps import Steps
-from quorate.services.etcd.mvcc.costs import PIECE
-from quorate.services.etcd.mvcc.response_parts import Parts
+from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.read_queue import (
-    ANSWERS_COST,
     CLIENT_TIMEOUT_MS,
-    MAX_WAITING_BYTES,
+    ITERATION_BUDGET,
+    MAX_PENDING_BYTES,
     VERSIONS_PER_MS,
 )
-from quorate.services.etcd.pipeline.read_scheduler import HELD_BYTES, NEW_COST, OF_A_CONNECTION, TAKE_TURNS, TURN_COST
+from quorate.services.etcd.pipeline.read_scheduler import (
+    MAX_ACTIVE_PER_CONNECTION,
+    MAX_BUFFERED_BYTES,
+    MAX_SHORT_READ_COST,
+    ROUND_ROBIN_WIDTH,
+    SCHEDULER_BUDGET,
+)
 from quorate.services.etcd.store import auth_store
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.etcd.frontend_fakes import TIMEOUT_MS, Client, Stage
+from tests.support.etcd.frontend_fakes import TIMEOUT_MS, FakeUnaryCall, PipelineHarness
 from tests.support.etcd.store_helpers import put
 
 
-def test_one_barrier_for_all_reads_of_a_turn() -> None:
-    stage = Stage()
-    clients = [stage.read_short() for _ in range(5)]
-    stage.turn()
-    [done] = stage.barriers
-    assert [client.told for client in clients] == [[]] * 5
+def test_reads_of_one_iteration_share_one_read_index() -> None:
+    harness = PipelineHarness()
+    clients = [harness.read_short() for _ in range(5)]
+    harness.run_iteration()
+    [done] = harness.read_index_callbacks
+    assert [client.responses for client in clients] == [[]] * 5
     done(True)
-    assert [client.told for client in clients] == [["revision 7"]] * 5
+    assert [client.responses for client in clients] == [["revision 7"]] * 5
 
 
-def test_a_read_that_came_after_the_barrier_was_asked_for_gets_the_next_one() -> None:
-    stage = Stage()
-    early = stage.read_short()
-    stage.turn()
-    late = stage.read_short()
-    stage.barriers[0](True)
-    assert (early.told, late.told) == (["revision 7"], [])
-    stage.turn()
-    stage.barriers[1](True)
-    assert late.told == ["revision 7"]
+def test_read_arriving_after_read_index_request_waits_for_next_one() -> None:
+    harness = PipelineHarness()
+    early = harness.read_short()
+    harness.run_iteration()
+    late = harness.read_short()
+    harness.read_index_callbacks[0](True)
+    assert (early.responses, late.responses) == (["revision 7"], [])
+    harness.run_iteration()
+    harness.read_index_callbacks[1](True)
+    assert late.responses == ["revision 7"]
 
 
-def test_a_failed_barrier_is_asked_for_again_when_there_is_a_leader() -> None:
-    stage = Stage()
-    client = stage.read_short()
-    stage.turn()
-    stage.leadership = Leadership(Role.FOLLOWER, None, 2)
-    stage.barriers[0](False)
-    stage.tick(50)
-    assert len(stage.barriers) == 1
-    stage.leadership = Leadership(Role.FOLLOWER, 1, 3)
-    stage.reads.retry()
-    assert client.told == []
-    stage.barriers[1](True)
-    assert client.told == ["revision 7"]
+def test_failed_read_index_is_retried_once_leader_is_known() -> None:
+    harness = PipelineHarness()
+    client = harness.read_short()
+    harness.run_iteration()
+    harness.leadership = Leadership(Role.FOLLOWER, None, 2)
+    harness.read_index_callbacks[0](False)
+    harness.tick(50)
+    assert len(harness.read_index_callbacks) == 1
+    harness.leadership = Leadership(Role.FOLLOWER, 1, 3)
+    harness.reads.retry()
+    assert client.responses == []
+    harness.read_index_callbacks[1](True)
+    assert client.responses == ["revision 7"]
 
 
-def test_a_barrier_that_failed_under_a_leader_is_asked_for_again_with_the_next_tick() -> None:
-    stage = Stage()
-    client = stage.read_short()
-    stage.turn()
-    stage.barriers[0](False)
-    assert len(stage.barriers) == 1
-    stage.tick(50)
-    stage.barriers[1](True)
-    assert client.told == ["revision 7"]
+def test_failed_read_index_with_known_leader_is_retried_on_next_tick() -> None:
+    harness = PipelineHarness()
+    client = harness.read_short()
+    harness.run_iteration()
+    harness.read_index_callbacks[0](False)
+    assert len(harness.read_index_callbacks) == 1
+    harness.tick(50)
+    harness.read_index_callbacks[1](True)
+    assert client.responses == ["revision 7"]
 
 
 @pytest.mark.parametrize("failed", [True, False])
-def test_a_read_waits_only_so_long(failed: bool) -> None:
-    """For a leader, or for a barrier that nobody answers."""
-    stage = Stage()
-    client = stage.read_short()
-    stage.turn()
+def test_read_times_out_without_read_index(failed: bool) -> None:
+    """The read is waiting either for a leader or for a read index that never arrives."""
+    harness = PipelineHarness()
+    client = harness.read_short()
+    harness.run_iteration()
     if failed:
-        stage.leadership = Leadership(Role.FOLLOWER, None, 2)
-        stage.barriers[0](False)
-    stage.tick(TIMEOUT_MS - 1)
-    assert client.told == []
-    stage.tick(1)
-    assert client.told == ["etcdserver: request timed out"]
-    assert stage.reads.outstanding() == 0
+        harness.leadership = Leadership(Role.FOLLOWER, None, 2)
+        harness.read_index_callbacks[0](False)
+    harness.tick(TIMEOUT_MS - 1)
+    assert client.responses == []
+    harness.tick(1)
+    assert client.responses == ["etcdserver: request timed out"]
+    assert harness.reads.pending_count() == 0
     if not failed:
-        stage.barriers[0](True)
-        assert client.told == ["etcdserver: request timed out"]
+        harness.read_index_callbacks[0](True)
+        assert client.responses == ["etcdserver: request timed out"]
 
 
-def test_many_bytes_are_read_in_several_turns() -> None:
-    stage = Stage()
-    clients = [stage.read_short(answer_bytes=(ANSWERS_COST // 2) << 10) for _ in range(5)]
-    stage.turn()
-    stage.barriers[0](True)
-    answered = [sum(bool(client.told) for client in clients)]
-    while stage.turns:
-        stage.turn()
-        answered.append(sum(bool(client.told) for client in clients))
-    assert answered == [2, 4, 5]
-    assert stage.reads.outstanding() == 0
+def test_large_responses_are_spread_over_iterations() -> None:
+    harness = PipelineHarness()
+    clients = [harness.read_short(response_bytes=(ITERATION_BUDGET // 2) << 10) for _ in range(5)]
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    completed_counts = [sum(bool(client.responses) for client in clients)]
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+        completed_counts.append(sum(bool(client.responses) for client in clients))
+    assert completed_counts == [2, 4, 5]
+    assert harness.reads.pending_count() == 0
 
 
-def test_connections_take_turns() -> None:
-    """Who asks for much waits for its own, and others do not."""
-    stage = Stage()
-    greedy = [stage.read_short(answer_bytes=ANSWERS_COST << 10) for _ in range(8)]
+def test_connections_are_served_round_robin() -> None:
+    """A connection with many large reads delays only itself."""
+    harness = PipelineHarness()
+    greedy = [harness.read_short(response_bytes=ITERATION_BUDGET << 10) for _ in range(8)]
     for client in greedy:
         client.peer = "one connection"
-    other = stage.read_short()
-    stage.turn()
-    stage.barriers[0](True)
-    while not other.told:
-        stage.turn()
-    assert sum(bool(client.told) for client in greedy) == 3
-    stage.tick(TIMEOUT_MS)
-    assert stage.reads.outstanding() == 0 and greedy[-1].told == ["etcdserver: request timed out"]
+    other = harness.read_short()
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    while not other.responses:
+        harness.run_iteration()
+    assert sum(bool(client.responses) for client in greedy) == 3
+    harness.tick(TIMEOUT_MS)
+    assert harness.reads.pending_count() == 0 and greedy[-1].responses == ["etcdserver: request timed out"]
 
 
-def test_reads_whose_client_is_gone_are_not_read() -> None:
-    stage = Stage()
-    client = stage.read_short()
-    stage.turn()
-    client.is_over = True
-    stage.barriers[0](True)
-    assert stage.reads.count == 0
+def test_cancelled_read_is_not_executed() -> None:
+    harness = PipelineHarness()
+    client = harness.read_short()
+    harness.run_iteration()
+    client.is_done = True
+    harness.read_index_callbacks[0](True)
+    assert harness.reads.completed_count == 0
 
 
-def test_what_waits_to_be_read_is_bounded() -> None:
-    stage = Stage()
-    large = MAX_WAITING_BYTES // 4
-    clients = [stage.read_short(size_bytes=large) for _ in range(6)]
-    assert [client.told for client in clients[:4]] == [[]] * 4
-    assert clients[5].told == [EtcdError.TOO_MANY_REQUESTS.message]
-    stage.turn()
-    stage.barriers[0](True)
-    assert stage.read_short(size_bytes=large).told == []
+def test_pending_read_bytes_are_bounded() -> None:
+    harness = PipelineHarness()
+    large = MAX_PENDING_BYTES // 4
+    clients = [harness.read_short(size_bytes=large) for _ in range(6)]
+    assert [client.responses for client in clients[:4]] == [[]] * 4
+    assert clients[5].responses == [EtcdError.TOO_MANY_REQUESTS.message]
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    assert harness.read_short(size_bytes=large).responses == []
 
 
-def test_reads_of_a_client_that_does_not_read_wait_until_it_does() -> None:
-    stage = Stage()
-    slow, other = stage.read_short(), stage.read_short()
-    slow.reads = False
-    stage.turn()
-    stage.barriers[0](True)
-    assert (slow.told, other.told) == ([], ["revision 7"])
-    stage.tick(50)
-    stage.turn()
-    assert slow.told == []
+def test_read_is_deferred_until_slow_client_resumes() -> None:
+    harness = PipelineHarness()
+    slow, other = harness.read_short(), harness.read_short()
+    slow.is_reading = False
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    assert (slow.responses, other.responses) == ([], ["revision 7"])
+    harness.tick(50)
+    harness.run_iteration()
+    assert slow.responses == []
     assert slow.resume is not None
-    slow.reads = True
+    slow.is_reading = True
     slow.resume(slow)
-    stage.turn()
-    assert slow.told == ["revision 7"]
-    assert stage.reads.outstanding() == 0
+    harness.run_iteration()
+    assert slow.responses == ["revision 7"]
+    assert harness.reads.pending_count() == 0
 
 
-def test_a_read_waits_only_so_long_for_its_client_to_read() -> None:
-    stage = Stage()
-    slow, gone = stage.read_short(), stage.read_short()
-    slow.reads = gone.reads = False
-    stage.turn()
-    stage.barriers[0](True)
-    stage.tick(CLIENT_TIMEOUT_MS - 1)
-    assert slow.told == []
-    gone.is_over = True
-    stage.tick(1)
-    assert slow.told == ["etcdserver: request timed out"]
-    assert stage.reads.outstanding() == 0
-    assert stage.reads._waiting_bytes == 0
+def test_read_deferred_for_slow_client_times_out() -> None:
+    harness = PipelineHarness()
+    slow, cancelled = harness.read_short(), harness.read_short()
+    slow.is_reading = cancelled.is_reading = False
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    harness.tick(CLIENT_TIMEOUT_MS - 1)
+    assert slow.responses == []
+    cancelled.is_done = True
+    harness.tick(1)
+    assert slow.responses == ["etcdserver: request timed out"]
+    assert harness.reads.pending_count() == 0
+    assert harness.reads._pending_bytes == 0
 
 
-def test_clients_that_do_not_read_leave_room_for_others() -> None:
-    stage = Stage()
-    large = MAX_WAITING_BYTES // 5
-    clients = [stage.read_short(size_bytes=large) for _ in range(5)]
+def test_slow_clients_cannot_fill_read_queue() -> None:
+    harness = PipelineHarness()
+    large = MAX_PENDING_BYTES // 5
+    clients = [harness.read_short(size_bytes=large) for _ in range(5)]
     for client in clients:
-        client.reads = False
-    stage.turn()
-    stage.barriers[0](True)
-    assert [client.told for client in clients] == [[EtcdError.TOO_MANY_REQUESTS.message]] * 3 + [[]] * 2
-    other = stage.read_short(size_bytes=large)
-    stage.turn()
-    stage.barriers[1](True)
-    assert other.told == ["revision 7"]
+        client.is_reading = False
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    assert [client.responses for client in clients] == [[EtcdError.TOO_MANY_REQUESTS.message]] * 3 + [[]] * 2
+    other = harness.read_short(size_bytes=large)
+    harness.run_iteration()
+    harness.read_index_callbacks[1](True)
+    assert other.responses == ["revision 7"]
 
 
-def test_long_reads_of_one_connection_leave_room_for_others() -> None:
-    stage = Stage()
-    clients = [stage.read_long(TURN_COST, size_bytes=MAX_WAITING_BYTES // 12) for _ in range(12)]
+def test_long_reads_of_one_connection_cannot_fill_read_queue() -> None:
+    harness = PipelineHarness()
+    clients = [harness.read_long(SCHEDULER_BUDGET, size_bytes=MAX_PENDING_BYTES // 12) for _ in range(12)]
     for client in clients:
         client.peer = "one connection"
-    stage.turn()
-    stage.barriers[0](True)
-    refused = sum(client.told == [EtcdError.TOO_MANY_REQUESTS.message] for client in clients)
-    assert 6 <= refused <= 12 - OF_A_CONNECTION
-    assert stage.read_short(size_bytes=MAX_WAITING_BYTES // 4).told == []
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    rejected_count = sum(client.responses == [EtcdError.TOO_MANY_REQUESTS.message] for client in clients)
+    assert 6 <= rejected_count <= 12 - MAX_ACTIVE_PER_CONNECTION
+    assert harness.read_short(size_bytes=MAX_PENDING_BYTES // 4).responses == []
 
 
 # --- long reads -------------------------------------------------------------------------------
 
 
-def test_a_long_read_takes_several_turns_and_others_are_answered_meanwhile() -> None:
-    stage = Stage()
-    long = stage.read_long(3 * TURN_COST)
-    stage.turn()
-    stage.barriers[0](True)
-    turns = 0
-    while not long.told:
-        assert stage.turns, "the next piece is due"
-        small = stage.read_short()
-        stage.turn()
-        turns += 1
-        stage.barriers[turns](True)
-        assert small.told == ["revision 7"]
-    assert turns >= 3
-    assert stage.reads.outstanding() == 0
-    assert stage.reads._waiting_bytes == 0
+def test_long_read_spans_iterations_without_blocking_short_reads() -> None:
+    harness = PipelineHarness()
+    long_read = harness.read_long(3 * SCHEDULER_BUDGET)
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    iterations = 0
+    while not long_read.responses:
+        assert harness.scheduled_flushes, "the next step must be scheduled"
+        small = harness.read_short()
+        harness.run_iteration()
+        iterations += 1
+        harness.read_index_callbacks[iterations](True)
+        assert small.responses == ["revision 7"]
+    assert iterations >= 3
+    assert harness.reads.pending_count() == 0
+    assert harness.reads._pending_bytes == 0
 
 
-def test_a_long_read_that_needs_no_barrier_takes_several_turns() -> None:
-    stage = Stage()
-    long = stage.read_long(3 * TURN_COST, serializable=True)
-    turns = 0
-    while not long.told:
-        stage.turn()
-        turns += 1
-    assert turns >= 3
-    assert not stage.barriers
+def test_serializable_long_read_spans_iterations() -> None:
+    harness = PipelineHarness()
+    long_read = harness.read_long(3 * SCHEDULER_BUDGET, serializable=True)
+    iterations = 0
+    while not long_read.responses:
+        harness.run_iteration()
+        iterations += 1
+    assert iterations >= 3
+    assert not harness.read_index_callbacks
 
 
-def test_a_range_of_many_keys_takes_several_turns() -> None:
-    stage = Stage()
-    client = stage.read_range(3_000)
-    stage.turn()
-    stage.barriers[0](True)
-    assert not client.told and stage.turns
-    while stage.turns:
-        stage.turn()
-    assert client.told == ["revision 3001"]
+def test_range_of_many_keys_spans_iterations() -> None:
+    harness = PipelineHarness()
+    client = harness.read_range(3_000)
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    assert not client.responses and harness.scheduled_flushes
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert client.responses == ["revision 3001"]
 
 
-def test_who_wants_little_does_not_wait_for_who_wants_much() -> None:
-    """However many of them there are; and those at the front end before the others have cost more than a start."""
-    stage = Stage()
-    greedy = [stage.read_long(10 * NEW_COST, serializable=True) for _ in range(3 * TAKE_TURNS)]
-    for _ in range(3 * TAKE_TURNS * NEW_COST // TURN_COST * 3):
-        stage.turn()
-    assert not any(client.told for client in greedy)
-    latest = [stage.read_long(10 * NEW_COST, serializable=True) for _ in range(10)]
+def test_cheap_read_does_not_wait_for_expensive_reads() -> None:
+    """This holds however many expensive reads there are, and the oldest of them finish before the newest."""
+    harness = PipelineHarness()
+    greedy = [harness.read_long(10 * MAX_SHORT_READ_COST, serializable=True) for _ in range(3 * ROUND_ROBIN_WIDTH)]
+    for _ in range(3 * ROUND_ROBIN_WIDTH * MAX_SHORT_READ_COST // SCHEDULER_BUDGET * 3):
+        harness.run_iteration()
+    assert not any(client.responses for client in greedy)
+    latest = [harness.read_long(10 * MAX_SHORT_READ_COST, serializable=True) for _ in range(10)]
     for _ in range(100):
-        stage.turn()
-    modest = stage.read_long(2 * TURN_COST, serializable=True)
+        harness.run_iteration()
+    cheap_read = harness.read_long(2 * SCHEDULER_BUDGET, serializable=True)
     for _ in range(5):
-        stage.turn()
-    assert modest.told == ["revision 7"]
-    while sum(bool(client.told) for client in greedy) < TAKE_TURNS:
-        stage.turn()
-    assert not any(client.told for client in latest)
+        harness.run_iteration()
+    assert cheap_read.responses == ["revision 7"]
+    while sum(bool(client.responses) for client in greedy) < ROUND_ROBIN_WIDTH:
+        harness.run_iteration()
+    assert not any(client.responses for client in latest)
 
 
-def test_while_much_is_half_made_no_new_answer_is_begun() -> None:
-    stage = Stage()
-    costs = [10 * NEW_COST] * 10
-    clients = [stage.read_long(cost, serializable=True, held_bytes=HELD_BYTES // 4) for cost in costs]
-    most = 0
-    while stage.turns:
-        stage.turn()
-        most = max(most, stage.held_bytes())
-    assert all(client.told for client in clients)
-    assert HELD_BYTES < most <= HELD_BYTES * 1.5
+def test_no_new_read_starts_while_buffer_limit_is_exceeded() -> None:
+    harness = PipelineHarness()
+    costs = [10 * MAX_SHORT_READ_COST] * 10
+    clients = [harness.read_long(cost, serializable=True, buffered_bytes=MAX_BUFFERED_BYTES // 4) for cost in costs]
+    peak_bytes = 0
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+        peak_bytes = max(peak_bytes, harness.buffered_bytes())
+    assert all(client.responses for client in clients)
+    assert MAX_BUFFERED_BYTES < peak_bytes <= MAX_BUFFERED_BYTES * 1.5
 
 
-def test_a_long_read_whose_client_does_not_read_is_not_begun() -> None:
-    stage = Stage()
-    slow = stage.read_long(TURN_COST)
-    other = stage.read_long(TURN_COST)
-    slow.reads = False
-    stage.turn()
-    stage.barriers[0](True)
-    while stage.turns:
-        stage.turn()
-    assert (slow.told, bool(other.told)) == ([], True)
-    slow.reads = True
+def test_long_read_does_not_start_until_slow_client_resumes() -> None:
+    harness = PipelineHarness()
+    slow = harness.read_long(SCHEDULER_BUDGET)
+    other = harness.read_long(SCHEDULER_BUDGET)
+    slow.is_reading = False
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert (slow.responses, bool(other.responses)) == ([], True)
+    slow.is_reading = True
     assert slow.resume is not None
     slow.resume(slow)
-    while stage.turns:
-        stage.turn()
-    assert slow.told
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert slow.responses
 
 
-def test_who_loses_a_right_while_a_read_waits_for_its_client_reads_nothing() -> None:
-    stage = Stage()
+def test_deferred_read_is_denied_after_permission_is_revoked() -> None:
+    harness = PipelineHarness()
 
-    def change(which: bytes, request: Message) -> None:
-        assert stage.accounts.apply(which + request.SerializeToString()) is None
+    def apply_auth_change(opcode: bytes, request: Message) -> None:
+        assert harness.auth_store.apply(opcode + request.SerializeToString()) is None
 
     for name in ("root", "ann"):
-        change(auth_store.ADD_USER, pb.AuthUserAddRequest(name=name, hashedPassword="cm9vdA=="))
-        change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role="root"))
-    change(auth_store.ENABLE, pb.AuthEnableRequest())
-    first, short, gone = (stage.read_long(cost, serializable=True, who="ann") for cost in (2 * TURN_COST, 100, 100))
-    short.reads = gone.reads = False
-    while stage.turns:
-        stage.turn()
-    assert (bool(first.told), short.told, gone.told) == (True, [], [])
-    gone.is_over = True
-    change(auth_store.REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="ann", role="root"))
-    short.reads = True
+        apply_auth_change(auth_store.ADD_USER, pb.AuthUserAddRequest(name=name, hashedPassword="cm9vdA=="))
+        apply_auth_change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role="root"))
+    apply_auth_change(auth_store.ENABLE, pb.AuthEnableRequest())
+    first, short, cancelled = (
+        harness.read_long(cost, serializable=True, principal_name="ann") for cost in (2 * SCHEDULER_BUDGET, 100, 100)
+    )
+    short.is_reading = cancelled.is_reading = False
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert (bool(first.responses), short.responses, cancelled.responses) == (True, [], [])
+    cancelled.is_done = True
+    apply_auth_change(auth_store.REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="ann", role="root"))
+    short.is_reading = True
     assert short.resume is not None
     short.resume(short)
-    while stage.turns:
-        stage.turn()
-    assert short.told == [EtcdError.PERMISSION_DENIED.message]
-    stage.tick(0)
-    assert not (stage.reads.outstanding() or stage.reads._begun)
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert short.responses == [EtcdError.PERMISSION_DENIED.message]
+    harness.tick(0)
+    assert not (harness.reads.pending_count() or harness.reads._scheduled)
 
 
-def test_few_long_reads_of_a_connection_are_under_way() -> None:
-    stage = Stage()
-    begun: list[int] = []
+def test_active_long_reads_per_connection_are_limited() -> None:
+    harness = PipelineHarness()
+    started: list[int] = []
 
-    def steps(number: int, parts: Parts) -> Steps[Result]:
-        begun.append(number)
-        yield from [PIECE] * 20
+    def steps(number: int, parts: ResponseParts) -> Steps[Result]:
+        started.append(number)
+        yield from [STEP_COST] * 20
         return Result(7, b"")
 
-    clients = [Client() for _ in range(3 * OF_A_CONNECTION)]
+    clients = [FakeUnaryCall() for _ in range(3 * MAX_ACTIVE_PER_CONNECTION)]
     for number, client in enumerate(clients):
         client.peer = "one connection"
-        reading = Reading(partial(steps, number))
-        stage.reads.complete(client, reading)
-    while stage.reads.outstanding():
-        stage.reads.submit()
-        assert len(set(begun)) - sum(bool(client.told) for client in clients) <= OF_A_CONNECTION
-    assert all(client.told for client in clients)
+        read = PinnedRead(partial(steps, number))
+        harness.reads.complete_write(client, read)
+    while harness.reads.pending_count():
+        harness.reads.flush()
+        assert len(set(started)) - sum(bool(client.responses) for client in clients) <= MAX_ACTIVE_PER_CONNECTION
+    assert all(client.responses for client in clients)
 
 
-def test_a_long_read_whose_client_is_gone_is_given_up() -> None:
-    stage = Stage()
-    gone, late = stage.read_long(5 * TURN_COST), stage.read_long(5 * TURN_COST)
-    stage.turn()
-    stage.barriers[0](True)
-    stage.turn()
-    gone.is_over = True
-    stage.tick(0)
-    stage.turn()
-    assert stage.reads.outstanding() == 1
-    stage.tick(TIMEOUT_MS)
-    assert late.told == ["etcdserver: request timed out"]
-    stage.turn()
-    assert not stage.turns
-    assert stage.reads.outstanding() == 0
-    assert stage.reads._waiting_bytes == 0
+def test_cancelled_long_read_is_abandoned() -> None:
+    harness = PipelineHarness()
+    cancelled, late = harness.read_long(5 * SCHEDULER_BUDGET), harness.read_long(5 * SCHEDULER_BUDGET)
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    harness.run_iteration()
+    cancelled.is_done = True
+    harness.tick(0)
+    harness.run_iteration()
+    assert harness.reads.pending_count() == 1
+    harness.tick(TIMEOUT_MS)
+    assert late.responses == ["etcdserver: request timed out"]
+    harness.run_iteration()
+    assert not harness.scheduled_flushes
+    assert harness.reads.pending_count() == 0
+    assert harness.reads._pending_bytes == 0
 
 
 def test_the_timeout_of_a_long_read_grows_with_the_store() -> None:
-    stage = Stage()
+    harness = PipelineHarness()
     for number in range(10 * VERSIONS_PER_MS):
-        put(stage.store, b"%d" % number, b"")
-    client = stage.read_long(5 * TURN_COST, serializable=True)
-    stage.tick(TIMEOUT_MS + 9)
-    assert client.told == []
-    stage.tick(1)
-    assert client.told == [EtcdError.TIMEOUT.message]
+        put(harness.store, b"%d" % number, b"")
+    client = harness.read_long(5 * SCHEDULER_BUDGET, serializable=True)
+    harness.tick(TIMEOUT_MS + 9)
+    assert client.responses == []
+    harness.tick(1)
+    assert client.responses == [EtcdError.TIMEOUT.message]
 
 
-def test_a_node_that_stops_says_so_to_all_that_are_yet_to_be_answered() -> None:
-    stage = Stage()
-    unread, long = stage.read_short(), stage.read_long(5 * TURN_COST)
-    unread.reads = False
-    stage.turn()
-    stage.barriers[0](True)
-    stage.turn()
-    stage.reads.stop()
-    assert (unread.told, long.told) == ([EtcdError.STOPPED.message],) * 2
+def test_shutdown_fails_deferred_and_long_reads() -> None:
+    harness = PipelineHarness()
+    unread, long_read = harness.read_short(), harness.read_long(5 * SCHEDULER_BUDGET)
+    unread.is_reading = False
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    harness.run_iteration()
+    harness.reads.stop()
+    assert (unread.responses, long_read.responses) == ([EtcdError.STOPPED.message],) * 2
 
 
-def test_a_node_that_stops_says_so() -> None:
-    stage = Stage()
-    asked = stage.read_short()
-    stage.turn()
-    new = stage.read_short()
-    stage.reads.stop()
-    assert (asked.told, new.told) == ([EtcdError.STOPPED.message],) * 2
+def test_shutdown_fails_reads_awaiting_read_index() -> None:
+    harness = PipelineHarness()
+    in_flight = harness.read_short()
+    harness.run_iteration()
+    new = harness.read_short()
+    harness.reads.stop()
+    assert (in_flight.responses, new.responses) == ([EtcdError.STOPPED.message],) * 2
 
 
 def test_queued_anonymous_read_fails_if_authentication_is_enabled_before_it_runs() -> None:
-    stage = Stage()
-    client = stage.read_long(3 * TURN_COST, serializable=True)
-    for which, request in [
+    harness = PipelineHarness()
+    client = harness.read_long(3 * SCHEDULER_BUDGET, serializable=True)
+    for opcode, request in [
         (auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
         (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),
         (auth_store.ENABLE, pb.AuthEnableRequest()),
     ]:
-        assert stage.accounts.apply(which + request.SerializeToString()) is None
-    while stage.turns:
-        stage.turn()
-    assert client.told == [EtcdError.AUTH_REVISION_OLD.message]
+        assert harness.auth_store.apply(opcode + request.SerializeToString()) is None
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert client.responses == [EtcdError.AUTH_REVISION_OLD.message]

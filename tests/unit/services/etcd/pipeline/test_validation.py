@@ -1,4 +1,4 @@
-"""What is refused before consensus, compared with what a real etcd refuses."""
+"""Tests for request validation before consensus, compared with a real etcd."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from quorate.services.etcd.pipeline import validation
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.fast_encode import bytes_field
-from tests.support.etcd.invalid_requests import ANSWERS, REQUESTS, Case, nested, put, read
-from tests.support.etcd.servers import Peer
+from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested, put, read
+from tests.support.etcd.servers import EtcdApiCluster
 
 CHECKS: dict[type, Callable[[Any], EtcdError | None]] = {
     pb.RangeRequest: validation.check_range,
@@ -23,22 +23,22 @@ CHECKS: dict[type, Callable[[Any], EtcdError | None]] = {
 }
 
 
-@pytest.mark.parametrize("case", REQUESTS, ids=lambda case: case.situation)
-def test_a_request_is_refused_for(case: Case) -> None:
+@pytest.mark.parametrize("case", VALIDATION_CASES, ids=lambda case: case.description)
+def test_validation_returns_expected_error(case: Case) -> None:
     assert CHECKS[type(case.request)](case.request) is case.error
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("case", [*REQUESTS, *ANSWERS], ids=lambda case: case.situation)
-def test_etcd_refuses_for(case: Case, etcd: Peer) -> None:
+@pytest.mark.parametrize("case", [*VALIDATION_CASES, *EXECUTION_CASES], ids=lambda case: case.description)
+def test_real_etcd_returns_expected_error(case: Case, etcd: EtcdApiCluster) -> None:
     with grpc.insecure_channel(etcd.endpoints[0]) as channel:
-        ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(case.method)
+        call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(case.method)
         if case.error is None:
-            ask(case.request.SerializeToString(), timeout=10)
+            call(case.request.SerializeToString(), timeout=10)
         else:
-            with pytest.raises(grpc.RpcError) as refusal:
-                ask(case.request.SerializeToString(), timeout=10)
-            assert (refusal.value.code().name, refusal.value.details()) == (case.error.code.name, case.error.message)
+            with pytest.raises(grpc.RpcError) as exc_info:
+                call(case.request.SerializeToString(), timeout=10)
+            assert (exc_info.value.code().name, exc_info.value.details()) == (case.error.code.name, case.error.message)
 
 
 @pytest.mark.parametrize(
@@ -49,28 +49,28 @@ def test_etcd_refuses_for(case: Case, etcd: Peer) -> None:
         pb.RangeRequest(key=b"k", sort_order=-1),  # type: ignore[arg-type]
     ],
 )
-def test_orders_and_targets_that_do_not_exist(request_: pb.RangeRequest) -> None:
-    """etcd 3.4 crashes; later ones say this."""
+def test_invalid_sort_order_or_target_is_rejected(request_: pb.RangeRequest) -> None:
+    """etcd 3.4 crashes on these requests, and later versions return this error."""
     assert validation.check_range(request_) is EtcdError.INVALID_SORT_OPTION
 
 
-def test_a_bush_of_nested_transactions_is_refused_before_it_is_looked_through() -> None:
-    """40 x 40 x 40 operations: within etcd's limits, as no way down has more than 120."""
+def test_nested_txn_with_too_many_total_operations_is_rejected() -> None:
+    """etcd's limits allow these 40 x 40 x 40 operations, because no nesting path adds up to more than 120."""
     leaves = nested([read()] * 40)
     request = pb.TxnRequest(success=[nested([leaves] * 40)] * 40)
     assert validation.check_txn(request, 128) is EtcdError.TOO_MANY_OPS
 
 
-def test_a_transaction_of_many_puts_and_deleted_ranges() -> None:
+def test_txn_with_many_disjoint_puts_and_deletes_is_valid() -> None:
     request = pb.TxnRequest(
         success=[
             nested(
-                [put(b"%d/%d" % (group, each)) for each in range(60)]
+                [put(b"%d/%d" % (group, number)) for number in range(60)]
                 + [
                     pb.RequestOp(
-                        request_delete_range=pb.DeleteRangeRequest(key=b"d%d/%d" % (group, each), range_end=b"e")
+                        request_delete_range=pb.DeleteRangeRequest(key=b"d%d/%d" % (group, number), range_end=b"e")
                     )
-                    for each in range(50)
+                    for number in range(50)
                 ]
             )
             for group in range(18)
@@ -79,19 +79,19 @@ def test_a_transaction_of_many_puts_and_deleted_ranges() -> None:
     assert validation.check_txn(request, 128) is None
 
 
-def test_serializable_means_every_read() -> None:
-    some, none = read(serializable=True), read()
-    assert validation.is_serializable(pb.TxnRequest(success=[some], failure=[some]))
-    assert not validation.is_serializable(pb.TxnRequest(success=[some, none]))
-    assert not validation.is_serializable(pb.TxnRequest(success=[some], failure=[none]))
+def test_txn_is_serializable_only_if_all_its_reads_are() -> None:
+    serializable, linearizable = read(serializable=True), read()
+    assert validation.is_serializable(pb.TxnRequest(success=[serializable], failure=[serializable]))
+    assert not validation.is_serializable(pb.TxnRequest(success=[serializable, linearizable]))
+    assert not validation.is_serializable(pb.TxnRequest(success=[serializable], failure=[linearizable]))
 
 
 def test_comparisons_alone_are_linearizable() -> None:
-    """etcd 3.4 answers them from the node's own state; here they wait for the barrier."""
+    """etcd 3.4 evaluates them on the node's local state, whereas Quorate waits for a read index."""
     assert not validation.is_serializable(pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]))
 
 
-def test_encoding_of_nested_transactions_by_hand() -> None:
+def test_manual_nested_txn_encoding_matches_protobuf() -> None:
     inner = pb.TxnRequest(success=[read()])
     outer = pb.TxnRequest(success=[pb.RequestOp(request_txn=inner)])
     assert bytes_field(2, bytes_field(4, inner.SerializeToString())) == outer.SerializeToString()

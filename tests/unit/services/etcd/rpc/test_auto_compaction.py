@@ -1,4 +1,4 @@
-"""History that is old is forgotten, without anybody asking for it."""
+"""Tests for the automatic compaction of old history."""
 
 from __future__ import annotations
 
@@ -10,113 +10,113 @@ import pytest
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
-from quorate.services.etcd.rpc.auto_compaction import Compacting
+from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.e2e.cluster import eventually
-from tests.support.etcd.auth_client import Somebody
-from tests.support.etcd.frontend_cluster import serving
-from tests.support.etcd.frontend_fakes import Stage
+from tests.support.etcd.auth_client import AuthClient
+from tests.support.etcd.frontend_cluster import running_frontends
+from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.store_helpers import apply_all, put
 
 HISTORY_S = 3_600
 
 
-class Log:
-    """Applies what is proposed, at once."""
+class ImmediateProposer:
+    """A proposer that applies each command to the store immediately."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.proposals = 0
 
     def propose(self, command: bytes, waiter: Waiter, cost: object = None) -> None:
-        raise AssertionError("it is the leader's, and nobody else's")
+        raise AssertionError("only the leader may propose an automatic compaction")
 
-    def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], generation: int) -> None:
+    def propose_as_leader(self, commands: Sequence[bytes], waiters: Sequence[Proposal], term: int) -> None:
         self.proposals += 1
         for waiter, result in zip(waiters, apply_all(self.store, [*commands]), strict=True):
-            waiter.applied(result)
+            waiter.on_applied(result)
 
 
-class Writing:
-    """A store in which a key is written once a minute."""
+class CompactorHarness:
+    """An `AutoCompactor` with a store in which one key can be written every simulated minute."""
 
     def __init__(self, quota_bytes: int = 1 << 30) -> None:
         self.store = Store(quota_bytes)
-        self.log = Log(self.store)
-        self.group = Stage()
-        self.compacting = Compacting(self.store, self.group, self.log, HISTORY_S * 1000, 1000)
+        self.proposer = ImmediateProposer(self.store)
+        self.group = PipelineHarness()
+        self.compactor = AutoCompactor(self.store, self.group, self.proposer, HISTORY_S * 1000, 1000)
         self.minutes = 0
 
     def write(self, minutes: int, value: bytes = b"") -> None:
         for _ in range(minutes):
             put(self.store, b"key", value)
-            self.rest(1)
+            self.idle(1)
 
-    def rest(self, minutes: int) -> None:
+    def idle(self, minutes: int) -> None:
         for _ in range(minutes):
             self.minutes += 1
-            self.compacting.tick(self.minutes * 60_000)
+            self.compactor.tick(self.minutes * 60_000)
 
 
-def test_an_hour_of_history_is_kept_and_not_much_more() -> None:
-    writing = Writing()
-    writing.write(60)
-    assert writing.store.compacted_revision == -1
-    writing.write(240)
-    assert 60 <= writing.store.revision - writing.store.compacted_revision <= 67
+def test_about_one_hour_of_history_is_retained() -> None:
+    harness = CompactorHarness()
+    harness.write(60)
+    assert harness.store.compacted_revision == -1
+    harness.write(240)
+    assert 60 <= harness.store.revision - harness.store.compacted_revision <= 67
 
 
-def test_an_idle_cluster_writes_no_log() -> None:
-    writing = Writing()
-    writing.rest(600)
-    assert writing.log.proposals == 0
-    writing.write(1)
-    writing.rest(600)
-    assert (writing.log.proposals, writing.store.compacted_revision) == (1, writing.store.revision)
+def test_idle_cluster_proposes_no_compactions() -> None:
+    harness = CompactorHarness()
+    harness.idle(600)
+    assert harness.proposer.proposals == 0
+    harness.write(1)
+    harness.idle(600)
+    assert (harness.proposer.proposals, harness.store.compacted_revision) == (1, harness.store.revision)
 
 
-def test_whoever_leads_next_goes_on() -> None:
-    writing = Writing()
-    writing.group.leadership = Leadership(Role.FOLLOWER, 1, 1, True)
-    writing.write(120)
-    assert writing.log.proposals == 0
-    writing.group.leadership = Leadership(Role.LEADER, 0, 2, True)
-    writing.write(7)
-    assert writing.store.revision - writing.store.compacted_revision <= 67
+def test_new_leader_continues_compaction() -> None:
+    harness = CompactorHarness()
+    harness.group.leadership = Leadership(Role.FOLLOWER, 1, 1, True)
+    harness.write(120)
+    assert harness.proposer.proposals == 0
+    harness.group.leadership = Leadership(Role.LEADER, 0, 2, True)
+    harness.write(7)
+    assert harness.store.revision - harness.store.compacted_revision <= 67
 
 
-def test_history_gives_way_before_the_quota_refuses_writes() -> None:
-    writing = Writing(quota_bytes=30_000)
+def test_history_is_compacted_before_quota_is_exceeded() -> None:
+    harness = CompactorHarness(quota_bytes=30_000)
     for _ in range(300):
-        writing.write(1, bytes(500))
-        assert not writing.store.lacks_space(1000)
+        harness.write(1, bytes(500))
+        assert not harness.store.exceeds_quota(1000)
 
 
-def test_what_was_lost_is_made_up_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    writing = Writing()
+def test_lost_compaction_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = CompactorHarness()
 
-    def lose(commands: Sequence[bytes], waiters: Sequence[Proposal], generation: int) -> None:
-        waiters[0].failed(EtcdError.TIMEOUT)
+    def lose(commands: Sequence[bytes], waiters: Sequence[Proposal], term: int) -> None:
+        waiters[0].on_failed(EtcdError.TIMEOUT)
 
-    with monkeypatch.context() as losing:
-        losing.setattr(writing.log, "propose_as_leader", lose)
-        writing.write(120)
-        assert writing.store.compacted_revision == -1
-    writing.write(7)
-    assert writing.store.revision - writing.store.compacted_revision <= 67
-
-
-def test_it_works_with_users_and_on_all_nodes() -> None:
-    with serving(2, EtcdOptions(bcrypt_cost=4, history_ms=100)) as doors:
-        root = Somebody(doors).enable()
-        first = root.ask(pb.PutRequest(key=b"a")).header.revision
-        root.do(pb.PutRequest(key=b"a"))
-        old = pb.RangeRequest(key=b"a", revision=first, serializable=True)
-        for there in (root, root.at(1)):
-            eventually(partial(_is_forgotten, there, old), "it is forgotten")
+    with monkeypatch.context() as patch:
+        patch.setattr(harness.proposer, "propose_as_leader", lose)
+        harness.write(120)
+        assert harness.store.compacted_revision == -1
+    harness.write(7)
+    assert harness.store.revision - harness.store.compacted_revision <= 67
 
 
-def _is_forgotten(there: Somebody, request: pb.RangeRequest) -> bool:
-    return there.ask(request) is EtcdError.COMPACTED
+def test_auto_compaction_reaches_all_nodes_with_auth_enabled() -> None:
+    with running_frontends(2, EtcdOptions(bcrypt_cost=4, history_ms=100)) as frontends:
+        root = AuthClient(frontends).enable_auth()
+        first = root.call(pb.PutRequest(key=b"a")).header.revision
+        root.call_all(pb.PutRequest(key=b"a"))
+        old_read = pb.RangeRequest(key=b"a", revision=first, serializable=True)
+        for client in (root, root.at_node(1)):
+            eventually(partial(_is_compacted, client, old_read), "the old revision is compacted")
+
+
+def _is_compacted(client: AuthClient, request: pb.RangeRequest) -> bool:
+    return client.call(request) is EtcdError.COMPACTED

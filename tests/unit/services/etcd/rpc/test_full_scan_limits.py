@@ -1,4 +1,4 @@
-"""Calls that read the whole store: they keep it from giving memory back, so they have limits."""
+"""Tests for the limits on calls that scan the whole store, which keep it from releasing memory."""
 
 from __future__ import annotations
 
@@ -9,60 +9,60 @@ import pytest
 
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.rpc import maintenance
-from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, Maintenance
+from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, MaintenanceServer
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.etcd.frontend_fakes import Stage
+from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import put
 
-nobody: Any = None
+unused: Any = None
 
 
-class Operator:
-    """Asks one node, within a loop."""
+class MaintenanceHarness:
+    """Calls the Maintenance service of one node. It needs a running event loop."""
 
     def __init__(self) -> None:
         self.store = Store()
-        stage: Any = Stage()
-        stage.describe = lambda: {"applied_index": 1}
-        self._maintenance = Maintenance(self.store, stage, nobody, nobody, nobody, HeaderWriter(1, 2), 1 << 20)
+        pipeline: Any = PipelineHarness()
+        pipeline.describe = lambda: {"applied_index": 1}
+        self._maintenance = MaintenanceServer(self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), 1 << 20)
 
-    def ask(self, method: str, *, reads: bool = True) -> RecordedCall:
+    def start_call(self, method: str, *, reads: bool = True) -> RecordedCall:
         call = RecordedCall()
-        call.reads = reads
-        call.handler = self._maintenance.streaming()[f"/etcdserverpb.Maintenance/{method}"](call)
-        call.handler.message(b"")
+        call.is_reading = reads
+        call.handler = self._maintenance.streaming_methods()[f"/etcdserverpb.Maintenance/{method}"](call)
+        call.handler.on_message(b"")
         return call
 
 
-def test_so_many_read_the_whole_store_at_a_time() -> None:
+def test_concurrent_full_scans_are_limited() -> None:
     async def run() -> None:
-        operator = Operator()
-        put(operator.store, b"k")
-        calls = [operator.ask("HashKV" if number % 2 else "Hash") for number in range(MAX_EXPORTS + 1)]
-        while not all(call.is_over for call in calls):  # noqa: ASYNC110 - they are under way in this loop
+        harness = MaintenanceHarness()
+        put(harness.store, b"k")
+        calls = [harness.start_call("HashKV" if number % 2 else "Hash") for number in range(MAX_EXPORTS + 1)]
+        while not all(call.is_done for call in calls):  # noqa: ASYNC110 - the calls run on this event loop
             await asyncio.sleep(0)
         assert [call.failure for call in calls] == [None] * MAX_EXPORTS + [EtcdError.TOO_MANY_REQUESTS.value]
-        last = operator.ask("HashKV")
-        while not last.is_over:  # noqa: ASYNC110
+        last = harness.start_call("HashKV")
+        while not last.is_done:  # noqa: ASYNC110
             await asyncio.sleep(0)
         assert last.take(pb.HashKVResponse)[0].hash
 
     asyncio.run(run())
 
 
-def test_a_snapshot_whose_client_reads_a_little_now_and_then_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "PATIENCE_S", 0.1)
-    monkeypatch.setattr(maintenance, "SLOWEST_BYTES_PER_S", 1 << 40)
+def test_snapshot_times_out_when_client_reads_too_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "SNAPSHOT_GRACE_S", 0.1)
+    monkeypatch.setattr(maintenance, "MIN_SNAPSHOT_BYTES_PER_S", 1 << 40)
 
     async def run() -> None:
-        operator = Operator()
+        harness = MaintenanceHarness()
         for number in range(10):
-            put(operator.store, b"%d" % number, bytes(1_000_000))
-        call = operator.ask("Snapshot", reads=False)
-        while not call.is_over:
+            put(harness.store, b"%d" % number, bytes(1_000_000))
+        call = harness.start_call("Snapshot", reads=False)
+        while not call.is_done:
             await asyncio.sleep(0.01)
             call.read_all()
         assert call.failure == EtcdError.TIMEOUT.value

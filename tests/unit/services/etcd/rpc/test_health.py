@@ -1,4 +1,4 @@
-"""What clients ask by themselves before they do what they are told, or to learn whether a server is well."""
+"""Tests for health checks, alarms and other calls that clients make automatically."""
 
 from __future__ import annotations
 
@@ -7,34 +7,36 @@ import pytest
 
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.etcd.frontend_cluster import serving
-from tests.support.etcd.servers import Peer
+from tests.support.etcd.frontend_cluster import running_frontends
+from tests.support.etcd.servers import EtcdApiCluster
 
 ALARM, STATUS, PUT = "/etcdserverpb.Maintenance/Alarm", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.KV/Put"
 CALLS = {
-    "Kubernetes asks whether the server lives": ("/grpc.health.v1.Health/Check", b""),
-    "... and whether one of its services does": ("/grpc.health.v1.Health/Check", b"\x0a\x02KV"),
-    "a client was given a user and a password": ("/etcdserverpb.Auth/Authenticate", b"\x0a\x04root\x12\x02pw"),
+    "Kubernetes health check of the server": ("/grpc.health.v1.Health/Check", b""),
+    "health check of one service": ("/grpc.health.v1.Health/Check", b"\x0a\x02KV"),
+    "login while auth is disabled": ("/etcdserverpb.Auth/Authenticate", b"\x0a\x04root\x12\x02pw"),
 }
 
 
-def answer(peer: Peer, method: str, message: bytes) -> bytes | tuple[str, str | None]:
+def call_peer(peer: EtcdApiCluster, method: str, message: bytes) -> bytes | tuple[str, str | None]:
     with grpc.insecure_channel(peer.endpoints[0]) as channel:
-        ask: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
+        call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
         try:
-            return ask(message, timeout=10)
+            return call(message, timeout=10)
         except grpc.RpcError as error:
             return error.code().name, error.details()
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("situation", CALLS)
-def test_the_answer_is_that_of_etcd(situation: str, etcd: Peer, quorate: Peer) -> None:
-    assert answer(quorate, *CALLS[situation]) == answer(etcd, *CALLS[situation])
+def test_health_and_authenticate_responses_match_etcd(
+    situation: str, etcd: EtcdApiCluster, quorate: EtcdApiCluster
+) -> None:
+    assert call_peer(quorate, *CALLS[situation]) == call_peer(etcd, *CALLS[situation])
 
 
 @pytest.mark.processes
-def test_who_watches_the_health_is_told_at_once(etcd: Peer, quorate: Peer) -> None:
+def test_health_watch_reports_status_immediately(etcd: EtcdApiCluster, quorate: EtcdApiCluster) -> None:
     for peer in (etcd, quorate):
         with grpc.insecure_channel(peer.endpoints[0]) as channel:
             watch: grpc.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/grpc.health.v1.Health/Watch")
@@ -44,31 +46,33 @@ def test_who_watches_the_health_is_told_at_once(etcd: Peer, quorate: Peer) -> No
                 next(channel.stream_stream("/grpc.health.v1.Health/Watch")(iter(()), timeout=10))
 
 
-def test_the_alarm_is_there_while_space_lacks() -> None:
+def test_nospace_alarm_is_raised_when_quota_is_nearly_used() -> None:
     options = EtcdOptions(quota_bytes=8_000, max_request_bytes=4_000)
-    with serving(options=options) as doors:
-        assert not doors.ask(ALARM, b"", pb.AlarmResponse).alarms
+    with running_frontends(options=options) as frontends:
+        assert not frontends.call(ALARM, b"", pb.AlarmResponse).alarms
         for key in (b"a", b"b"):
-            doors.ask(PUT, pb.PutRequest(key=key, value=bytes(2_500)), pb.PutResponse)
-        status = doors.ask(STATUS, b"", pb.StatusResponse)
+            frontends.call(PUT, pb.PutRequest(key=key, value=bytes(2_500)), pb.PutResponse)
+        status = frontends.call(STATUS, b"", pb.StatusResponse)
         alarm = pb.AlarmMember(memberID=status.header.member_id, alarm=pb.NOSPACE)
-        assert [*doors.ask(ALARM, b"", pb.AlarmResponse).alarms] == [alarm]
-        assert not doors.ask(ALARM, pb.AlarmRequest(alarm=pb.CORRUPT), pb.AlarmResponse).alarms
+        assert [*frontends.call(ALARM, b"", pb.AlarmResponse).alarms] == [alarm]
+        assert not frontends.call(ALARM, pb.AlarmRequest(alarm=pb.CORRUPT), pb.AlarmResponse).alarms
         assert list(status.errors) == [f"memberID:{alarm.memberID} alarm:NOSPACE "]
         with pytest.raises(grpc.RpcError, match="database space exceeded"):
-            doors.ask(PUT, pb.PutRequest(key=b"c", value=bytes(3_500)), pb.PutResponse)
-        doors.ask(PUT, pb.PutRequest(key=b"c", value=bytes(1_900)), pb.PutResponse)
+            frontends.call(PUT, pb.PutRequest(key=b"c", value=bytes(3_500)), pb.PutResponse)
+        frontends.call(PUT, pb.PutRequest(key=b"c", value=bytes(1_900)), pb.PutResponse)
         with pytest.raises(grpc.RpcError, match="database space exceeded"):
-            doors.ask("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=10), pb.LeaseGrantResponse)
+            frontends.call("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=10), pb.LeaseGrantResponse)
 
 
-def test_an_alarm_names_the_member_whose_data_differs() -> None:
-    with serving(size=3) as doors:
-        doors.cluster.differing = [2]
-        members = doors.ask("/etcdserverpb.Cluster/MemberList", b"", pb.MemberListResponse).members
-        (wrong,) = [member.ID for member in members if member.name == "node-2"]
-        expected = [pb.AlarmMember(memberID=wrong, alarm=pb.CORRUPT)]
-        for asked_for in (pb.NONE, pb.CORRUPT):
-            assert doors.ask(ALARM, pb.AlarmRequest(alarm=asked_for), pb.AlarmResponse).alarms == expected
-        assert not doors.ask(ALARM, pb.AlarmRequest(alarm=pb.NOSPACE), pb.AlarmResponse).alarms
-        assert list(doors.ask(STATUS, b"", pb.StatusResponse).errors) == [f"memberID:{wrong} alarm:CORRUPT "]
+def test_corrupt_alarm_names_divergent_member() -> None:
+    with running_frontends(size=3) as frontends:
+        frontends.cluster.divergent_voters = [2]
+        members = frontends.call("/etcdserverpb.Cluster/MemberList", b"", pb.MemberListResponse).members
+        (divergent_id,) = [member.ID for member in members if member.name == "node-2"]
+        expected = [pb.AlarmMember(memberID=divergent_id, alarm=pb.CORRUPT)]
+        for alarm_type in (pb.NONE, pb.CORRUPT):
+            assert frontends.call(ALARM, pb.AlarmRequest(alarm=alarm_type), pb.AlarmResponse).alarms == expected
+        assert not frontends.call(ALARM, pb.AlarmRequest(alarm=pb.NOSPACE), pb.AlarmResponse).alarms
+        assert list(frontends.call(STATUS, b"", pb.StatusResponse).errors) == [
+            f"memberID:{divergent_id} alarm:CORRUPT "
+        ]

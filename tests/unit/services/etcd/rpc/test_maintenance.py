@@ -1,4 +1,4 @@
-"""What operators ask of the etcd service: members, leadership, alarms, hashes."""
+"""Tests for etcd's administrative calls: membership, leadership transfer, alarms and hashes."""
 
 from __future__ import annotations
 
@@ -10,190 +10,212 @@ import grpc
 import msgspec
 import pytest
 
-from quorate.services.api import NotDone, WhyNot
-from quorate.services.etcd.rpc.auth_interceptor import ONLY_OPERATORS
-from quorate.services.etcd.rpc.cluster import MOVE_IT
+from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
+from quorate.services.etcd.rpc.cluster import ADDRESS_CHANGE_MESSAGE
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from tests.support.etcd.frontend_cluster import Doors, serving
+from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 
 CLUSTER, MAINTENANCE = "/etcdserverpb.Cluster/Member", "/etcdserverpb.Maintenance/"
 PUT, RANGE, DELETE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange"
 
 
 @pytest.fixture
-def doors() -> Iterator[Doors]:
-    with serving(3) as doors:
-        yield doors
+def frontends() -> Iterator[ClusterHarness]:
+    with running_frontends(3) as frontends:
+        yield frontends
 
 
-def said(ask: Callable[[], Any]) -> str:
-    with pytest.raises(grpc.RpcError) as refusal:
-        ask()
-    return refusal.value.details() or ""
+def error_message(call: Callable[[], Any]) -> str:
+    with pytest.raises(grpc.RpcError) as exc_info:
+        call()
+    return exc_info.value.details() or ""
 
 
 # --- members --------------------------------------------------------------------------------------
 
 
-def add(doors: Doors, *urls: str, learner: bool = False) -> pb.MemberAddResponse:
-    return doors.ask(f"{CLUSTER}Add", pb.MemberAddRequest(peerURLs=urls, isLearner=learner), pb.MemberAddResponse)
+def add(frontends: ClusterHarness, *urls: str, learner: bool = False) -> pb.MemberAddResponse:
+    return frontends.call(f"{CLUSTER}Add", pb.MemberAddRequest(peerURLs=urls, isLearner=learner), pb.MemberAddResponse)
 
 
-def promote(doors: Doors, number: int) -> pb.MemberPromoteResponse:
-    return doors.ask(f"{CLUSTER}Promote", pb.MemberPromoteRequest(ID=number), pb.MemberPromoteResponse)
+def promote(frontends: ClusterHarness, member_id: int) -> pb.MemberPromoteResponse:
+    return frontends.call(f"{CLUSTER}Promote", pb.MemberPromoteRequest(ID=member_id), pb.MemberPromoteResponse)
 
 
-def remove(doors: Doors, number: int) -> pb.MemberRemoveResponse:
-    return doors.ask(f"{CLUSTER}Remove", pb.MemberRemoveRequest(ID=number), pb.MemberRemoveResponse)
+def remove(frontends: ClusterHarness, member_id: int) -> pb.MemberRemoveResponse:
+    return frontends.call(f"{CLUSTER}Remove", pb.MemberRemoveRequest(ID=member_id), pb.MemberRemoveResponse)
 
 
-def test_a_member_is_added_learns_votes_and_leaves(doors: Doors) -> None:
-    added = add(doors, "http://10.0.0.4:3181", learner=True)
+def test_learner_is_added_promoted_and_removed(frontends: ClusterHarness) -> None:
+    added = add(frontends, "http://10.0.0.4:3181", learner=True)
     assert added.member.isLearner and not added.member.name and not added.member.clientURLs
     assert len(added.members) == 4 and added.member in added.members
-    number = added.member.ID
-    assert said(lambda: promote(doors, number)) == EtcdError.LEARNER_NOT_READY.message, "it has not come yet"
-    doors.cluster.members[3] = dataclasses.replace(doors.cluster.members[3], name="late")
-    assert not any(member.isLearner for member in promote(doors, number).members)
-    assert said(lambda: promote(doors, number)) == EtcdError.MEMBER_NOT_LEARNER.message
-    assert len(remove(doors, number).members) == 3
-    assert said(lambda: remove(doors, number)) == EtcdError.MEMBER_NOT_FOUND.message
-    assert not add(doors, "http://10.0.0.4:3181").member.isLearner, "it votes as soon as it may"
+    member_id = added.member.ID
+    assert error_message(lambda: promote(frontends, member_id)) == EtcdError.LEARNER_NOT_READY.message, (
+        "the learner has not joined yet"
+    )
+    frontends.cluster.members[3] = dataclasses.replace(frontends.cluster.members[3], name="late")
+    assert not any(member.isLearner for member in promote(frontends, member_id).members)
+    assert error_message(lambda: promote(frontends, member_id)) == EtcdError.MEMBER_NOT_LEARNER.message
+    assert len(remove(frontends, member_id).members) == 3
+    assert error_message(lambda: remove(frontends, member_id)) == EtcdError.MEMBER_NOT_FOUND.message
+    assert not add(frontends, "http://10.0.0.4:3181").member.isLearner, (
+        "a member that will become a voter is not reported as a learner"
+    )
 
 
 @pytest.mark.parametrize(
     "urls", [(), ("",), ("10.0.0.4:3181",), ("http://10.0.0.4",), ("http://h:1/p",), ("http://h:x",)]
 )
-def test_what_is_no_url_of_a_member(urls: tuple[str, ...], doors: Doors) -> None:
-    assert said(lambda: add(doors, *urls)) == EtcdError.MEMBER_BAD_URLS.message
+def test_invalid_peer_urls_are_rejected(urls: tuple[str, ...], frontends: ClusterHarness) -> None:
+    assert error_message(lambda: add(frontends, *urls)) == EtcdError.MEMBER_BAD_URLS.message
 
 
-def test_a_member_is_moved_by_its_settings(doors: Doors) -> None:
-    [own, other] = doors.ask(f"{CLUSTER}List", b"", pb.MemberListResponse).members[:2]
+def test_member_update_rejects_changed_or_duplicate_peer_url(frontends: ClusterHarness) -> None:
+    [member, other] = frontends.call(f"{CLUSTER}List", b"", pb.MemberListResponse).members[:2]
 
     def update(url: str) -> pb.MemberUpdateResponse:
-        request = pb.MemberUpdateRequest(ID=own.ID, peerURLs=[url])
-        return doors.ask(f"{CLUSTER}Update", request, pb.MemberUpdateResponse)
+        request = pb.MemberUpdateRequest(ID=member.ID, peerURLs=[url])
+        return frontends.call(f"{CLUSTER}Update", request, pb.MemberUpdateResponse)
 
-    assert len(update(own.peerURLs[0]).members) == 3
-    assert said(lambda: update("http://10.0.0.9:3181")) == MOVE_IT
-    assert said(lambda: update(other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
-    assert said(lambda: add(doors, other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
+    assert len(update(member.peerURLs[0]).members) == 3
+    assert error_message(lambda: update("http://10.0.0.9:3181")) == ADDRESS_CHANGE_MESSAGE
+    assert error_message(lambda: update(other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
+    assert error_message(lambda: add(frontends, other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
 
 
 @pytest.mark.parametrize(
-    ("why", "words"),
+    ("code", "message"),
     [
-        (WhyNot.DANGEROUS, EtcdError.NOT_ENOUGH_STARTED.message),
-        (WhyNot.UNKNOWN, EtcdError.TIMEOUT.message),
-        (WhyNot.FORBIDDEN, "quorate: another change is under way"),
+        (ClusterErrorCode.DANGEROUS, EtcdError.NOT_ENOUGH_STARTED.message),
+        (ClusterErrorCode.UNKNOWN, EtcdError.TIMEOUT.message),
+        (ClusterErrorCode.FORBIDDEN, "quorate: another change is in progress"),
     ],
 )
-def test_why_a_member_is_not_removed(why: WhyNot, words: str, doors: Doors) -> None:
-    doors.cluster.nodes[0].cluster.forbids = NotDone(why, "another change is under way")
-    [member, *_] = doors.ask(f"{CLUSTER}List", b"", pb.MemberListResponse).members
-    assert said(lambda: remove(doors, member.ID)) == words
+def test_member_removal_failure_maps_to_etcd_error(
+    code: ClusterErrorCode, message: str, frontends: ClusterHarness
+) -> None:
+    frontends.cluster.nodes[0].cluster.change_error = ClusterChangeError(code, "another change is in progress")
+    [member, *_] = frontends.call(f"{CLUSTER}List", b"", pb.MemberListResponse).members
+    assert error_message(lambda: remove(frontends, member.ID)) == message
 
 
-def test_only_operators_change_members_and_leaders(doors: Doors) -> None:
-    numbers = {m.name: m.ID for m in doors.ask(f"{CLUSTER}List", b"", pb.MemberListResponse).members}
-    doors.cluster.only_operators = True
-    refused = [
-        said(lambda: add(doors, "http://10.0.0.4:3181")),
-        said(lambda: promote(doors, numbers["node-2"])),
-        said(lambda: remove(doors, numbers["node-2"])),
-        said(lambda: doors.ask(f"{MAINTENANCE}MoveLeader", pb.MoveLeaderRequest(targetID=1), pb.MoveLeaderResponse)),
+def test_only_operators_change_members_and_leaders(frontends: ClusterHarness) -> None:
+    member_ids = {m.name: m.ID for m in frontends.call(f"{CLUSTER}List", b"", pb.MemberListResponse).members}
+    frontends.cluster.only_operators = True
+    errors = [
+        error_message(lambda: add(frontends, "http://10.0.0.4:3181")),
+        error_message(lambda: promote(frontends, member_ids["node-2"])),
+        error_message(lambda: remove(frontends, member_ids["node-2"])),
+        error_message(
+            lambda: frontends.call(f"{MAINTENANCE}MoveLeader", pb.MoveLeaderRequest(targetID=1), pb.MoveLeaderResponse)
+        ),
     ]
-    assert refused == [ONLY_OPERATORS] * 4
-    assert len(doors.cluster.members) == 3
+    assert errors == [OPERATOR_REQUIRED_MESSAGE] * 4
+    assert len(frontends.cluster.members) == 3
 
 
-def test_a_leadership_is_handed_over_by_the_leader_alone(doors: Doors) -> None:
-    numbers = {m.name: m.ID for m in doors.ask(f"{CLUSTER}List", b"", pb.MemberListResponse).members}
+def test_only_leader_accepts_move_leader(frontends: ClusterHarness) -> None:
+    member_ids = {m.name: m.ID for m in frontends.call(f"{CLUSTER}List", b"", pb.MemberListResponse).members}
 
     def move(target: int, node: int = 0) -> pb.MoveLeaderResponse:
-        return doors.ask(f"{MAINTENANCE}MoveLeader", pb.MoveLeaderRequest(targetID=target), pb.MoveLeaderResponse, node)
+        return frontends.call(
+            f"{MAINTENANCE}MoveLeader", pb.MoveLeaderRequest(targetID=target), pb.MoveLeaderResponse, node
+        )
 
-    assert said(lambda: move(numbers["node-2"], 1)) == EtcdError.NOT_LEADER.message
-    assert said(lambda: move(77)) == EtcdError.BAD_TRANSFEREE.message
-    move(numbers["node-2"])
-    assert doors.cluster.leader == 2
+    assert error_message(lambda: move(member_ids["node-2"], 1)) == EtcdError.NOT_LEADER.message
+    assert error_message(lambda: move(77)) == EtcdError.BAD_TRANSFEREE.message
+    move(member_ids["node-2"])
+    assert frontends.cluster.leader == 2
 
 
 # --- alarms ---------------------------------------------------------------------------------------
 
 
-def alarm(doors: Doors, action: str, kind: str = "NONE", member: int = 0) -> list[tuple[int, int]]:
-    request = pb.AlarmRequest(action=action, alarm=kind, memberID=member)
-    answer = doors.ask(f"{MAINTENANCE}Alarm", request, pb.AlarmResponse, 1)
-    return [(each.memberID, each.alarm) for each in answer.alarms]
+def alarm(frontends: ClusterHarness, action: str, alarm_type: str = "NONE", member: int = 0) -> list[tuple[int, int]]:
+    request = pb.AlarmRequest(action=action, alarm=alarm_type, memberID=member)
+    response = frontends.call(f"{MAINTENANCE}Alarm", request, pb.AlarmResponse, 1)
+    return [(item.memberID, item.alarm) for item in response.alarms]
 
 
-def test_an_alarm_raised_by_hand_stops_writes_until_it_is_disarmed(doors: Doors) -> None:
-    assert alarm(doors, "ACTIVATE", "NOSPACE", 7) == alarm(doors, "GET") == [(7, pb.NOSPACE)]
-    assert doors.pull(doors.cluster.nodes[0].door.summary)["raised_alarms"] == 1
-    assert said(lambda: doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)) == EtcdError.NO_SPACE.message
-    doors.ask(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse)
-    assert alarm(doors, "DEACTIVATE", "NOSPACE", 8) == []
-    assert alarm(doors, "DEACTIVATE", "NOSPACE", 7) == [(7, pb.NOSPACE)]
-    doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    assert alarm(doors, "GET") == alarm(doors, "ACTIVATE") == []
+def test_manual_nospace_alarm_blocks_puts_until_disarmed(frontends: ClusterHarness) -> None:
+    assert alarm(frontends, "ACTIVATE", "NOSPACE", 7) == alarm(frontends, "GET") == [(7, pb.NOSPACE)]
+    assert frontends.run_on_loop(frontends.cluster.nodes[0].frontend.stats)["raised_alarms"] == 1
+    assert (
+        error_message(lambda: frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse))
+        == EtcdError.NO_SPACE.message
+    )
+    frontends.call(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse)
+    assert alarm(frontends, "DEACTIVATE", "NOSPACE", 8) == []
+    assert alarm(frontends, "DEACTIVATE", "NOSPACE", 7) == [(7, pb.NOSPACE)]
+    frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    assert alarm(frontends, "GET") == alarm(frontends, "ACTIVATE") == []
 
 
-def test_the_alarm_corrupt_stops_all_at_once(doors: Doors) -> None:
-    doors.pull(doors.cluster.hold)
-    raised = doors.begin(f"{MAINTENANCE}Alarm", pb.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"), pb.AlarmResponse)
-    doors.wait_for(lambda cluster: bool(cluster.log), "it is on its way")
-    late = doors.begin(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    doors.wait_for(lambda cluster: sum(len(each.commands) for each in cluster.log) == 2, "and a put behind it")
-    doors.pull(doors.cluster.release)
+def test_corrupt_alarm_immediately_blocks_reads_and_writes(frontends: ClusterHarness) -> None:
+    frontends.run_on_loop(frontends.cluster.pause)
+    raised = frontends.start_call(
+        f"{MAINTENANCE}Alarm", pb.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"), pb.AlarmResponse
+    )
+    frontends.wait_for(lambda cluster: bool(cluster.log), "the alarm is in flight")
+    late = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    frontends.wait_for(
+        lambda cluster: sum(len(item.commands) for item in cluster.log) == 2, "the put is in flight behind the alarm"
+    )
+    frontends.run_on_loop(frontends.cluster.resume)
     raised.result()
     corrupt = EtcdError.CORRUPT.message
-    assert said(late.result) == corrupt
-    assert said(lambda: doors.ask(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse, 1)) == corrupt
-    assert said(lambda: doors.ask(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse)) == corrupt
-    assert alarm(doors, "DEACTIVATE", "CORRUPT") == [(0, pb.CORRUPT)]
-    doors.ask(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
+    assert error_message(late.result) == corrupt
+    assert error_message(lambda: frontends.call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse, 1)) == corrupt
+    assert (
+        error_message(lambda: frontends.call(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse))
+        == corrupt
+    )
+    assert alarm(frontends, "DEACTIVATE", "CORRUPT") == [(0, pb.CORRUPT)]
+    frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
 
 
 # --- hashes ---------------------------------------------------------------------------------------
 
 
-def hashes(doors: Doors, revision: int = 0) -> list[tuple[int, int]]:
-    """HashKV and Hash of each node."""
+def hashes(frontends: ClusterHarness, revision: int = 0) -> list[tuple[int, int]]:
+    """Return the HashKV and Hash results of each node."""
     request = pb.HashKVRequest(revision=revision)
     return [
         (
-            doors.ask(f"{MAINTENANCE}HashKV", request, pb.HashKVResponse, node).hash,
-            doors.ask(f"{MAINTENANCE}Hash", b"", pb.HashResponse, node).hash,
+            frontends.call(f"{MAINTENANCE}HashKV", request, pb.HashKVResponse, node).hash,
+            frontends.call(f"{MAINTENANCE}Hash", b"", pb.HashResponse, node).hash,
         )
         for node in range(3)
     ]
 
 
-def test_hashes_are_equal_on_all_nodes_and_show_one_whose_data_differs(doors: Doors) -> None:
+def test_hashes_match_across_nodes_and_reveal_corruption(frontends: ClusterHarness) -> None:
     for value in (b"1", b"2"):
-        doors.ask(PUT, pb.PutRequest(key=b"k", value=value), pb.PutResponse)
-    doors.ask(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse)
-    assert len(set(hashes(doors))) == 1
-    before = hashes(doors, 3)
-    assert before[0] != hashes(doors)[0], "a deletion is in the hash"
-    doors.ask(PUT, pb.PutRequest(key=b"other"), pb.PutResponse)
-    assert [kv for kv, _ in hashes(doors, 3)] == [kv for kv, _ in before], "of a revision they stay"
-    [history] = doors.cluster.nodes[2].store._keyspace.history.chunks
+        frontends.call(PUT, pb.PutRequest(key=b"k", value=value), pb.PutResponse)
+    frontends.call(DELETE, pb.DeleteRangeRequest(key=b"k"), pb.DeleteRangeResponse)
+    assert len(set(hashes(frontends))) == 1
+    before = hashes(frontends, 3)
+    assert before[0] != hashes(frontends)[0], "the hash must cover the deletion"
+    frontends.call(PUT, pb.PutRequest(key=b"other"), pb.PutResponse)
+    assert [kv for kv, _ in hashes(frontends, 3)] == [kv for kv, _ in before], (
+        "the hash at a fixed revision must not change"
+    )
+    [history] = frontends.cluster.nodes[2].store._keyspace.history.chunks
     history[0] = msgspec.structs.replace(history[0], value=b"?")
-    (one, whole), second, (damaged, damaged_whole) = hashes(doors)
-    assert (one, whole) == second and damaged != one and damaged_whole != whole
-    assert said(lambda: hashes(doors, 99)) == EtcdError.FUTURE_REVISION.message
+    (kv_hash, full_hash), second, (corrupt_kv_hash, corrupt_full_hash) = hashes(frontends)
+    assert (kv_hash, full_hash) == second and corrupt_kv_hash != kv_hash and corrupt_full_hash != full_hash
+    assert error_message(lambda: hashes(frontends, 99)) == EtcdError.FUTURE_REVISION.message
 
 
-def test_defragment_succeeds_and_no_downgrade_is_under_way(doors: Doors) -> None:
-    doors.ask(f"{MAINTENANCE}Defragment", b"", pb.DefragmentResponse)
+def test_defragment_succeeds_and_downgrade_is_rejected(frontends: ClusterHarness) -> None:
+    frontends.call(f"{MAINTENANCE}Defragment", b"", pb.DefragmentResponse)
 
     def downgrade(action: str, version: str = "") -> str:
         request = pb.DowngradeRequest(action=action, version=version)
-        return said(lambda: doors.ask(f"{MAINTENANCE}Downgrade", request, pb.DowngradeResponse))
+        return error_message(lambda: frontends.call(f"{MAINTENANCE}Downgrade", request, pb.DowngradeResponse))
 
     assert downgrade("CANCEL") == EtcdError.NO_DOWNGRADE.message
     assert downgrade("ENABLE", "3.6") == EtcdError.INVALID_DOWNGRADE.message

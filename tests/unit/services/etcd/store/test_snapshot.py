@@ -1,4 +1,6 @@
-"""Snapshots of the store are exact, and a damaged one is refused; at random: test_store_properties."""
+"""Tests that store snapshots are exact and that corrupt ones are rejected. test_store_properties.py has randomized
+tests.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +10,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.runtime.format_version import UnknownFormat
+from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.etcd.store_helpers import apply, put, sweep
+from tests.support.etcd.store_helpers import apply, finish_compaction, put
 
 PACK = msgspec.msgpack.encode
 UNPACK = msgspec.msgpack.decode
 
 
-def filled() -> Store:
-    """Revision 9, compacted at 4, one lease with one key."""
+def make_store() -> Store:
+    """Return a store at revision 9, compacted at revision 4, with one lease that has one key."""
     store = Store()
     apply(store, commands.grant(7, 10))
     put(store, b"a", b"1")
@@ -34,86 +36,86 @@ def filled() -> Store:
     return store
 
 
-def slices_of(store: Store, versions_per_slice: int = 2) -> list[bytes]:
+def snapshot_chunks(store: Store, versions_per_chunk: int = 2) -> list[bytes]:
     writer = store.snapshot()
-    writer.versions_per_slice = versions_per_slice
+    writer.versions_per_chunk = versions_per_chunk
     return list(writer)
 
 
-def restored(slices: list[bytes]) -> Store:
+def restore(chunks: list[bytes]) -> Store:
     store = Store()
     loader = store.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
     return store
 
 
-@pytest.mark.parametrize("swept", [0, 1, 2, 3, 100])
-def test_a_snapshot_holds_the_state_wherever_the_sweep_is(swept: int) -> None:
-    store = filled()
-    store.sweep(swept)
-    copy = restored(slices_of(store))
+@pytest.mark.parametrize("compacted_versions", [0, 1, 2, 3, 100])
+def test_snapshot_round_trips_at_any_stage_of_compaction(compacted_versions: int) -> None:
+    store = make_store()
+    store.compact_step(compacted_versions)
+    copy = restore(snapshot_chunks(store))
     assert copy.digest() == store.digest()
-    sweep(store)
-    sweep(copy)
-    assert copy.summary() == store.summary()
+    finish_compaction(store)
+    finish_compaction(copy)
+    assert copy.stats() == store.stats()
 
 
-def test_an_empty_store_has_a_snapshot() -> None:
-    assert restored(slices_of(Store())).digest() == Store().digest()
+def test_snapshot_of_empty_store_round_trips() -> None:
+    assert restore(snapshot_chunks(Store())).digest() == Store().digest()
 
 
-def test_a_key_that_came_and_went_in_the_very_first_change_is_no_damage() -> None:
+def test_key_created_and_deleted_in_first_revision_round_trips() -> None:
     store = Store()
     deletion = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"a"))
     nested = pb.RequestOp(request_txn=pb.TxnRequest(success=[deletion]))
     apply(store, pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"a")), nested]))
-    assert [(version.mod_revision, version.version) for version in store.changes(2)] == [(2, 1), (2, 0)]
-    assert restored(slices_of(store)).digest() == store.digest()
+    assert [(version.mod_revision, version.version) for version in store.changes_since(2)] == [(2, 1), (2, 0)]
+    assert restore(snapshot_chunks(store)).digest() == store.digest()
 
 
-def test_a_snapshot_is_of_its_moment_whatever_comes_while_it_is_taken() -> None:
-    store = filled()
+def test_snapshot_is_isolated_from_concurrent_writes_and_compaction() -> None:
+    store = make_store()
     writer = store.snapshot()
-    writer.versions_per_slice = 1
+    writer.versions_per_chunk = 1
     digest = store.digest()
-    slices = [next(writer), next(writer), next(writer)]
+    chunks = [next(writer), next(writer), next(writer)]
     put(store, b"a", b"late")
     apply(store, pb.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
     apply(store, pb.CompactionRequest(revision=store.revision))
-    assert not store.sweep(100)
-    slices += writer
-    assert restored(slices).digest() == digest
-    sweep(store)
-    assert store.summary()["versions"] == 4, "the tombstones of this revision"
+    assert not store.compact_step(100)
+    chunks += writer
+    assert restore(chunks).digest() == digest
+    finish_compaction(store)
+    assert store.stats()["versions"] == 4, "only the tombstones of the compaction revision should remain"
 
 
-def test_a_snapshot_that_is_abandoned_lets_the_sweep_go_on() -> None:
-    store = filled()
+def test_closing_snapshot_unblocks_compaction() -> None:
+    store = make_store()
     writer = store.snapshot()
     next(writer)
     writer.close()
     assert not list(writer)
-    sweep(store)
-    # The writes at 3, 4 and 6 to 9; of those before, what was at revision 4 of both keys.
-    assert store.summary()["versions"] == 8
-    slices_of(store)
+    finish_compaction(store)
+    # The versions that were current at revision 4 remain, as do all later changes.
+    assert store.stats()["versions"] == 8
+    snapshot_chunks(store)
 
 
-def test_a_restore_replaces_everything() -> None:
-    store = filled()
+def test_restore_replaces_all_state() -> None:
+    store = make_store()
     loader = store.restore()
-    for slice_ in slices_of(Store()):
-        loader.feed(slice_)
+    for chunk in snapshot_chunks(Store()):
+        loader.feed(chunk)
     loader.finish()
     assert store.digest() == Store().digest()
     assert put(store, b"a") == 2
 
 
-def test_a_restored_store_goes_on_as_the_first_does() -> None:
-    first = filled()
-    second = restored(slices_of(first))
+def test_restored_store_applies_commands_like_the_original() -> None:
+    first = make_store()
+    second = restore(snapshot_chunks(first))
     for store in (first, second):
         put(store, b"a", b"5")
         apply(store, commands.revoke(7))
@@ -122,77 +124,77 @@ def test_a_restored_store_goes_on_as_the_first_does() -> None:
     assert first.digest() == second.digest()
 
 
-def test_another_format_is_refused() -> None:
-    """Whatever else stands in its head."""
-    with pytest.raises(UnknownFormat, match="the snapshot of etcd has format 2"):
+def test_unknown_format_is_rejected() -> None:
+    """The format is checked before the other header fields, which may have different types."""
+    with pytest.raises(UnknownFormatError, match="the snapshot of etcd has format 2"):
         Store().restore().feed(PACK((1, 2, "a revision of another kind")))
 
 
-HEAD, LEASES, FIRST, *_ = range(10)
+HEADER, LEASES, FIRST, *_ = range(10)
 
 
-def edit(number: int, path: list[int], value: Any) -> Callable[[list[bytes]], None]:
-    """Put another value at a place inside of a slice."""
+def edit(chunk_index: int, path: list[int], value: Any) -> Callable[[list[bytes]], None]:
+    """Return a function that replaces the value at `path` in the chunk at `chunk_index`."""
 
-    def change(slices: list[bytes]) -> None:
-        whole = inner = UNPACK(slices[number])
+    def change(chunks: list[bytes]) -> None:
+        decoded = inner = UNPACK(chunks[chunk_index])
         for step in path[:-1]:
             inner = inner[step]
         inner[path[-1]] = value
-        slices[number] = PACK(whole)
+        chunks[chunk_index] = PACK(decoded)
 
     return change
 
 
-DAMAGE: dict[str, Callable[[list[bytes]], object]] = {
-    "no head": lambda slices: slices.pop(0),
-    "two heads": lambda slices: slices.insert(0, slices[0]),
-    "nothing": lambda slices: slices.clear(),
-    "no leases": lambda slices: slices.pop(1),
-    "a slice is missing": lambda slices: slices.pop(3),
-    "the last slice is missing": lambda slices: slices.pop(),
-    "two slices change places": lambda slices: slices.insert(2, slices.pop(3)),
-    "a slice comes twice": lambda slices: slices.append(slices[-1]),
-    "garbage": lambda slices: slices.append(b"\xc1"),
-    "a slice of an unknown kind": lambda slices: slices.append(PACK([9, []])),
-    "one byte less": lambda slices: slices.append(slices.pop()[:-1]),
-    "one byte more": lambda slices: slices.append(slices.pop() + b"\0"),
-    "another revision": edit(HEAD, [2], 10),
-    "a lower revision": edit(HEAD, [2], 8),
-    "compacted in the future": edit(HEAD, [3], 10),
-    "compacted later than the history shows": edit(HEAD, [3], 5),
-    "never compacted": edit(HEAD, [3], -1),
-    "more bytes": edit(HEAD, [6], 1),
-    "more leases": edit(HEAD, [7], 2),
-    "more versions": edit(HEAD, [8], 10),
-    "swept beyond the compaction": edit(HEAD, [9], 5),
-    "swept more than there is": edit(HEAD, [10], 5),
-    "a lease's generation that was not given": edit(LEASES, [1, 0, 2], 2),
-    "a lease without time": edit(LEASES, [1, 0, 1], 0),
-    "another lease": edit(LEASES, [1, 0, 0], 8),
-    "a lease without id": edit(LEASES, [1, 0, 0], 0),
-    "a version's key is text": edit(-1, [1, 0, 0], "a"),
-    "a version of another create revision": edit(-1, [1, 0, 2], 8),
-    "a version of a later revision": edit(-1, [1, 0, 3], 10),
-    "a version with another number": edit(-1, [1, 0, 4], 5),
-    "a version of a negative number": edit(-1, [1, 0, 4], -1),
-    "a deletion that leaves a value": edit(-1, [1, 0, 4], 0),
-    "a version without a field": edit(-1, [1, 0], [b"a", b"", 1, 2, 3]),
+CORRUPTIONS: dict[str, Callable[[list[bytes]], object]] = {
+    "missing header": lambda chunks: chunks.pop(0),
+    "duplicate header": lambda chunks: chunks.insert(0, chunks[0]),
+    "nothing": lambda chunks: chunks.clear(),
+    "missing leases": lambda chunks: chunks.pop(1),
+    "missing chunk": lambda chunks: chunks.pop(3),
+    "missing last chunk": lambda chunks: chunks.pop(),
+    "swapped chunks": lambda chunks: chunks.insert(2, chunks.pop(3)),
+    "duplicate chunk": lambda chunks: chunks.append(chunks[-1]),
+    "garbage": lambda chunks: chunks.append(b"\xc1"),
+    "unknown chunk type": lambda chunks: chunks.append(PACK([9, []])),
+    "truncated chunk": lambda chunks: chunks.append(chunks.pop()[:-1]),
+    "trailing byte": lambda chunks: chunks.append(chunks.pop() + b"\0"),
+    "revision too high": edit(HEADER, [2], 10),
+    "revision too low": edit(HEADER, [2], 8),
+    "compacted at a future revision": edit(HEADER, [3], 10),
+    "compacted revision contradicts the history": edit(HEADER, [3], 5),
+    "never compacted": edit(HEADER, [3], -1),
+    "wrong byte count": edit(HEADER, [6], 1),
+    "wrong lease count": edit(HEADER, [7], 2),
+    "wrong version count": edit(HEADER, [8], 10),
+    "compactor is past the compacted revision": edit(HEADER, [9], 5),
+    "compactor kept more versions than exist": edit(HEADER, [10], 5),
+    "unassigned lease epoch": edit(LEASES, [1, 0, 2], 2),
+    "zero lease TTL": edit(LEASES, [1, 0, 1], 0),
+    "wrong lease ID": edit(LEASES, [1, 0, 0], 8),
+    "zero lease ID": edit(LEASES, [1, 0, 0], 0),
+    "key is a string": edit(-1, [1, 0, 0], "a"),
+    "wrong create revision": edit(-1, [1, 0, 2], 8),
+    "mod revision too high": edit(-1, [1, 0, 3], 10),
+    "wrong version number": edit(-1, [1, 0, 4], 5),
+    "negative version number": edit(-1, [1, 0, 4], -1),
+    "tombstone with a value": edit(-1, [1, 0, 4], 0),
+    "version with a missing field": edit(-1, [1, 0], [b"a", b"", 1, 2, 3]),
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
-def test_a_damaged_snapshot_is_refused_and_the_store_is_as_it_was(damage: str) -> None:
-    slices = slices_of(filled())
-    assert len(slices) == 7
-    DAMAGE[damage](slices)
-    store = filled()
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+def test_corrupt_snapshot_is_rejected_and_store_is_unchanged(corruption: str) -> None:
+    chunks = snapshot_chunks(make_store())
+    assert len(chunks) == 7
+    CORRUPTIONS[corruption](chunks)
+    store = make_store()
     digest = store.digest()
     loader = store.restore()
 
     def load() -> None:
-        for slice_ in slices:
-            loader.feed(slice_)
+        for chunk in chunks:
+            loader.feed(chunk)
         loader.finish()
 
     with pytest.raises(ValueError, match="snapshot"):

@@ -1,4 +1,4 @@
-"""The etcd store, situation by situation; what a random run would seldom meet.  The rest: test_store_properties."""
+"""Example-based tests for the etcd store, focused on edge cases. test_store_properties.py has randomized tests."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.etcd.mvcc.key_value import Version, encode_key_value
-from quorate.services.etcd.rpc.kv import KeyCalls
+from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.store import Compacted, Store
+from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.store.txn import is_read_only
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
-from tests.support.etcd.frontend_fakes import Stage
+from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import (
     apply,
     apply_all,
-    command_of,
+    decode_result,
+    encode_command,
+    finish_compaction,
     keys_and_values,
     put,
     read,
-    response_of,
-    sweep,
 )
 
 
@@ -60,7 +60,7 @@ def store() -> Store:
     return Store()
 
 
-# --- bytes ------------------------------------------------------------------------------------
+# --- Encoding ---------------------------------------------------------------------------------
 
 
 @given(
@@ -72,19 +72,19 @@ def store() -> Store:
         st.integers(-(1 << 63), (1 << 63) - 1),
     )
 )
-def test_a_key_value_is_encoded_as_protobuf_does(version: Version) -> None:
+def test_key_value_encoding_matches_protobuf(version: Version) -> None:
     decoded = pb.KeyValue.FromString(encode_key_value(version))
     assert decoded == pb.KeyValue(**{name: getattr(version, name) for name in version.__struct_fields__})
     assert len(encode_key_value(version)) == decoded.ByteSize()
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1))
-def test_a_varint_is_what_protobuf_writes(number: int) -> None:
+def test_varint_encoding_matches_protobuf(number: int) -> None:
     assert (b"\x08" + varint(number) if number else b"") == pb.CompactionRequest(revision=number).SerializeToString()
 
 
 @given(st.binary(max_size=200), st.integers(0, 20_000) | st.integers(0, 3_000_000))
-def test_a_plain_put_is_read_as_protobuf_does(key: bytes, value_bytes: int) -> None:
+def test_fast_put_decoding_matches_protobuf(key: bytes, value_bytes: int) -> None:
     value = bytes(value_bytes)
     message = pb.PutRequest(key=key, value=value).SerializeToString()
     is_common = 0 < len(key) < 128 and value_bytes > 0
@@ -101,7 +101,7 @@ def test_a_plain_put_is_read_as_protobuf_does(key: bytes, value_bytes: int) -> N
         b"t" + b"\x12\x04\x22\x02\x12\x01" * 3,
     ],
 )
-def test_a_command_that_cannot_be_decoded_is_answered_and_changes_nothing(store: Store, command: bytes) -> None:
+def test_malformed_command_returns_error_and_changes_nothing(store: Store, command: bytes) -> None:
     put(store, b"a")
     before = store.digest()
     (result,) = store.apply([command], store.time_ms)
@@ -110,27 +110,27 @@ def test_a_command_that_cannot_be_decoded_is_answered_and_changes_nothing(store:
 
 
 @given(st.lists(st.builds(bytes.__add__, st.sampled_from([b"p", b"d", b"t", b"c", b"g", b"r", b"e"]), st.binary())))
-def test_no_bytes_make_apply_raise(commands_: list[bytes]) -> None:
+def test_apply_never_raises_on_arbitrary_bytes(commands_: list[bytes]) -> None:
     assert len(Store().apply(commands_, 1)) == len(commands_)
 
 
-def test_a_transaction_that_is_nested_too_deeply_is_refused(store: Store) -> None:
+def test_too_deeply_nested_txn_is_rejected(store: Store) -> None:
     request = b""
     for _ in range(60):
         request = bytes_field(2, bytes_field(4, request))
     assert apply(store, commands.TXN + request) is EtcdError.MALFORMED
 
 
-def test_a_put_in_an_unusual_order_of_fields_is_a_put(store: Store) -> None:
-    """The last of a field that comes twice counts, and unknown fields are passed over."""
+def test_put_with_unusual_field_order_is_applied(store: Store) -> None:
+    """The last occurrence of a repeated field wins, and unknown fields are skipped."""
     store.apply([b"p" + b"\x12\x01v\x0a\x01x\x0a\x01k\x78\x01"], 1)
     assert keys_and_values(store, b"k") == [(b"k", b"v")]
 
 
-# --- ranges -----------------------------------------------------------------------------------
+# --- Ranges -----------------------------------------------------------------------------------
 
 
-def test_a_range_without_end_is_all_keys_from_there(store: Store) -> None:
+def test_unbounded_range_returns_all_keys_from_start_key(store: Store) -> None:
     for key in (b"a", b"b", b"c"):
         put(store, key)
     assert [key for key, _ in keys_and_values(store, b"b", b"\0")] == [b"b", b"c"]
@@ -138,7 +138,7 @@ def test_a_range_without_end_is_all_keys_from_there(store: Store) -> None:
     assert read(store, b"c", b"a").count == 0
 
 
-def test_count_is_of_the_range_and_more_is_of_the_limit(store: Store) -> None:
+def test_count_covers_whole_range_and_more_reflects_limit(store: Store) -> None:
     for number in range(5):
         put(store, b"key%d" % number)
     response = read(store, b"key", b"kez", limit=2)
@@ -149,7 +149,7 @@ def test_count_is_of_the_range_and_more_is_of_the_limit(store: Store) -> None:
     assert ([kv.key for kv in response.kvs], response.more, response.count) == ([b"key3", b"key4"], False, 5)
 
 
-def test_of_keys_that_sort_alike_the_first_by_key_comes_first_either_way(store: Store) -> None:
+def test_sort_ties_are_in_ascending_key_order_in_both_directions(store: Store) -> None:
     for key in (b"c", b"a", b"b", b"a"):
         put(store, key)
     by_version = {"sort_target": pb.RangeRequest.VERSION}
@@ -158,14 +158,14 @@ def test_of_keys_that_sort_alike_the_first_by_key_comes_first_either_way(store: 
     assert [kv.key for kv in read(store, b"a", b"z", **descending).kvs] == [b"a", b"b", b"c"]
 
 
-def test_the_header_of_an_old_read_is_of_the_present(store: Store) -> None:
+def test_historical_read_has_current_revision_in_header(store: Store) -> None:
     first = put(store, b"a", b"1")
     put(store, b"a", b"2")
     response = read(store, b"a", revision=first)
     assert (response.kvs[0].value, response.header.revision) == (b"1", 3)
 
 
-def test_a_deleted_key_is_still_there_before(store: Store) -> None:
+def test_deleted_key_is_visible_at_earlier_revision(store: Store) -> None:
     revision = put(store, b"a", b"1")
     delete(store, b"a")
     put(store, b"b")
@@ -174,7 +174,7 @@ def test_a_deleted_key_is_still_there_before(store: Store) -> None:
     assert read(store, b"a").count == 0
 
 
-def test_a_key_that_comes_again_begins_anew(store: Store) -> None:
+def test_recreated_key_resets_version_and_create_revision(store: Store) -> None:
     put(store, b"a")
     put(store, b"a")
     delete(store, b"a")
@@ -183,10 +183,10 @@ def test_a_key_that_comes_again_begins_anew(store: Store) -> None:
     assert (kv.create_revision, kv.mod_revision, kv.version) == (revision, revision, 1)
 
 
-# --- puts and deletions -----------------------------------------------------------------------
+# --- Puts and deletions -----------------------------------------------------------------------
 
 
-def test_what_changes_nothing_takes_no_revision(store: Store) -> None:
+def test_commands_that_change_no_key_do_not_advance_revision(store: Store) -> None:
     put(store, b"a")
     assert delete(store, b"x", b"z").header.revision == 2
     assert txn(store, pb.RangeRequest(key=b"a")).header.revision == 2
@@ -196,68 +196,70 @@ def test_what_changes_nothing_takes_no_revision(store: Store) -> None:
 
 
 @pytest.mark.parametrize("options", [{"ignore_value": True}, {"ignore_lease": True}])
-def test_ignoring_what_is_not_there_fails(store: Store, options: dict[str, Any]) -> None:
+def test_ignore_value_or_lease_fails_for_missing_key(store: Store, options: dict[str, Any]) -> None:
     assert apply(store, pb.PutRequest(key=b"a", **options)) is EtcdError.KEY_NOT_FOUND
     put(store, b"a")
     delete(store, b"a")
     assert apply(store, pb.PutRequest(key=b"a", **options)) is EtcdError.KEY_NOT_FOUND
 
 
-def test_one_deletion_is_one_revision_in_the_order_of_keys(store: Store) -> None:
+def test_delete_range_uses_one_revision_and_key_order(store: Store) -> None:
     for key in (b"b", b"c", b"a"):
         put(store, key)
     response = delete(store, b"a", b"z", prev_kv=True)
     assert (response.deleted, response.header.revision) == (3, 5)
     assert [kv.key for kv in response.prev_kvs] == [b"a", b"b", b"c"]
-    assert [(gone.key, gone.version, gone.mod_revision) for gone in store.changes(5)] == [
+    assert [(tombstone.key, tombstone.version, tombstone.mod_revision) for tombstone in store.changes_since(5)] == [
         *[(b"a", 0, 5), (b"b", 0, 5), (b"c", 0, 5)]
     ]
 
 
-# --- transactions -----------------------------------------------------------------------------
+# --- Transactions -----------------------------------------------------------------------------
 
 
 def compare(key: bytes, range_end: bytes = b"", **fields: Any) -> pb.Compare:
     return pb.Compare(key=key, range_end=range_end, **fields)
 
 
-def test_a_read_in_a_transaction_sees_the_writes_before_it(store: Store) -> None:
+def test_txn_read_sees_preceding_writes(store: Store) -> None:
     put(store, b"a", b"old")
-    reading = pb.RangeRequest(key=b"a")
-    at_the_start = pb.RangeRequest(key=b"a", revision=2)
-    response = txn(store, reading, pb.PutRequest(key=b"a", value=b"new"), reading, at_the_start)
-    before, wrote, after, old = response.responses
+    read_op = pb.RangeRequest(key=b"a")
+    read_at_start = pb.RangeRequest(key=b"a", revision=2)
+    response = txn(store, read_op, pb.PutRequest(key=b"a", value=b"new"), read_op, read_at_start)
+    before, put_result, after, old = response.responses
     assert (before.response_range.kvs[0].value, before.response_range.header.revision) == (b"old", 2)
-    assert wrote.response_put.header.revision == 3
+    assert put_result.response_put.header.revision == 3
     assert (after.response_range.kvs[0].value, after.response_range.header.revision) == (b"new", 3)
     assert (old.response_range.kvs[0].value, old.response_range.header.revision) == (b"old", 3)
     assert response.header.revision == 3
 
 
-def test_a_nested_compare_sees_nothing_of_the_writes_before_it(store: Store) -> None:
+def test_nested_compare_does_not_see_preceding_writes(store: Store) -> None:
     nested = pb.TxnRequest(compare=[compare(b"a", target=pb.Compare.VERSION, version=0)])
     response = txn(store, pb.PutRequest(key=b"a"), nested)
     assert response.responses[1].response_txn.succeeded
 
 
-def test_puts_in_a_row_have_an_answer_each(store: Store) -> None:
+def test_consecutive_txn_puts_each_get_a_response(store: Store) -> None:
     put(store, b"b", b"old")
     plain = [pb.RequestOp(request_put=pb.PutRequest(key=key, value=b"new")) for key in (b"a", b"c", b"d", b"e")]
-    asks = pb.RequestOp(request_put=pb.PutRequest(key=b"b", prev_kv=True))
-    response = apply(store, pb.TxnRequest(success=[*plain[:3], asks, plain[3]]))
-    assert [each.WhichOneof("response") for each in response.responses] == ["response_put"] * 5
-    puts = [each.response_put for each in response.responses]
-    assert [(each.header.revision, each.prev_kv.value) for each in puts] == [(3, b"old" * (at == 3)) for at in range(5)]
+    with_prev_kv = pb.RequestOp(request_put=pb.PutRequest(key=b"b", prev_kv=True))
+    response = apply(store, pb.TxnRequest(success=[*plain[:3], with_prev_kv, plain[3]]))
+    assert [item.WhichOneof("response") for item in response.responses] == ["response_put"] * 5
+    puts = [item.response_put for item in response.responses]
+    assert [(item.header.revision, item.prev_kv.value) for item in puts] == [
+        (3, b"old" * (index == 3)) for index in range(5)
+    ]
     assert [kv.version for kv in read(store, b"a", b"z").kvs] == [1, 2, 1, 1, 1]
 
 
-def test_a_nested_transaction_has_an_empty_header(store: Store) -> None:
+def test_nested_txn_has_empty_header(store: Store) -> None:
     response = txn(store, pb.TxnRequest(success=[operation(pb.PutRequest(key=b"a"))]))
     nested = response.responses[0].response_txn
     assert nested.HasField("header") and nested.header == pb.ResponseHeader()
 
 
-def test_a_compare_of_a_range_must_hold_for_each_key_and_for_an_absent_one(store: Store) -> None:
+def test_range_compare_checks_every_key_and_treats_empty_range_as_missing_key(store: Store) -> None:
     is_first = {"target": pb.Compare.VERSION, "version": 1}
     put(store, b"a1")
     put(store, b"a2")
@@ -268,33 +270,31 @@ def test_a_compare_of_a_range_must_hold_for_each_key_and_for_an_absent_one(store
     assert not txn(store, compare=(compare(b"x", b"z", **is_first),)).succeeded
 
 
-def test_compares_that_look_at_more_than_anybody_should_wait_for_are_refused(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("quorate.services.etcd.store.txn.MAX_COMPARED", 5)
+def test_compares_above_cost_limit_are_rejected(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.services.etcd.store.txn.MAX_COMPARE_COST", 5)
     for key in (b"a", b"b", b"c"):
         put(store, key, bytes(1024))
-    is_there = compare(b"a", b"z", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
-    nested = pb.TxnRequest(compare=[is_there])
+    exists = compare(b"a", b"z", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
+    nested = pb.TxnRequest(compare=[exists])
     before = store.digest()
-    assert txn(store, compare=(is_there,)).succeeded
-    assert txn(store, nested, compare=(is_there,)) is EtcdError.TOO_MUCH_TO_COMPARE
-    # Long values count for more.
+    assert txn(store, compare=(exists,)).succeeded
+    assert txn(store, nested, compare=(exists,)) is EtcdError.TOO_MUCH_TO_COMPARE
+    # Comparing long values costs more.
     assert txn(store, compare=(compare(b"a", b"z", target=pb.Compare.VALUE, value=b""),)).succeeded is False
-    same = compare(b"a", b"z", target=pb.Compare.VALUE, value=bytes(1024))
-    assert txn(store, compare=(same,)) is EtcdError.TOO_MUCH_TO_COMPARE
-    # Nobody looks further than at the first key that does not hold.
-    is_gone = compare(b"a", b"z", target=pb.Compare.VERSION)
-    assert not txn(store, compare=(is_gone, is_there, is_there)).succeeded
+    equal_value = compare(b"a", b"z", target=pb.Compare.VALUE, value=bytes(1024))
+    assert txn(store, compare=(equal_value,)) is EtcdError.TOO_MUCH_TO_COMPARE
+    # Evaluation stops at the first key that fails the comparison.
+    is_absent = compare(b"a", b"z", target=pb.Compare.VERSION)
+    assert not txn(store, compare=(is_absent, exists, exists)).succeeded
     assert store.digest() == before
 
 
 @pytest.fixture
 def large_range(store: Store, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
-    """Return a compare that holds for 20 keys, which is too many to compare without a pause."""
-    for name, value in {"MAX_COMPARED": 5, "COMPARED_PER_STEP": 3, "MAX_COMPARED_IN_STEPS": 70}.items():
+    """Return a compare that holds for 20 keys, which is too many to compare in one step."""
+    for name, value in {"MAX_COMPARE_COST": 5, "COMPARE_COST_PER_STEP": 3, "MAX_STEPPED_COMPARE_COST": 70}.items():
         monkeypatch.setattr(f"quorate.services.etcd.store.txn.{name}", value)
-    store.common_format = 4
+    store.cluster_format = 4
     for number in range(20):
         put(store, b"k%02d" % number, b"old")
     return compare(b"k", b"l", target=pb.Compare.VERSION, version=1)
@@ -303,40 +303,43 @@ def large_range(store: Store, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
 def test_large_compares_run_in_steps_from_format_4_on(store: Store, large_range: pb.Compare) -> None:
     write = pb.PutRequest(key=b"done", value=b"1")
     absent = compare(b"x", target=pb.Compare.VERSION, version=1)
-    nested = [pb.TxnRequest(compare=[each]) for each in (absent, large_range, absent)]
+    nested = [pb.TxnRequest(compare=[item]) for item in (absent, large_range, absent)]
     request = pb.TxnRequest(compare=[large_range], success=map(operation, (*nested, write)))
-    assert store.apply([command_of(request)], 1) == []
+    assert store.apply([encode_command(request)], 1) == []
     response = apply(store, request)
     assert response.succeeded and keys_and_values(store, b"done") == [(b"done", b"1")]
-    assert [each.response_txn.succeeded for each in response.responses[:3]] == [False, True, False]
+    assert [item.response_txn.succeeded for item in response.responses[:3]] == [False, True, False]
     assert txn(store, write, compare=(large_range,) * 4) is EtcdError.TOO_MUCH_TO_COMPARE
-    store.common_format = 3
+    store.cluster_format = 3
     assert txn(store, write, compare=(large_range,)) is EtcdError.TOO_MUCH_TO_COMPARE
-    store.common_format = 4
+    store.cluster_format = 4
     put(store, b"k19")
     assert not txn(store, write, compare=(large_range,) * 2).succeeded
 
 
 def test_large_compares_of_a_read_only_transaction_see_one_revision(store: Store, large_range: pb.Compare) -> None:
     reads = pb.RangeRequest(key=b"k19"), pb.RangeRequest(key=b"k", range_end=b"l")
-    reading, revision = store.txn(pb.TxnRequest(compare=[large_range], success=map(operation, reads))), store.revision
-    reading.step(1)
-    reading.step(1)
+    pinned_read, revision = (
+        store.txn(pb.TxnRequest(compare=[large_range], success=map(operation, reads))),
+        store.revision,
+    )
+    pinned_read.step(1)
+    pinned_read.step(1)
     put(store, b"k19", b"new")
     delete(store, b"k10")
     compact(store, store.revision)
-    sweep(store)
-    response = response_of(reading.finish(), pb.TxnResponse)
+    finish_compaction(store)
+    response = decode_result(pinned_read.finish(), pb.TxnResponse)
     assert response.succeeded and response.header.revision == revision
-    assert [[kv.value for kv in each.response_range.kvs] for each in response.responses] == [[b"old"], [b"old"] * 20]
+    assert [[kv.value for kv in item.response_range.kvs] for item in response.responses] == [[b"old"], [b"old"] * 20]
 
 
 @pytest.mark.parametrize("result", range(4))
-def test_no_compare_holds_of_a_value_that_is_not_there(store: Store, result: Any) -> None:
+def test_value_compare_always_fails_for_missing_key(store: Store, result: Any) -> None:
     assert not txn(store, compare=(compare(b"a", target=pb.Compare.VALUE, value=b"", result=result),)).succeeded
 
 
-def test_a_compare_whose_number_is_of_another_target_compares_with_nought(store: Store) -> None:
+def test_compare_with_operand_for_another_target_uses_zero(store: Store) -> None:
     put(store, b"a")
     mismatch = compare(b"a", target=pb.Compare.VERSION, mod_revision=1)
     assert not txn(store, compare=(mismatch,)).succeeded
@@ -355,8 +358,8 @@ def test_a_compare_whose_number_is_of_another_target_compares_with_nought(store:
         (pb.TxnRequest(success=[pb.RequestOp()]), EtcdError.KEY_NOT_FOUND),
     ],
 )
-def test_a_transaction_fails_as_a_whole_wherever_the_fault_is(store: Store, request_: Any, error: EtcdError) -> None:
-    """Revision 5 would be the transaction's own."""
+def test_error_in_nested_operation_fails_the_whole_txn(store: Store, request_: Any, error: EtcdError) -> None:
+    """Revision 5 is the one that the transaction itself would create."""
     for _ in range(3):
         put(store, b"a")
     compact(store, 3)
@@ -366,46 +369,49 @@ def test_a_transaction_fails_as_a_whole_wherever_the_fault_is(store: Store, requ
     assert store.digest() == before
 
 
-def test_a_fault_on_the_way_not_taken_does_no_harm(store: Store) -> None:
-    faulty = [operation(pb.PutRequest(key=b"x", lease=9)), operation(pb.RangeRequest(key=b"x", revision=99))]
-    response = apply(store, pb.TxnRequest(success=[operation(pb.PutRequest(key=b"a"))], failure=faulty))
+def test_error_in_untaken_branch_is_ignored(store: Store) -> None:
+    invalid_operations = [
+        operation(pb.PutRequest(key=b"x", lease=9)),
+        operation(pb.RangeRequest(key=b"x", revision=99)),
+    ]
+    response = apply(store, pb.TxnRequest(success=[operation(pb.PutRequest(key=b"a"))], failure=invalid_operations))
     assert response.succeeded and store.revision == 2
 
 
-def test_a_key_that_a_transaction_writes_twice_has_one_version_at_its_revision(store: Store) -> None:
-    """No door lets this through at one level, but a put and then a deletion in nested transactions do come."""
+def test_key_written_twice_in_txn_has_only_its_last_state_at_that_revision(store: Store) -> None:
+    """Validation rejects this within one transaction, but permits a put and then a deletion in nested ones."""
     nested = pb.TxnRequest(success=[operation(pb.DeleteRangeRequest(key=b"a"))])
     put(store, b"a", b"before")
     txn(store, pb.PutRequest(key=b"a", value=b"during"), nested)
-    assert [(version.value, version.version) for version in store.changes(3)] == [(b"during", 2), (b"", 0)]
-    assert store.at(b"a", 3) is None
-    *_, gone = store.changes(3)
-    before = store.version_before(gone)
+    assert [(version.value, version.version) for version in store.changes_since(3)] == [(b"during", 2), (b"", 0)]
+    assert store.get_at(b"a", 3) is None
+    *_, tombstone = store.changes_since(3)
+    before = store.version_before(tombstone)
     assert before is not None and before.value == b"before"
 
 
-def test_a_put_that_keeps_the_value_of_what_its_transaction_deleted_keeps_it(store: Store) -> None:
+def test_ignore_value_keeps_value_deleted_earlier_in_same_txn(store: Store) -> None:
     put(store, b"a", b"kept")
     txn(store, pb.DeleteRangeRequest(key=b"a"), pb.PutRequest(key=b"a", ignore_value=True))
     assert keys_and_values(store, b"a") == [(b"a", b"kept")]
 
 
-def test_only_ranges_on_both_ways_make_a_transaction_that_needs_no_consensus(store: Store) -> None:
-    reading, writing = operation(pb.RangeRequest(key=b"a")), operation(pb.PutRequest(key=b"a"))
-    assert is_read_only(pb.TxnRequest(success=[reading], failure=[reading]))
-    assert not is_read_only(pb.TxnRequest(success=[reading], failure=[writing]))
-    assert not is_read_only(pb.TxnRequest(success=[operation(pb.TxnRequest(success=[reading]))]))
+def test_txn_is_read_only_if_both_branches_contain_only_ranges(store: Store) -> None:
+    read_op, write_op = operation(pb.RangeRequest(key=b"a")), operation(pb.PutRequest(key=b"a"))
+    assert is_read_only(pb.TxnRequest(success=[read_op], failure=[read_op]))
+    assert not is_read_only(pb.TxnRequest(success=[read_op], failure=[write_op]))
+    assert not is_read_only(pb.TxnRequest(success=[operation(pb.TxnRequest(success=[read_op]))]))
     put(store, b"a", b"1")
-    response = response_of(store.txn(pb.TxnRequest(success=[reading])).finish(), pb.TxnResponse)
+    response = decode_result(store.txn(pb.TxnRequest(success=[read_op])).finish(), pb.TxnResponse)
     assert response.responses[0].response_range.kvs[0].value == b"1"
     future = operation(pb.RangeRequest(key=b"a", revision=3))
     assert store.txn(pb.TxnRequest(success=[future])).finish().error is EtcdError.FUTURE_REVISION
 
 
-# --- compaction -------------------------------------------------------------------------------
+# --- Compaction -------------------------------------------------------------------------------
 
 
-def test_compaction_refuses_what_is_before_it_and_not_its_own_revision(store: Store) -> None:
+def test_compaction_rejects_older_reads_but_keeps_its_own_revision(store: Store) -> None:
     for value in (b"1", b"2", b"3"):
         put(store, b"a", value)
     assert compact(store, 5) is EtcdError.FUTURE_REVISION
@@ -415,92 +421,92 @@ def test_compaction_refuses_what_is_before_it_and_not_its_own_revision(store: St
     assert read(store, b"a", revision=5) is EtcdError.FUTURE_REVISION
     assert keys_and_values(store, b"a", revision=3) == [(b"a", b"2")]
     assert keys_and_values(store, b"a", revision=-7) == [(b"a", b"3")]
-    with pytest.raises(Compacted) as caught:
-        store.changes(2)
+    with pytest.raises(CompactedError) as caught:
+        store.changes_since(2)
     assert caught.value.revision == 3
-    with pytest.raises(Compacted):
-        store.at(b"a", 2)
+    with pytest.raises(CompactedError):
+        store.get_at(b"a", 2)
 
 
-def test_a_new_store_may_be_compacted_at_nought_once(store: Store) -> None:
-    """As etcd, whose compacted revision begins at -1."""
+def test_new_store_can_be_compacted_at_revision_zero_once(store: Store) -> None:
+    """This matches etcd, whose compacted revision starts at -1."""
     assert compact(store, -1) is EtcdError.COMPACTED
     assert compact(store, 0).header.revision == 1
     assert compact(store, 0) is EtcdError.COMPACTED
 
 
-def test_a_deletion_is_remembered_until_a_later_revision_is_compacted(store: Store) -> None:
-    """Who watches from this revision on has to be told of it."""
+def test_tombstone_is_kept_until_a_later_revision_is_compacted(store: Store) -> None:
+    """A watch that starts at the compacted revision must still receive the deletion."""
     put(store, b"a", b"1")
     put(store, b"b")
     delete(store, b"b")
     compact(store, 4)
     put(store, b"a", b"2")
     for _ in range(2):
-        assert [version.mod_revision for version in store.changes(4)] == [4, 5]
-        sweep(store)
-    assert store.summary()["versions"] == 3
+        assert [version.mod_revision for version in store.changes_since(4)] == [4, 5]
+        finish_compaction(store)
+    assert store.stats()["versions"] == 3
     compact(store, 5)
-    sweep(store)
-    assert store.summary()["versions"] == 1
+    finish_compaction(store)
+    assert store.stats()["versions"] == 1
 
 
-def test_there_is_nothing_before_a_change_if_that_is_compacted(store: Store) -> None:
+def test_version_before_is_none_if_previous_revision_is_compacted(store: Store) -> None:
     put(store, b"a", b"1")
     put(store, b"a", b"2")
     put(store, b"a", b"3")
     compact(store, 3)
-    second, third = store.changes(3)
+    second, third = store.changes_since(3)
     assert store.version_before(second) is None
     assert store.version_before(third) == second
 
 
-def test_a_sweep_gives_back_all_that_was_forgotten(store: Store) -> None:
+def test_compaction_frees_all_obsolete_versions(store: Store) -> None:
     for _ in range(3):
         for number in range(3000):
             put(store, b"key%d" % number)
     delete(store, b"key2", b"key3")
     compact(store, store.revision)
-    left = store.summary()["keys"]
-    assert 0 < left < 3000
+    remaining_keys = store.stats()["keys"]
+    assert 0 < remaining_keys < 3000
     assert store.size_bytes == sum(256 + len(key) for key, _ in keys_and_values(store, b"\0", b"\0"))
-    assert store.sweep(1)
-    sweep(store)
-    assert store.summary()["versions"] == 3000, "what this revision deleted is remembered"
+    assert store.compact_step(1)
+    finish_compaction(store)
+    assert store.stats()["versions"] == 3000, "the tombstones of the compaction revision should be kept"
     put(store, b"key1")
     compact(store, store.revision)
-    sweep(store)
-    assert store.summary()["versions"] == left
+    finish_compaction(store)
+    assert store.stats()["versions"] == remaining_keys
     assert store.digest()
 
 
-def test_what_is_left_of_very_many_keys_is_found_after_the_sweep(store: Store) -> None:
-    """The index makes itself smaller on the way."""
+def test_remaining_keys_are_readable_after_compacting_many_deletions(store: Store) -> None:
+    """The key index shrinks during the compaction."""
     for number in range(30_000):
         put(store, b"key%05d" % number)
     delete(store, b"key", b"key29")
     put(store, b"key29000")
     compact(store, store.revision)
-    sweep(store)
-    assert store.summary()["versions"] == 1000
+    finish_compaction(store)
+    assert store.stats()["versions"] == 1000
     assert all(keys_and_values(store, b"key%05d" % number) for number in range(29_000, 30_000))
 
 
-def test_the_sweep_goes_on_from_one_compaction_into_the_next(store: Store) -> None:
+def test_unfinished_compaction_continues_into_the_next_one(store: Store) -> None:
     for number in range(10):
         put(store, b"%d" % number)
         put(store, b"0")
     compact(store, 10)
-    assert store.sweep(3)
+    assert store.compact_step(3)
     compact(store, store.revision)
-    sweep(store)
-    assert store.summary()["versions"] == 10
+    finish_compaction(store)
+    assert store.stats()["versions"] == 10
 
 
-# --- leases -----------------------------------------------------------------------------------
+# --- Leases -----------------------------------------------------------------------------------
 
 
-def test_a_lease_is_granted_once_and_says_its_ttl(store: Store) -> None:
+def test_lease_grant_returns_ttl_and_rejects_duplicate_id(store: Store) -> None:
     response = apply(store, commands.grant(7, 10))
     assert (response.ID, response.TTL) == (7, 10)
     assert [(change.lease.lease_id, change.granted) for change in store.lease_changes] == [(7, True)]
@@ -512,20 +518,24 @@ def test_a_lease_is_granted_once_and_says_its_ttl(store: Store) -> None:
     assert apply(store, commands.grant(-5, 10)).ID == -5
 
 
-def test_the_end_of_a_lease_deletes_its_keys_in_one_revision_and_in_their_order(store: Store) -> None:
+def test_revoke_deletes_attached_keys_in_one_revision_in_key_order(store: Store) -> None:
     apply(store, commands.grant(7, 10))
     for key in (b"c", b"a", b"b"):
         put(store, key, lease=7)
     put(store, b"other")
     revision = apply(store, commands.revoke(7)).header.revision
     assert revision == 6
-    assert [(gone.key, gone.mod_revision) for gone in store.changes(6)] == [(b"a", 6), (b"b", 6), (b"c", 6)]
+    assert [(tombstone.key, tombstone.mod_revision) for tombstone in store.changes_since(6)] == [
+        (b"a", 6),
+        (b"b", 6),
+        (b"c", 6),
+    ]
     assert [(change.lease.lease_id, change.granted) for change in store.lease_changes] == [(7, False)]
     assert apply(store, commands.revoke(7)) is EtcdError.LEASE_NOT_FOUND
     assert not store.leases
 
 
-def test_a_key_hangs_on_the_lease_of_its_last_put(store: Store) -> None:
+def test_key_is_attached_to_the_lease_of_its_last_put(store: Store) -> None:
     apply(store, commands.grant(7, 10))
     apply(store, commands.grant(8, 10))
     put(store, b"moved", lease=7)
@@ -541,28 +551,28 @@ def test_a_key_hangs_on_the_lease_of_its_last_put(store: Store) -> None:
     assert [key for key, _ in keys_and_values(store, b"\0", b"\0")] == [b"freed", b"moved"]
 
 
-def test_the_end_of_an_earlier_lease_does_nothing_to_a_later_one_of_the_same_id(store: Store) -> None:
+def test_stale_expiry_does_not_affect_new_lease_with_same_id(store: Store) -> None:
     apply(store, commands.grant(7, 10))
-    first = store.leases[7].generation
+    first = store.leases[7].epoch
     apply(store, commands.revoke(7))
     apply(store, commands.grant(7, 10))
     put(store, b"a", lease=7)
     assert apply(store, commands.expire(7, first)).header.revision == 2
     assert 7 in store.leases
-    apply(store, commands.expire(7, store.leases[7].generation))
+    apply(store, commands.expire(7, store.leases[7].epoch))
     assert not store.leases and not keys_and_values(store, b"a")
 
 
-def test_a_put_with_a_lease_that_there_is_not_fails(store: Store) -> None:
+def test_put_with_unknown_lease_fails(store: Store) -> None:
     assert apply(store, pb.PutRequest(key=b"a", lease=7)) is EtcdError.LEASE_NOT_FOUND
     assert store.revision == 1
 
 
-# --- quota ------------------------------------------------------------------------------------
+# --- Quota ------------------------------------------------------------------------------------
 
 
-def test_the_quota_of_a_node_does_not_decide_what_is_applied() -> None:
-    """Whoever raised it, one node after the other, had nodes that held different data."""
+def test_local_quota_does_not_affect_apply() -> None:
+    """Regression test: raising the quota one node at a time used to make the replicas diverge."""
     stores = [Store(quota_bytes) for quota_bytes in (1_000, 1 << 30)]
     puts = [pb.PutRequest(key=b"a", value=bytes(300)), pb.PutRequest(key=b"b", value=bytes(300), prev_kv=True)]
     batch: list[Message | bytes] = [
@@ -570,13 +580,13 @@ def test_the_quota_of_a_node_does_not_decide_what_is_applied() -> None:
         pb.TxnRequest(success=[operation(put) for put in puts]),
         commands.grant(1, 10),
     ]
-    results = [store.apply([*map(command_of, batch)], 1) for store in stores]
+    results = [store.apply([*map(encode_command, batch)], 1) for store in stores]
     assert results[0] == results[1]
     assert stores[0].digest() == stores[1].digest()
 
 
-class AtOnce:
-    """`Proposer`: what a door proposes is applied."""
+class ImmediateProposer:
+    """A `Proposer` that applies each command to the store immediately."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -585,41 +595,41 @@ class AtOnce:
         [result] = apply_all(self._store, [command])
         waiter.reply(result.body)
 
-    def propose_as_leader(self, commands: Any, waiters: Any, generation: int) -> None: ...
+    def propose_as_leader(self, commands: Any, waiters: Any, term: int) -> None: ...
 
 
-def test_a_full_store_takes_deletions_and_compactions_and_then_puts_again() -> None:
+def test_full_store_accepts_puts_again_after_delete_and_compaction() -> None:
     store = Store(quota_bytes=100_000)
-    calls: Any = KeyCalls(store, AtOnce(store), Stage().reads, 128)
+    server: Any = KvServer(store, ImmediateProposer(store), PipelineHarness().reads, 128)
 
-    def asked(ask: Any, request: Message) -> str:
+    def error_message(handler: Any, request: Message) -> str:
         call = RecordedCall()
-        ask(call, request.SerializeToString())
+        handler(call, request.SerializeToString())
         return "" if call.failure is None else call.failure[1]
 
     value = bytes(10_000)
-    answers = [asked(calls.put, pb.PutRequest(key=b"a", value=value)) for _ in range(10)]
-    assert answers == [""] * 9 + [EtcdError.NO_SPACE.message]
+    errors = [error_message(server.put, pb.PutRequest(key=b"a", value=value)) for _ in range(10)]
+    assert errors == [""] * 9 + [EtcdError.NO_SPACE.message]
     before = store.digest()
-    writing = operation(pb.PutRequest(key=b"b", value=value))
-    nested = operation(pb.TxnRequest(failure=[writing]))
-    assert asked(calls.txn, pb.TxnRequest(failure=[writing])) == EtcdError.NO_SPACE.message
-    assert asked(calls.txn, pb.TxnRequest(success=[nested])) == EtcdError.NO_SPACE.message
+    write_op = operation(pb.PutRequest(key=b"b", value=value))
+    nested = operation(pb.TxnRequest(failure=[write_op]))
+    assert error_message(server.txn, pb.TxnRequest(failure=[write_op])) == EtcdError.NO_SPACE.message
+    assert error_message(server.txn, pb.TxnRequest(success=[nested])) == EtcdError.NO_SPACE.message
     assert store.digest() == before
-    assert asked(calls.txn, pb.TxnRequest(success=[operation(pb.DeleteRangeRequest(key=b"a"))])) == ""
-    assert asked(calls.compact, pb.CompactionRequest(revision=store.revision)) == ""
+    assert error_message(server.txn, pb.TxnRequest(success=[operation(pb.DeleteRangeRequest(key=b"a"))])) == ""
+    assert error_message(server.compact, pb.CompactionRequest(revision=store.revision)) == ""
     assert store.size_bytes == 0
-    assert asked(calls.put, pb.PutRequest(key=b"a", value=value)) == ""
+    assert error_message(server.put, pb.PutRequest(key=b"a", value=value)) == ""
 
 
-def test_a_lease_counts_for_what_it_takes(store: Store) -> None:
-    """Else a client could fill the memory with leases long before the quota is reached."""
+def test_store_size_accounts_for_lease_memory(store: Store) -> None:
+    """Otherwise, a client could exhaust the memory with leases long before it reaches the quota."""
     grants = [commands.grant(number << 40, 60) for number in range(1, 5001)]
     tracemalloc.start()
     try:
         for command in grants:
             store.apply([command], 1)
-        taken_bytes = tracemalloc.get_traced_memory()[0]
+        allocated_bytes = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert taken_bytes <= store.size_bytes <= 2 * taken_bytes
+    assert allocated_bytes <= store.size_bytes <= 2 * allocated_bytes

@@ -1,5 +1,8 @@
-"""Whatever a store is told, it answers like the model; replicas stay equal wherever their sweeps are; snapshots are
-exact, whatever is written, compacted and swept while they are taken."""
+"""Property-based tests that compare the etcd store with a reference model.
+
+They also check that replicas stay equal regardless of their compaction progress, and that snapshots are exact despite
+concurrent writes and compactions.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +23,24 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from quorate.runtime.steps import finish
+from quorate.runtime.steps import run_to_completion
 from quorate.services.common import sorted_keys
 from quorate.services.etcd.mvcc import range as mvcc_range
 from quorate.services.etcd.mvcc import read_view, revision_log
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.pinned_read import Reading
+from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.snapshot import SnapshotWriter
-from quorate.services.etcd.store.store import Compacted, Store
+from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.etcd.store_helpers import RESPONSES, apply_all, command_of, response_of
-from tests.support.etcd.store_model import Model, Refusal
+from tests.support.etcd.store_helpers import RESPONSE_TYPES, apply_all, decode_result, encode_command
+from tests.support.etcd.store_model import ModelError, StoreModel
 
 keys = st.sampled_from([b"a", b"aa", b"ab", b"b", b"c", b"\0", b"\xff"])
 range_ends = st.sampled_from([b"", b"", b"\0", b"aa", b"b", b"c", b"\xff", b"a"])
 values = st.sampled_from([b"", b"x", b"y", b"z" * 200])
 leases = st.integers(1, 3)
 maybe_lease = st.sampled_from([0, 0, 0, 1, 2, 3, -1])
-few = st.integers(0, 3)
+small_ints = st.integers(0, 3)
 revisions = st.one_of(st.just(0), st.integers(-1, 30))
 
 ranges = st.builds(
@@ -55,7 +58,7 @@ ranges = st.builds(
     min_create_revision=st.sampled_from([0, 0, 0, 3, 10]),
     max_create_revision=st.sampled_from([0, 0, 0, 3, 10]),
 )
-plain_ranges = st.builds(pb.RangeRequest, key=keys, range_end=range_ends, limit=few, sort_order=few)
+plain_ranges = st.builds(pb.RangeRequest, key=keys, range_end=range_ends, limit=small_ints, sort_order=small_ints)
 puts = st.builds(
     pb.PutRequest,
     key=keys,
@@ -69,11 +72,11 @@ deletions = st.builds(pb.DeleteRangeRequest, key=keys, range_end=range_ends, pre
 
 
 targets = st.one_of(
-    st.builds(lambda n: {"target": pb.Compare.VERSION, "version": n}, few),
+    st.builds(lambda n: {"target": pb.Compare.VERSION, "version": n}, small_ints),
     st.builds(lambda n: {"target": pb.Compare.CREATE, "create_revision": n}, st.integers(0, 15)),
     st.builds(lambda n: {"target": pb.Compare.MOD, "mod_revision": n}, st.integers(0, 15)),
     st.builds(lambda v: {"target": pb.Compare.VALUE, "value": v}, values),
-    st.builds(lambda n: {"target": pb.Compare.LEASE, "lease": n}, few),
+    st.builds(lambda n: {"target": pb.Compare.LEASE, "lease": n}, small_ints),
     st.builds(lambda n: {"target": n}, st.integers(0, 4)),
 )
 compares = st.builds(
@@ -85,12 +88,12 @@ compares = st.builds(
 )
 
 
-def written_by(operation: pb.RequestOp) -> set[bytes]:
+def put_keys(operation: pb.RequestOp) -> set[bytes]:
     if operation.HasField("request_put"):
         return {operation.request_put.key}
     if operation.HasField("request_txn"):
         request = operation.request_txn
-        return {key for branch in (request.success, request.failure) for op in branch for key in written_by(op)}
+        return {key for branch in (request.success, request.failure) for op in branch for key in put_keys(op)}
     return set()
 
 
@@ -101,19 +104,19 @@ def may_delete(operation: pb.RequestOp) -> bool:
     return operation.HasField("request_delete_range")
 
 
-def without_clashes(operations: list[pb.RequestOp]) -> list[pb.RequestOp]:
-    """As the door has it: no key is put twice, and here none is put after a deletion."""
-    kept: list[pb.RequestOp] = []
+def without_conflicts(operations: list[pb.RequestOp]) -> list[pb.RequestOp]:
+    """Drop conflicting operations: a second put of a key, which validation rejects, and any put after a deletion."""
+    accepted: list[pb.RequestOp] = []
     written: set[bytes] = set()
     deleted = False
     for operation in operations:
-        own = written_by(operation)
-        if own & written or (own and deleted):
+        operation_keys = put_keys(operation)
+        if operation_keys & written or (operation_keys and deleted):
             continue
-        written |= own
+        written |= operation_keys
         deleted = deleted or may_delete(operation)
-        kept.append(operation)
-    return kept
+        accepted.append(operation)
+    return accepted
 
 
 simple_operations = st.one_of(
@@ -124,7 +127,7 @@ simple_operations = st.one_of(
 
 
 def transactions(operations: st.SearchStrategy[pb.RequestOp]) -> st.SearchStrategy[pb.TxnRequest]:
-    branches = st.lists(operations, max_size=4).map(without_clashes)
+    branches = st.lists(operations, max_size=4).map(without_conflicts)
     return st.builds(pb.TxnRequest, compare=st.lists(compares, max_size=2), success=branches, failure=branches)
 
 
@@ -137,63 +140,65 @@ operations = st.recursive(
 
 @dataclass
 class OpenSnapshot:
+    """A snapshot that is still being written, with the digest that it must restore to."""
+
     writer: SnapshotWriter
     digest: str
-    slices: list[bytes]
-    behind: list[list[bytes]]
-    """Batches applied since it was begun."""
+    chunks: list[bytes]
+    later_batches: list[list[bytes]]
+    """The batches applied since the snapshot was started."""
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Two replicas and the model.  Both apply the same, and sweep each at its own times."""
+    """Applies the same commands to the model and to two replicas, which run their compaction steps independently."""
 
     granted = Bundle("granted")
 
     @initialize(in_pieces=st.booleans())
-    def begin(self, in_pieces: bool) -> None:
-        self.model = Model()
-        self.first = self.in_pieces() if in_pieces else Store()
-        self.second = self.in_pieces()
+    def inject(self, is_incremental: bool) -> None:
+        self.model = StoreModel()
+        self.first = self.make_incremental_store() if is_incremental else Store()
+        self.second = self.make_incremental_store()
         self.time_ms = 0
         self.snapshot: OpenSnapshot | None = None
-        self.readings: list[tuple[Reading, type[Message], Any]] = []
-        """(under way, kind of the response, what it is to be)"""
+        self.pending_reads: list[tuple[PinnedRead, type[Message], Any]] = []
+        """The reads in progress, each with its response type and expected response."""
 
-    def in_pieces(self) -> Store:
-        """One that deletes no two keys at once."""
+    def make_incremental_store(self) -> Store:
+        """Return a store that deletes only one key per step."""
         store = Store()
-        store.deleted_at_once = 1
+        store.delete_batch_size = 1
         return store
 
-    def perform(self, request: Any, expected: Any) -> Any:
-        command = command_of(request)
+    def perform(self, request: Any, run_model: Any) -> Any:
+        command = encode_command(request)
         try:
-            wanted = expected()
-        except Refusal as refusal:
-            wanted = refusal.error
+            expected = run_model()
+        except ModelError as rejection:
+            expected = rejection.error
         self.time_ms += 1
         while not (results := self.first.apply([command], self.time_ms)):
             pass
         (result,) = results
-        (same,) = apply_all(self.second, [command], self.time_ms)
-        kind = RESPONSES[command[:1]]
-        assert response_of(same, kind) == wanted
-        if result.answer is None:
-            assert result == same
+        (second_result,) = apply_all(self.second, [command], self.time_ms)
+        response_type = RESPONSE_TYPES[command[:1]]
+        assert decode_result(second_result, response_type) == expected
+        if result.lazy_response is None:
+            assert result == second_result
         else:
-            self.readings.append((self.first.complete(result), kind, wanted))
+            self.pending_reads.append((self.first.build_response(result), response_type, expected))
         if self.snapshot is not None:
-            self.snapshot.behind.append([command])
-        return wanted
+            self.snapshot.later_batches.append([command])
+        return expected
 
-    # --- writes ---
+    # --- Writes -------------
 
     @rule(request=puts)
     def put(self, request: pb.PutRequest) -> None:
         self.perform(request, lambda: self.model.put(request))
 
     @rule(key=keys, value=values)
-    def put_plainly(self, key: bytes, value: bytes) -> None:
+    def plain_put(self, key: bytes, value: bytes) -> None:
         request = pb.PutRequest(key=key, value=value)
         self.perform(request, lambda: self.model.put(request))
 
@@ -206,8 +211,8 @@ class StoreMachine(RuleBasedStateMachine):
         self.perform(request, lambda: self.model.txn(request))
 
     @rule(back=st.integers(-1, 20))
-    def compact(self, back: int) -> None:
-        request = pb.CompactionRequest(revision=self.model.revision - back)
+    def compact(self, revisions_back: int) -> None:
+        request = pb.CompactionRequest(revision=self.model.revision - revisions_back)
         self.perform(request, lambda: self.model.compact(request))
 
     @rule(target=granted, lease=leases, ttl_s=st.integers(0, 5))
@@ -223,70 +228,72 @@ class StoreMachine(RuleBasedStateMachine):
     def expire(self, lease: tuple[int, int]) -> None:
         self.perform(commands.expire(*lease), lambda: self.model.expire(*lease))
 
-    # --- reads ---
+    # --- Reads -------------
 
     @rule(request=ranges | plain_ranges)
     def range(self, request: pb.RangeRequest) -> None:
-        wanted: Any
+        expected: Any
         try:
-            wanted = self.model.range(request)
-        except Refusal as refusal:
-            wanted = refusal.error
-        assert response_of(self.first.range(request), pb.RangeResponse) == wanted
-        under_way = self.first.read(request)
-        under_way.step(1)
-        self.readings.append((under_way, pb.RangeResponse, wanted))
+            expected = self.model.range(request)
+        except ModelError as rejection:
+            expected = rejection.error
+        assert decode_result(self.first.range(request), pb.RangeResponse) == expected
+        pinned_read = self.first.read(request)
+        pinned_read.step(1)
+        self.pending_reads.append((pinned_read, pb.RangeResponse, expected))
 
     @rule(place=st.integers(0, 20), steps=st.integers(1, 10))
-    def read_on(self, place: int, steps: int) -> None:
-        """Whatever was changed, compacted and swept since it began."""
-        if place < len(self.readings):
-            under_way, kind, wanted = self.readings[place]
+    def continue_read(self, index: int, steps: int) -> None:
+        """Advance a pending read, whose result must be unaffected by later writes and compactions."""
+        if index < len(self.pending_reads):
+            pinned_read, response_type, expected = self.pending_reads[index]
             for _ in range(steps):
-                if under_way.result is None:
-                    under_way.step(1)
-            if under_way.result is not None:
-                assert response_of(under_way.finish(), kind) == wanted
-                del self.readings[place]
+                if pinned_read.result is None:
+                    pinned_read.step(1)
+            if pinned_read.result is not None:
+                assert decode_result(pinned_read.finish(), response_type) == expected
+                del self.pending_reads[index]
 
     @rule(key=keys)
     def get(self, key: bytes) -> None:
-        wanted = self.model.range(pb.RangeRequest(key=key))
-        assert response_of(self.first.get(key), pb.RangeResponse) == wanted
+        expected = self.model.range(pb.RangeRequest(key=key))
+        assert decode_result(self.first.get(key), pb.RangeResponse) == expected
 
     @rule(back=st.integers(0, 20))
-    def follow(self, back: int) -> None:
-        start = self.model.revision - back
+    def read_changes(self, revisions_back: int) -> None:
+        start = self.model.revision - revisions_back
         if start < self.model.compacted:
-            with pytest.raises(Compacted):
-                self.first.changes(start)
+            with pytest.raises(CompactedError):
+                self.first.changes_since(start)
             return
-        changes = list(self.first.changes(start))
+        changes = list(self.first.changes_since(start))
         assert [tuple(map(change.__getattribute__, change.__struct_fields__)) for change in changes] == [
             tuple(change) for change in self.model.all_changes(start)
         ]
         for change in changes:
             before = self.first.version_before(change)
             revision = change.mod_revision - 1
-            known = self.model.states[revision].get(change.key) if revision >= self.model.compacted else None
-            assert (before and before.version) == (known and known.version)
+            expected_before = self.model.states[revision].get(change.key) if revision >= self.model.compacted else None
+            assert (before and before.version) == (expected_before and expected_before.version)
 
-    # --- upkeep ---
+    # --- Maintenance -------------
 
     @rule(store=st.sampled_from(["first", "second"]), versions=st.integers(1, 10))
-    def sweep(self, store: str, versions: int) -> None:
-        getattr(self, store).sweep(versions)
+    def compact_step(self, store: str, versions: int) -> None:
+        getattr(self, store).compact_step(versions)
 
     @rule(versions_per_slice=st.integers(1, 5))
-    def begin_snapshot(self, versions_per_slice: int) -> None:
+    def begin_snapshot(self, versions_per_chunk: int) -> None:
         if self.snapshot is None:
             writer = self.first.snapshot()
-            writer.versions_per_slice = versions_per_slice
+            writer.versions_per_chunk = versions_per_chunk
             self.snapshot = OpenSnapshot(writer, self.first.digest(), [], [])
 
     @rule(count=st.integers(1, 4), abandon=st.sampled_from([False] * 9 + [True]))
-    def take_slices(self, count: int, abandon: bool) -> None:
-        """Once it is whole, the second replica is replaced by what it holds, and catches up."""
+    def take_chunks(self, count: int, abandon: bool) -> None:
+        """Read snapshot chunks. Once the snapshot is complete, restore the second replica from it and let it catch
+        up.
+        """
         if self.snapshot is None:
             return
         if abandon:
@@ -294,21 +301,21 @@ class StoreMachine(RuleBasedStateMachine):
             self.snapshot = None
             return
         for _ in range(count):
-            slice_ = next(self.snapshot.writer, None)
-            if slice_ is None:
-                self.second = self.in_pieces()
+            chunk = next(self.snapshot.writer, None)
+            if chunk is None:
+                self.second = self.make_incremental_store()
                 loader = self.second.restore()
-                for taken in self.snapshot.slices:
-                    loader.feed(taken)
+                for saved_chunk in self.snapshot.chunks:
+                    loader.feed(saved_chunk)
                 loader.finish()
                 assert self.second.digest() == self.snapshot.digest
-                for batch in self.snapshot.behind:
+                for batch in self.snapshot.later_batches:
                     apply_all(self.second, batch, self.time_ms)
                 self.snapshot = None
                 return
-            self.snapshot.slices.append(slice_)
+            self.snapshot.chunks.append(chunk)
 
-    # --- always ---
+    # --- Invariants -------------
 
     @invariant()
     def replicas_are_equal(self) -> None:
@@ -316,55 +323,57 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.first.digest() == self.second.digest()
 
     @invariant()
-    def the_model_is_right(self) -> None:
+    def store_matches_model(self) -> None:
         store, model = self.first, self.model
         assert (store.revision, store.compacted_revision) == (model.revision, model.compacted)
         assert store.size_bytes == model.size_bytes()
-        leases = {id_: (lease.ttl_s, lease.generation, model.keys_of(id_)) for id_, lease in model.leases.items()}
+        leases = {id_: (lease.ttl_s, lease.epoch, model.keys_of(id_)) for id_, lease in model.leases.items()}
         for lease in store.leases.values():
-            assert (lease.ttl_s, lease.generation, {*finish(store.keys_of(lease))}) == leases.pop(lease.lease_id)
+            assert (lease.ttl_s, lease.epoch, {*run_to_completion(store.lease_keys(lease))}) == leases.pop(
+                lease.lease_id
+            )
         assert not leases
 
     def teardown(self) -> None:
-        """Swept to the end, a store holds what the model remembers and no more."""
+        """Check that a fully compacted store holds exactly the versions that the model retains."""
         if not hasattr(self, "model"):
             return
         if self.snapshot is not None:
             self.snapshot.writer.close()
-        for under_way, kind, wanted in self.readings:
-            assert response_of(under_way.finish(), kind) == wanted
-        self.readings.clear()
+        for pinned_read, response_type, expected in self.pending_reads:
+            assert decode_result(pinned_read.finish(), response_type) == expected
+        self.pending_reads.clear()
         for store in (self.first, self.second):
-            while store.sweep(3):
+            while store.compact_step(3):
                 pass
-            assert store.summary()["versions"] == len(list(self.model.all_changes(0)))
+            assert store.stats()["versions"] == len(list(self.model.all_changes(0)))
         assert self.first.digest() == self.second.digest()
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # where it fails, hypothesis looks for a shorter example for up to 300 s
+@pytest.mark.timeout(900)  # After a failure, Hypothesis shrinks the example for up to 300 s.
 @pytest.mark.parametrize(("chunk", "examples"), [(1024, 20), (4, 80)])
 def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int, examples: int) -> None:
-    """With small chunks too, so that a few keys and versions are many chunks."""
-    monkeypatch.setattr(revision_log, "_MAX_CHUNK", chunk)
-    monkeypatch.setattr(sorted_keys, "_MAX_CHUNK", chunk)
-    monkeypatch.setattr(sorted_keys, "_SMALL_CHUNK", chunk // 4)
-    monkeypatch.setattr(read_view, "PIECE", 2)
-    monkeypatch.setattr(mvcc_range, "PIECE", 2)
+    """One run uses a small chunk size, so that a few keys and versions span many chunks."""
+    monkeypatch.setattr(revision_log, "_MAX_CHUNK_SIZE", chunk)
+    monkeypatch.setattr(sorted_keys, "_MAX_CHUNK_KEYS", chunk)
+    monkeypatch.setattr(sorted_keys, "_MERGE_THRESHOLD", chunk // 4)
+    monkeypatch.setattr(read_view, "STEP_COST", 2)
+    monkeypatch.setattr(mvcc_range, "STEP_COST", 2)
     run_state_machine_as_test(
         StoreMachine, settings=settings(max_examples=examples, stateful_step_count=50, deadline=None)
     )
 
 
-one_of_two = st.sampled_from([b"a", b"b"])
+two_keys = st.sampled_from([b"a", b"b"])
 batches = st.lists(
     st.one_of(
-        *[st.builds(pb.PutRequest, key=one_of_two, value=values)] * 4,
-        *[st.builds(pb.PutRequest, key=one_of_two, value=values, lease=st.just(1))] * 2,
-        st.builds(pb.DeleteRangeRequest, key=one_of_two),
+        *[st.builds(pb.PutRequest, key=two_keys, value=values)] * 4,
+        *[st.builds(pb.PutRequest, key=two_keys, value=values, lease=st.just(1))] * 2,
+        st.builds(pb.DeleteRangeRequest, key=two_keys),
         st.just(commands.revoke(1)),
         st.just(commands.grant(1, 10)),
-    ).map(command_of),
+    ).map(encode_command),
     min_size=1,
     max_size=30,
 )
@@ -372,24 +381,24 @@ batches = st.lists(
 
 @settings(max_examples=100)
 @given(batches, st.booleans(), st.data())
-def test_a_batch_comes_to_what_its_commands_come_to_one_by_one(
+def test_batch_is_equivalent_to_applying_its_commands_one_by_one(
     batch: list[bytes], has_alarm: bool, data: st.DataObject
 ) -> None:
-    """Plain puts in a row are done together; an alarm refuses them all."""
-    at_once, one_by_one = Store(), Store()
+    """Consecutive plain puts take a batched fast path, and an alarm must reject all of them."""
+    batched, one_by_one = Store(), Store()
     batch = [commands.grant(1, 10), *batch]
     if has_alarm:
         alarm = commands.ALARM + pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE").SerializeToString()
-        assert at_once.apply([alarm], 1) == one_by_one.apply([alarm], 1)
-    results = at_once.apply(batch, 1)
+        assert batched.apply([alarm], 1) == one_by_one.apply([alarm], 1)
+    results = batched.apply(batch, 1)
     assert results == [result for command in batch for result in one_by_one.apply([command], 1)]
-    assert list(at_once.snapshot()) == list(one_by_one.snapshot())
-    assert [lease.keys for lease in at_once.leases.values()] == [lease.keys for lease in one_by_one.leases.values()]
-    compaction = command_of(pb.CompactionRequest(revision=data.draw(st.integers(1, at_once.revision))))
-    assert at_once.apply([compaction], 2) == one_by_one.apply([compaction], 2)
+    assert list(batched.snapshot()) == list(one_by_one.snapshot())
+    assert [lease.keys for lease in batched.leases.values()] == [lease.keys for lease in one_by_one.leases.values()]
+    compaction = encode_command(pb.CompactionRequest(revision=data.draw(st.integers(1, batched.revision))))
+    assert batched.apply([compaction], 2) == one_by_one.apply([compaction], 2)
     restored = Store()
     loader = restored.restore()
-    for part in at_once.snapshot():
+    for part in batched.snapshot():
         loader.feed(part)
     loader.finish()
-    assert at_once.size_bytes == one_by_one.size_bytes == restored.size_bytes
+    assert batched.size_bytes == one_by_one.size_bytes == restored.size_bytes

@@ -1,4 +1,4 @@
-"""The index of ranges against a list of them that is searched from end to end."""
+"""Tests for `RangeIndex`, compared with a linear search through a list of ranges."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd.watch.range_index import NO_END, SINGLE, RangeIndex, prefix_end
+from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY, RangeIndex, prefix_end
 
 KEYS = st.text("ab\xff", min_size=1, max_size=4).map(lambda text: text.encode("latin-1"))
-ENDS = st.one_of(st.just(SINGLE), st.just(NO_END), KEYS)
+ENDS = st.one_of(st.just(SINGLE_KEY), st.just(NO_END), KEYS)
 RANGES = st.one_of(
     st.tuples(KEYS, ENDS),
     KEYS.map(lambda key: (key, prefix_end(key))),
@@ -22,94 +22,94 @@ RANGES = st.one_of(
 
 def contains(bounds: tuple[bytes, bytes], key: bytes) -> bool:
     start, end = bounds
-    return key == start if end == SINGLE else start <= key and (end == NO_END or key < end)
+    return key == start if end == SINGLE_KEY else start <= key and (end == NO_END or key < end)
 
 
 @given(st.lists(RANGES, max_size=30), st.lists(st.integers(0, 29), max_size=30), st.lists(KEYS, min_size=1))
-def test_it_finds_what_a_search_through_all_finds(
-    ranges: list[tuple[bytes, bytes]], removed: list[int], keys: list[bytes]
-) -> None:
+def test_find_matches_linear_search(ranges: list[tuple[bytes, bytes]], removed: list[int], keys: list[bytes]) -> None:
     index: RangeIndex[int] = RangeIndex()
-    there = dict(enumerate(ranges))
-    for number, (start, end) in there.items():
+    expected = dict(enumerate(ranges))
+    for number, (start, end) in expected.items():
         index.add(start, end, number)
     for number in removed:
-        if number in there:
-            index.remove(*there.pop(number), number)
+        if number in expected:
+            index.remove(*expected.pop(number), number)
     for key in keys:
-        assert sorted(index.find(key)) == [number for number, bounds in there.items() if contains(bounds, key)]
-    for number, (start, end) in there.items():
+        assert sorted(index.find(key)) == [number for number, bounds in expected.items() if contains(bounds, key)]
+    for number, (start, end) in expected.items():
         index.remove(start, end, number)
     assert not index.has_ranges
     assert not any(index.find(key) for key in keys)
 
 
-def test_it_finds_among_many_ranges_that_are_no_prefixes() -> None:
-    draw = random.Random(5)
+def test_find_among_many_non_prefix_ranges() -> None:
+    rng = random.Random(5)
     index: RangeIndex[int] = RangeIndex()
-    there = {}
+    expected = {}
     for number in range(3_000):
-        start = draw.randrange(10_000)
-        end = start + draw.randrange(1, 300)
-        there[number] = (b"%06d" % start, NO_END if draw.random() < 0.01 else b"%06d-" % end)
-        index.add(*there[number], number)
-    for number in draw.sample(sorted(there), 1_500):
-        index.remove(*there.pop(number), number)
+        start = rng.randrange(10_000)
+        end = start + rng.randrange(1, 300)
+        expected[number] = (b"%06d" % start, NO_END if rng.random() < 0.01 else b"%06d-" % end)
+        index.add(*expected[number], number)
+    for number in rng.sample(sorted(expected), 1_500):
+        index.remove(*expected.pop(number), number)
     for _ in range(200):
-        key = b"%06d" % draw.randrange(10_500)
-        assert sorted(index.find(key)) == [number for number, bounds in there.items() if contains(bounds, key)]
+        key = b"%06d" % rng.randrange(10_500)
+        assert sorted(index.find(key)) == [number for number, bounds in expected.items() if contains(bounds, key)]
 
 
-class CountedKey(bytes):
-    """Counts what is cut from it."""
+class CountingKey(bytes):
+    """A key that counts the slices taken from it and their total size."""
 
-    cuts = 0
-    cut_bytes = 0
+    slice_count = 0
+    sliced_bytes = 0
 
-    def __getitem__(self, place: Any) -> Any:
-        cut = bytes.__getitem__(self, place)
-        CountedKey.cuts += 1
-        CountedKey.cut_bytes += len(cut)
-        return cut
+    def __getitem__(self, index: Any) -> Any:
+        part = bytes.__getitem__(self, index)
+        CountingKey.slice_count += 1
+        CountingKey.sliced_bytes += len(part)
+        return part
 
 
-def test_an_event_looks_at_few_lengths_however_many_there_are() -> None:
-    """20,000 watches of prefixes that all differ in length: each event took 0.1 s."""
+def test_find_checks_bounded_number_of_prefix_lengths() -> None:
+    """Regression test: with 20,000 watches on prefixes of distinct lengths, each event took 0.1 s."""
     index: RangeIndex[int] = RangeIndex()
-    # Long ones first.
+    # Add the longest prefixes first.
     for length in range(2_000, 0, -1):
         index.add(b"a" * length, b"a" * (length - 1) + b"b", length)
     index.add(b"\0", NO_END, 0)
-    CountedKey.cuts = CountedKey.cut_bytes = 0
-    assert list(index.find(CountedKey(b"b" * 3_000))) == [0]
-    assert 0 < CountedKey.cuts <= 65
-    assert CountedKey.cut_bytes <= 64 << 10
+    CountingKey.slice_count = CountingKey.sliced_bytes = 0
+    assert list(index.find(CountingKey(b"b" * 3_000))) == [0]
+    assert 0 < CountingKey.slice_count <= 65
+    assert CountingKey.sliced_bytes <= 64 << 10
     assert sorted(index.find(b"a" * 1_500 + b"b")) == list(range(1_501))
 
 
-def test_it_finds_among_prefixes_of_many_lengths() -> None:
-    """More lengths than are looked at: they come and go, so a prefix is now here, now there."""
-    draw = random.Random(6)
+def test_find_among_prefixes_of_many_lengths() -> None:
+    """There are more prefix lengths than the index tracks, so where it stores a prefix varies as lengths come and
+    go.
+    """
+    rng = random.Random(6)
     index: RangeIndex[int] = RangeIndex()
-    there: dict[int, tuple[bytes, bytes]] = {}
+    expected: dict[int, tuple[bytes, bytes]] = {}
     for number in range(6_000):
-        # Fewer and more in turns.
-        if there and draw.random() < (0.3 if number // 500 % 2 else 0.7):
-            gone = draw.choice(list(there))
-            index.remove(*there.pop(gone), gone)
+        # Alternate between phases in which the index shrinks and grows.
+        if expected and rng.random() < (0.3 if number // 500 % 2 else 0.7):
+            removed = rng.choice(list(expected))
+            index.remove(*expected.pop(removed), removed)
         else:
-            prefix = b"a" * draw.randrange(1, 150) + draw.choice((b"", b"b", b"\xff"))
-            there[number] = draw.choice(((prefix, prefix_end(prefix)), (b"\0", NO_END), (prefix, NO_END)))
-            index.add(*there[number], number)
+            prefix = b"a" * rng.randrange(1, 150) + rng.choice((b"", b"b", b"\xff"))
+            expected[number] = rng.choice(((prefix, prefix_end(prefix)), (b"\0", NO_END), (prefix, NO_END)))
+            index.add(*expected[number], number)
         if number % 10 == 0:
-            key = b"a" * draw.randrange(1, 160) + draw.choice((b"", b"b", b"\xff"))
-            assert sorted(index.find(key)) == [n for n, bounds in sorted(there.items()) if contains(bounds, key)]
-    for number, bounds in there.items():
+            key = b"a" * rng.randrange(1, 160) + rng.choice((b"", b"b", b"\xff"))
+            assert sorted(index.find(key)) == [n for n, bounds in sorted(expected.items()) if contains(bounds, key)]
+    for number, bounds in expected.items():
         index.remove(*bounds, number)
     assert not index.has_ranges
 
 
-def test_all_keys_are_one_range_whenever_it_came() -> None:
+def test_all_keys_range_is_found_regardless_of_when_it_was_added() -> None:
     index: RangeIndex[int] = RangeIndex()
     for length in range(1, 100):
         index.add(b"a" * length, b"a" * (length - 1) + b"b", length)
@@ -125,5 +125,5 @@ def test_all_keys_are_one_range_whenever_it_came() -> None:
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff", NO_END), (b"", NO_END), (b"a\xfe\xff", b"a\xff")]
 )
-def test_the_end_of_a_prefix(prefix: bytes, end: bytes) -> None:
+def test_prefix_end_returns_exclusive_upper_bound(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end

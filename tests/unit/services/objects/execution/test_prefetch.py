@@ -1,17 +1,19 @@
+"""Tests for `ReadSetPredictor`, which predicts the objects that a transaction will read."""
+
 from __future__ import annotations
 
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.objects.execution.prefetch import Foresight
+from quorate.services.objects.execution.prefetch import ReadSetPredictor
 
 
-def test_what_one_transaction_read_the_next_is_given_by_its_own_arguments() -> None:
-    foresight = Foresight()
+def test_read_set_is_predicted_from_arguments_after_one_execution() -> None:
+    predictor = ReadSetPredictor()
     first, second = b'{"source": "a", "target": "b", "amount": 1}', b'{"source": "c", "target": "d", "amount": 1}'
-    assert foresight.guess("transfer", first) == []
-    read = [ObjectName("account", "b"), ObjectName("account", "a"), ObjectName("bank", "main")]
-    foresight.learn("transfer", first, read, [])
-    assert foresight.guess("transfer", second) == [ObjectName("account", "d"), ObjectName("account", "c")]
-    assert foresight.guess("transfer", b'{"source": "e", "target": "e"}') == [ObjectName("account", "e")]
-    assert foresight.guess("transfer", b'{"source": 5}') == foresight.guess("transfer", b"[1") == []
-    foresight.learn("transfer", second, [], [ObjectName("account", "c")])
-    assert foresight.guess("transfer", first) == [ObjectName("account", "b")]
+    assert predictor.predict("transfer", first) == []
+    read_set = [ObjectName("account", "b"), ObjectName("account", "a"), ObjectName("bank", "main")]
+    predictor.learn("transfer", first, read_set, [])
+    assert predictor.predict("transfer", second) == [ObjectName("account", "d"), ObjectName("account", "c")]
+    assert predictor.predict("transfer", b'{"source": "e", "target": "e"}') == [ObjectName("account", "e")]
+    assert predictor.predict("transfer", b'{"source": 5}') == predictor.predict("transfer", b"[1") == []
+    predictor.learn("transfer", second, [], [ObjectName("account", "c")])
+    assert predictor.predict("transfer", first) == [ObjectName("account", "b")]

@@ -18,8 +18,8 @@ import pytest
 
 import quorate
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.api import Freshness
-from quorate.services.objects.frontend import ObjectsDoor
+from quorate.services.api import ReadOptions
+from quorate.services.objects.frontend import ObjectsFrontend
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import Store
 from tests.support.objects_cluster import Cluster
@@ -31,7 +31,7 @@ REQUESTS_PER_ROUND = 16
 
 @dataclass(frozen=True)
 class Step:
-    """What a request does to one object."""
+    """The action that a request performs on one object."""
 
     id: str
     key: str
@@ -42,17 +42,19 @@ class Step:
 
 @dataclass(frozen=True)
 class Seen:
-    """What a step saw of its object before it changed it."""
+    """The state of an object as a step observed it, before the step changed it."""
 
     log: tuple[str, ...]
     revision: int | None
 
 
 class Failed(quorate.ObjectError):
-    """Discards the change.  The argument is what the step saw."""
+    """Raised to discard a step's change. Its argument is the state that the step observed."""
 
 
 class Log(quorate.Object):
+    """An object that records the ID of every step that changes it."""
+
     entries: list[str] = []  # noqa: RUF012
 
     def apply(self, step: Step) -> Seen:
@@ -89,13 +91,16 @@ Result = tuple[tuple[Step, Seen | bool], ...]
 
 @dataclass(frozen=True)
 class Model:
-    """One object.  The store chooses revisions, so the model learns each one from the first response that shows it."""
+    """The sequential model of one object.
+
+    The store chooses revisions, so the model learns each revision from the first response that contains it.
+    """
 
     log: tuple[str, ...] = ()
     revision: int | None = 0
     highest_revision: int = 0
     tasks: frozenset[tuple[str, str, bool]] = frozenset()
-    """(name, id, whether it is due)"""
+    """The pending tasks, each as (name, ID, whether it is due)."""
 
     def observe(self, seen: Seen | bool) -> Model | None:
         """Return the model after this response, or None if the object cannot give it in its current state."""
@@ -124,31 +129,33 @@ def has_sequential_order(results: Sequence[Result], final: dict[str, tuple[Seen,
     """Return whether some order of the requests and due tasks explains the results and the final states and tasks."""
     visited = set()
 
-    def successors(models: dict[str, Model], left: frozenset[int]) -> Iterator[tuple[dict[str, Model], frozenset[int]]]:
-        for number in left:
+    def successors(
+        models: dict[str, Model], remaining: frozenset[int]
+    ) -> Iterator[tuple[dict[str, Model], frozenset[int]]]:
+        for number in remaining:
             after = dict(models)
             for step, seen in results[number]:
                 if (model := after[step.key].observe(seen)) is None:
                     break
                 after[step.key] = model.apply(step)
             else:
-                yield after, left - {number}
+                yield after, remaining - {number}
         for key, model in models.items():
             for task in model.tasks:
                 if task[2]:
                     fired = replace(model, tasks=model.tasks - {task}).apply(Step(task[1], key, "write"))
-                    yield {**models, key: fired}, left
+                    yield {**models, key: fired}, remaining
 
-    def search(models: dict[str, Model], left: frozenset[int]) -> bool:
-        if (state := (*models.values(), left)) in visited:
+    def search(models: dict[str, Model], remaining: frozenset[int]) -> bool:
+        if (state := (*models.values(), remaining)) in visited:
             return False
         visited.add(state)
-        if not left and all(
+        if not remaining and all(
             models[key].observe(seen) and {task[1] for task in models[key].tasks} == tasks
             for key, (seen, tasks) in final.items()
         ):
             return True
-        return any(search(*successor) for successor in successors(models, left))
+        return any(search(*successor) for successor in successors(models, remaining))
 
     return search({key: Model() for key in final}, frozenset(range(len(results))))
 
@@ -156,38 +163,42 @@ def has_sequential_order(results: Sequence[Result], final: dict[str, tuple[Seen,
 # --- the real execution ------------------------------------------------------------------------
 
 
-async def send_random_request(door: ObjectsDoor, random: Random, id: str, keys: Sequence[str], mixed: bool) -> Result:
-    """Send one request.  Unless `mixed`, it is a call that reads no revision, so that batches stay long."""
+async def send_random_request(
+    frontend: ObjectsFrontend, random: Random, id: str, keys: Sequence[str], mixed: bool
+) -> Result:
+    """Send one random request. Unless `mixed` is set, it is a call that reads no revision, so that batches stay
+    long.
+    """
 
-    def draw_step(key: str, actions: Sequence[Action]) -> Step:
+    def random_step(key: str, actions: Sequence[Action]) -> Step:
         return Step(id, key, random.choice(actions), mixed and random.random() < 0.4, random.choice("aaab"))
 
     await asyncio.sleep(random.uniform(0, 0.03))
-    chance = random.random() if mixed else 1.0
-    if chance < 0.05:
-        step = draw_step(keys[0], ["delete"])
-        return ((step, (await door.delete(ObjectName("log", step.key))).answer == b"true"),)
-    if chance < 0.35:
+    roll = random.random() if mixed else 1.0
+    if roll < 0.05:
+        step = random_step(keys[0], ["delete"])
+        return ((step, (await frontend.delete(ObjectName("log", step.key))).value == b"true"),)
+    if roll < 0.35:
         actions: list[Action] = [*(action for action in CALL_ACTIONS if action != "fail"), "delete"]
-        steps = [draw_step(key, actions) for key in keys[: random.randint(1, 2)]]
-        outcome = await door.run("apply_all", msgspec.json.encode({"steps": steps}))
-        assert outcome.problem is None
-        return tuple(zip(steps, msgspec.json.decode(outcome.answer, type=list[Seen]), strict=True))
-    step = draw_step(keys[random.random() < 0.2], CALL_ACTIONS)
-    outcome = await door.call(ObjectName("log", step.key), "apply", msgspec.json.encode({"step": step}))
-    assert (outcome.problem is not None) == (step.action == "fail"), outcome
-    if outcome.problem is not None:
-        return ((step, msgspec.convert(msgspec.json.decode(outcome.problem.details)["arguments"][0], Seen)),)
-    return ((step, msgspec.json.decode(outcome.answer, type=Seen)),)
+        steps = [random_step(key, actions) for key in keys[: random.randint(1, 2)]]
+        result = await frontend.run("apply_all", msgspec.json.encode({"steps": steps}))
+        assert result.problem is None
+        return tuple(zip(steps, msgspec.json.decode(result.value, type=list[Seen]), strict=True))
+    step = random_step(keys[random.random() < 0.2], CALL_ACTIONS)
+    result = await frontend.call(ObjectName("log", step.key), "apply", msgspec.json.encode({"step": step}))
+    assert (result.problem is not None) == (step.action == "fail"), result
+    if result.problem is not None:
+        return ((step, msgspec.convert(msgspec.json.decode(result.problem.details)["arguments"][0], Seen)),)
+    return ((step, msgspec.json.decode(result.value, type=Seen)),)
 
 
-async def read_final(door: ObjectsDoor, store: Store, key: str) -> tuple[Seen, set[str]]:
+async def read_final(frontend: ObjectsFrontend, store: Store, key: str) -> tuple[Seen, set[str]]:
     """Return the stored state of an object, and the ids of the tasks that it still has."""
     target = ObjectName("log", key)
-    shown = await door.call(target, "", b"{}", freshness=Freshness())
-    tasks = [store.task(each) for each in store.tasks.keys(b"", None, len(store.tasks))]
-    bodies = [msgspec.json.decode(task.later.body) for task in tasks if task and task.origin == object_key(target)]
-    seen = Seen(tuple(msgspec.json.decode(shown.answer)["entries"]), shown.revision)
+    read_result = await frontend.call(target, "", b"{}", read_options=ReadOptions())
+    tasks = [store.get_task(task_key) for task_key in store.tasks.keys(b"", None, len(store.tasks))]
+    bodies = [msgspec.json.decode(task.spec.body) for task in tasks if task and task.origin == object_key(target)]
+    seen = Seen(tuple(msgspec.json.decode(read_result.value)["entries"]), read_result.revision)
     return seen, {body["step"]["id"] for body in bodies}
 
 
@@ -196,20 +207,20 @@ def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> 
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
     group = cluster.nodes.group(cluster.leader)
     assert group is not None and isinstance(group.store, Store)
-    door, store = cluster.door(cluster.leader), group.store
+    frontend, store = cluster.door(cluster.leader), group.store
 
-    async def play_round(keys: Sequence[str], mixed: bool) -> None:
-        cluster.pace.longest_s = random.choice([0.0005, 0.001, 0.004])
-        requests = [send_random_request(door, random, str(n), keys, mixed) for n in range(REQUESTS_PER_ROUND)]
+    async def run_round(keys: Sequence[str], mixed: bool) -> None:
+        cluster.pace.max_step_s = random.choice([0.0005, 0.001, 0.004])
+        requests = [send_random_request(frontend, random, str(n), keys, mixed) for n in range(REQUESTS_PER_ROUND)]
         responses = asyncio.gather(*requests)
         while not responses.done():
-            door.tick(group.now_ms())  # starts due tasks; the node's own ticks would rarely fall within a round
+            frontend.tick(group.now_ms())  # starts due tasks; the node's own ticks would rarely fall within a round
             await asyncio.sleep(0.002)
         results = responses.result()
         await asyncio.sleep(0.15)
-        assert not store.due(group.wall_ms(), 1)
-        final = {key: await read_final(door, store, key) for key in keys}
+        assert not store.due_tasks(group.wall_ms(), 1)
+        final = {key: await read_final(frontend, store, key) for key in keys}
         assert has_sequential_order(results, final), "\n".join(map(str, [*results, final]))
 
     for number in range(25):
-        cluster.run(cluster.leader, play_round([f"{number}x", f"{number}y"], mixed=number % 2 == 0))
+        cluster.run(cluster.leader, run_round([f"{number}x", f"{number}y"], mixed=number % 2 == 0))

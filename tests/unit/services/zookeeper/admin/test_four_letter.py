@@ -1,4 +1,4 @@
-"""Four-letter words over a socket."""
+"""Tests for ZooKeeper's four-letter commands, sent over a socket."""
 
 from __future__ import annotations
 
@@ -10,32 +10,32 @@ import pytest
 from quorate.services.zookeeper.admin import four_letter
 from quorate.wire.zookeeper.protocol import Create, Op, PathAndMode, PathAndWatch
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import Raw
+from tests.support.zookeeper.raw_client import RawClient
 
 
-async def ask(endpoint: str, word: bytes) -> str:
-    raw = await Raw.dial(endpoint)
-    raw.send_bytes(word)
+async def send_command(endpoint: str, command: bytes) -> str:
+    raw = await RawClient.dial(endpoint)
+    raw.send_bytes(command)
     async with asyncio.timeout(5):
         return (await raw.reader.read(-1)).decode()
 
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"\r\n"])
-def test_ruok(ending: bytes) -> None:
+def test_ruok_returns_imok(ending: bytes) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            assert await ask(cluster.endpoints[0], b"ruok" + ending) == "imok"
+            assert await send_command(cluster.endpoints[0], b"ruok" + ending) == "imok"
 
     on_simulated_loop(work)
 
 
-def test_srvr_and_stat_have_the_lines_that_parsers_look_for() -> None:
+def test_srvr_and_stat_contain_the_lines_that_parsers_expect() -> None:
     async def work() -> None:
         async with Cluster(3) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             await raw.reply()
-            srvr = (await ask(cluster.endpoints[0], b"srvr")).splitlines()
+            srvr = (await send_command(cluster.endpoints[0], b"srvr")).splitlines()
             assert srvr[0].startswith("Zookeeper version: 3.8.0-quorate-")
             names = [line.split(": ")[0] for line in srvr[1:]]
             assert names == [
@@ -51,28 +51,28 @@ def test_srvr_and_stat_have_the_lines_that_parsers_look_for() -> None:
             assert "Mode: leader" in srvr
             assert "Zxid: 0x2" in srvr
             assert "Node count: 5" in srvr
-            assert "Mode: follower" in await ask(cluster.endpoints[1], b"srvr")
-            stat = await ask(cluster.endpoints[0], b"stat")
+            assert "Mode: follower" in await send_command(cluster.endpoints[1], b"srvr")
+            stat = await send_command(cluster.endpoints[0], b"stat")
             assert "\nClients:\n /127.0.0.1:" in stat
             assert "(queued=0,recved=1,sent=1)" in stat
 
     on_simulated_loop(work)
 
 
-def test_a_single_node_is_standalone_and_one_without_a_leader_does_not_serve() -> None:
+def test_single_node_reports_standalone_and_leaderless_node_reports_not_serving() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            assert "Mode: standalone" in await ask(cluster.endpoints[0], b"srvr")
-            assert await ask(cluster.endpoints[0], b"isro") == "rw"
-            cluster.lead(None)
-            assert "not currently serving" in await ask(cluster.endpoints[0], b"srvr")
-            assert await ask(cluster.endpoints[0], b"isro") == "null"
-            assert await ask(cluster.endpoints[0], b"ruok") == "imok"
+            assert "Mode: standalone" in await send_command(cluster.endpoints[0], b"srvr")
+            assert await send_command(cluster.endpoints[0], b"isro") == "rw"
+            cluster.set_leader(None)
+            assert "not currently serving" in await send_command(cluster.endpoints[0], b"srvr")
+            assert await send_command(cluster.endpoints[0], b"isro") == "null"
+            assert await send_command(cluster.endpoints[0], b"ruok") == "imok"
 
     on_simulated_loop(work)
 
 
-READ_BY_MONITORING = frozenset(
+MONITORED_METRICS = frozenset(
     f"zk_{name}"
     for name in (
         *("version", "server_state", "avg_latency", "max_latency", "min_latency", "packets_received", "packets_sent"),
@@ -80,32 +80,32 @@ READ_BY_MONITORING = frozenset(
         *("open_file_descriptor_count", "max_file_descriptor_count", "num_alive_connections"),
     )
 )
-"""What Nagios's check_zookeeper cannot do without, and what dashboards plot."""
+"""The metrics that Nagios's check_zookeeper requires or that dashboards plot."""
 
 
-def test_mntr_is_tabbed_pairs() -> None:
+def test_mntr_returns_tab_separated_metrics() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            lines = (await ask(cluster.endpoints[0], b"mntr")).splitlines()
-            # telegraf gives up at the first line that is not like this.
+            lines = (await send_command(cluster.endpoints[0], b"mntr")).splitlines()
+            # Telegraf stops parsing at the first line that does not match this pattern.
             assert all(re.match(r"zk_\w[\w.\-]*\s+[\w.\-]+", line) for line in lines)
             values = dict(line.split("\t") for line in lines)
-            assert values.keys() >= READ_BY_MONITORING
+            assert values.keys() >= MONITORED_METRICS
             assert values["zk_server_state"] == "standalone"
             assert values["zk_znode_count"] == "4"
             assert values["zk_num_alive_connections"] == "1"
             assert float(values["zk_avg_latency"]) >= 0
-            assert values["zk_approximate_data_size"] == "44"  # as in an empty ZooKeeper
+            assert values["zk_approximate_data_size"] == "44"  # same as an empty ZooKeeper server
             assert 0 < int(values["zk_open_file_descriptor_count"]) < int(values["zk_max_file_descriptor_count"])
             await asyncio.sleep(5)
-            assert "zk_uptime\t50" in await ask(cluster.endpoints[0], b"mntr")
+            assert "zk_uptime\t50" in await send_command(cluster.endpoints[0], b"mntr")
 
     on_simulated_loop(work)
 
 
-async def with_a_lock_and_watches(cluster: Cluster) -> tuple[Raw, str]:
-    """A client and its session's id as the words show it."""
-    raw = await Raw.open(cluster.endpoints[0])
+async def open_client_with_lock_and_watches(cluster: Cluster) -> tuple[RawClient, str]:
+    """Return a client with an ephemeral znode and three watches, and its session ID as the commands print it."""
+    raw = await RawClient.open(cluster.endpoints[0])
     await raw.call(1, Op.CREATE, Create(b"/lock", b"", flags=1).encode())
     await raw.call(2, Op.GET_DATA, PathAndWatch(b"/lock", True).encode())
     await raw.call(3, Op.GET_CHILDREN, PathAndWatch(b"/", True).encode())
@@ -116,15 +116,15 @@ async def with_a_lock_and_watches(cluster: Cluster) -> tuple[Raw, str]:
 def test_dump_lists_sessions_ephemerals_and_connections() -> None:
     async def work() -> None:
         async with Cluster(2) as cluster:
-            _, session = await with_a_lock_and_watches(cluster)
-            lines = (await ask(cluster.endpoints[0], b"dump")).splitlines()
+            _, session = await open_client_with_lock_and_watches(cluster)
+            lines = (await send_command(cluster.endpoints[0], b"dump")).splitlines()
             assert lines[:7] == [
                 *("SessionTracker dump:", "Global Sessions(1):", f"{session}\t10000ms"),
                 *("ephemeral nodes dump:", "Sessions with Ephemerals (1):", f"{session}:", "\t/lock"),
             ]
             assert lines[7:9] == ["Connections dump:", "Connections (2):"]
             assert lines[9].endswith(f" sessionId: {session}")
-            assert "Sessions with Ephemerals (1):" in await ask(cluster.endpoints[1], b"dump")
+            assert "Sessions with Ephemerals (1):" in await send_command(cluster.endpoints[1], b"dump")
 
     on_simulated_loop(work)
 
@@ -132,34 +132,44 @@ def test_dump_lists_sessions_ephemerals_and_connections() -> None:
 def test_watches_are_counted_and_listed_by_connection_and_by_path() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            assert await ask(cluster.endpoints[0], b"wchs") == "0 connections watching 0 paths\nTotal watches:0\n"
-            _, session = await with_a_lock_and_watches(cluster)
-            assert await ask(cluster.endpoints[0], b"wchs") == "1 connections watching 3 paths\nTotal watches:3\n"
-            assert await ask(cluster.endpoints[0], b"wchc") == f"{session}\n\t/lock\n{session}\n\t/\n{session}\n\t/\n"
-            assert await ask(cluster.endpoints[0], b"wchp") == f"/lock\n\t{session}\n/\n\t{session}\n/\n\t{session}\n"
+            assert (
+                await send_command(cluster.endpoints[0], b"wchs") == "0 connections watching 0 paths\nTotal watches:0\n"
+            )
+            _, session = await open_client_with_lock_and_watches(cluster)
+            assert (
+                await send_command(cluster.endpoints[0], b"wchs") == "1 connections watching 3 paths\nTotal watches:3\n"
+            )
+            assert (
+                await send_command(cluster.endpoints[0], b"wchc")
+                == f"{session}\n\t/lock\n{session}\n\t/\n{session}\n\t/\n"
+            )
+            assert (
+                await send_command(cluster.endpoints[0], b"wchp")
+                == f"/lock\n\t{session}\n/\n\t{session}\n/\n\t{session}\n"
+            )
 
     on_simulated_loop(work)
 
 
-def test_cons_tells_session_and_timeout_of_each_connection() -> None:
+def test_cons_reports_session_and_timeout_of_each_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            _, session = await with_a_lock_and_watches(cluster)
-            client, asking = (await ask(cluster.endpoints[0], b"cons")).splitlines()
+            _, session = await open_client_with_lock_and_watches(cluster)
+            client, command_connection = (await send_command(cluster.endpoints[0], b"cons")).splitlines()
             assert client.endswith(f"[1](queued=0,recved=4,sent=4,sid={session},to=10000)")
-            assert asking.endswith("[1](queued=0,recved=0,sent=0)")
+            assert command_connection.endswith("[1](queued=0,recved=0,sent=0)")
 
     on_simulated_loop(work)
 
 
-def test_long_lists_are_cut_and_say_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(four_letter, "LISTED_MOST", 2)
+def test_long_lists_are_truncated_with_a_marker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(four_letter, "MAX_LIST_ENTRIES", 2)
 
     async def work() -> None:
         async with Cluster() as cluster:
             for _ in range(3):
-                await Raw.open(cluster.endpoints[0])
-            text = await ask(cluster.endpoints[0], b"dump")
+                await RawClient.open(cluster.endpoints[0])
+            text = await send_command(cluster.endpoints[0], b"dump")
             assert "Global Sessions(3):\n0x" in text
             assert text.count("\t10000ms\n") == 2
             assert text.count("... and more\n") == 2
@@ -167,19 +177,19 @@ def test_long_lists_are_cut_and_say_so(monkeypatch: pytest.MonkeyPatch) -> None:
     on_simulated_loop(work)
 
 
-def test_a_leader_tells_how_many_follow_it() -> None:
+def test_only_the_leader_reports_synced_followers() -> None:
     async def work() -> None:
         async with Cluster(3) as cluster:
-            assert "\nzk_synced_followers\t2\n" in await ask(cluster.endpoints[0], b"mntr")
-            assert "synced" not in await ask(cluster.endpoints[1], b"mntr")
+            assert "\nzk_synced_followers\t2\n" in await send_command(cluster.endpoints[0], b"mntr")
+            assert "synced" not in await send_command(cluster.endpoints[1], b"mntr")
 
     on_simulated_loop(work)
 
 
-def test_conf_names_the_admin_endpoint_and_the_limits() -> None:
+def test_conf_reports_admin_endpoint_and_limits() -> None:
     async def work() -> None:
         async with Cluster(max_connections=77) as cluster:
-            values = dict(line.split("=") for line in (await ask(cluster.endpoints[0], b"conf")).splitlines())
+            values = dict(line.split("=") for line in (await send_command(cluster.endpoints[0], b"conf")).splitlines())
             assert values["adminEndpoint"] == "127.0.0.1:9"
             assert values["serverId"] == "1"
             assert values["maxClientCnxns"] == "77"

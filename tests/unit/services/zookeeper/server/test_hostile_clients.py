@@ -1,4 +1,7 @@
-"""What one client asks for costs the others little: long answers are made in steps, and the rest has limits."""
+"""Tests that one ZooKeeper client cannot monopolize the server.
+
+Large responses are built incrementally, and other resources have limits.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +9,17 @@ import asyncio
 
 import pytest
 
-from quorate.services.zookeeper.server.background_work import NAMES_AT_ONCE
-from quorate.services.zookeeper.server.connection import TURN_BYTES, Connection
-from quorate.services.zookeeper.server.handlers import IDENTITIES_MOST, MULTI_READ_PARTS_MOST
-from quorate.services.zookeeper.server.scheduler import RESUMED_BYTES
-from quorate.services.zookeeper.server.session_manager import EXPIRED_IN_TICK
+from quorate.services.zookeeper.server.background_work import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
+from quorate.services.zookeeper.server.handlers import MAX_IDENTITIES, MAX_MULTI_READ_OPERATIONS
+from quorate.services.zookeeper.server.scheduler import RESUME_BUDGET_BYTES
+from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
 from quorate.wire.zookeeper.jute import Reader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
-    ACL_RULES_MOST,
-    ANYONE,
+    MAX_ACL_ENTRIES,
     MULTI_END,
     MULTI_HEADER,
+    OPEN_ACL_UNSAFE,
     REQUEST_HEADER,
     AuthPacket,
     ConnectRequest,
@@ -29,30 +32,30 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
 )
 from tests.support.zookeeper.frontend_cluster import Cluster, Node, on_simulated_loop
-from tests.support.zookeeper.raw_client import Raw
+from tests.support.zookeeper.raw_client import RawClient
 
 THROTTLED, AUTH_FAILED, MARSHALLING, NO_NODE = -127, -115, -5, -101
 
 
-def read(path: bytes, watch: bool = False) -> bytes:
+def read_record(path: bytes, watch: bool = False) -> bytes:
     return PathAndWatch(path, watch).encode()
 
 
-async def create_children(raw: Raw, parent: bytes, count: int, flags: int = 0) -> list[bytes]:
+async def create_children(raw: RawClient, parent: bytes, count: int, flags: int = 0) -> list[bytes]:
     names = [b"child-%05d" % number for number in range(count)]
     items = (Create(parent, b""), *(Create(parent + b"/" + name, b"", flags=flags) for name in names))
     assert (await raw.call(1, Op.MULTI, pack_multi(items)))[0] == 0
     return names
 
 
-def test_a_long_list_of_children_is_packed_once_and_is_of_the_moment_in_which_it_was_asked_for() -> None:
+def test_large_child_list_is_encoded_once_and_reflects_state_at_request_time() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            clients = [await Raw.open(cluster.endpoints[0]) for _ in range(3)]
-            names = await create_children(clients[0], b"/p", 3 * NAMES_AT_ONCE)
+            clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]
+            names = await create_children(clients[0], b"/p", 3 * NAME_BATCH_SIZE)
             for raw in clients:
-                raw.send(2, Op.GET_CHILDREN2, read(b"/p", True))
-            lists = cluster.nodes[1].door.context.child_lists._lists
+                raw.send(2, Op.GET_CHILDREN2, read_record(b"/p", True))
+            lists = cluster.nodes[1].frontend.context.child_lists._lists
             while not lists:  # noqa: ASYNC110 - the next write is to come while the list is being packed
                 await asyncio.sleep(0)
             clients[0].send_create(3, b"/p/later")
@@ -60,21 +63,21 @@ def test_a_long_list_of_children_is_packed_once_and_is_of_the_moment_in_which_it
                 xid, zxid, code, record = await raw.reply()
                 reader = Reader(record)
                 assert (xid, code) == (2, 0) and sorted(reader.strings("children")) == names
-                assert reader.left() == 68
+                assert reader.remaining() == 68
                 assert await raw.event() == (4, b"/p")
             assert len(lists) == 1
             assert (await clients[0].reply())[1] > zxid
-            _, record = await clients[1].call(4, Op.GET_CHILDREN, read(b"/p"))
+            _, record = await clients[1].call(4, Op.GET_CHILDREN, read_record(b"/p"))
             assert sorted(Reader(record).strings("children")) == [*names, b"later"]
 
     on_simulated_loop(scenario)
 
 
-def test_ephemerals_of_a_session_with_very_many() -> None:
+def test_get_ephemerals_handles_session_with_many_znodes() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            names = await create_children(raw, b"/p", NAMES_AT_ONCE, flags=1)
+            raw = await RawClient.open(cluster.endpoints[0])
+            names = await create_children(raw, b"/p", NAME_BATCH_SIZE, flags=1)
             code, record = await raw.call(2, Op.GET_EPHEMERALS, b"\0\0\0\2/p")
             assert (code, Reader(record).strings("paths")) == (0, [b"/p/" + name for name in names])
             assert await raw.call(3, Op.GET_EPHEMERALS, b"\0\0\0\2/q") == (0, pack_strings(()))
@@ -82,64 +85,67 @@ def test_ephemerals_of_a_session_with_very_many() -> None:
     on_simulated_loop(scenario)
 
 
-def test_multi_read_answers_so_much_and_no_more() -> None:
-    def ask(count: int, path: bytes, op: int = Op.GET_DATA) -> bytes:
-        return (MULTI_HEADER.pack(op, False, -1) + read(path)) * count + MULTI_END
+def test_multi_read_limits_operation_count_and_response_size() -> None:
+    def multi_read_record(count: int, path: bytes, op: int = Op.GET_DATA) -> bytes:
+        return (MULTI_HEADER.pack(op, False, -1) + read_record(path)) * count + MULTI_END
 
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, Create(b"/big", bytes(100_000)).encode())
-            _, single = await raw.call(2, Op.GET_DATA, read(b"/big"))
+            _, single = await raw.call(2, Op.GET_DATA, read_record(b"/big"))
             expected = (MULTI_HEADER.pack(Op.GET_DATA, False, 0) + single) * 60 + MULTI_END
-            assert await raw.call(2, Op.MULTI_READ, ask(60, b"/big")) == (0, expected)
-            assert await raw.call(3, Op.MULTI_READ, ask(400, b"/big")) == (THROTTLED, b"")
-            assert (await raw.call(4, Op.MULTI_READ, ask(MULTI_READ_PARTS_MOST, b"/no")))[0] == 0
-            assert await raw.call(5, Op.MULTI_READ, ask(MULTI_READ_PARTS_MOST + 1, b"/no")) == (THROTTLED, b"")
+            assert await raw.call(2, Op.MULTI_READ, multi_read_record(60, b"/big")) == (0, expected)
+            assert await raw.call(3, Op.MULTI_READ, multi_read_record(400, b"/big")) == (THROTTLED, b"")
+            assert (await raw.call(4, Op.MULTI_READ, multi_read_record(MAX_MULTI_READ_OPERATIONS, b"/no")))[0] == 0
+            assert await raw.call(5, Op.MULTI_READ, multi_read_record(MAX_MULTI_READ_OPERATIONS + 1, b"/no")) == (
+                THROTTLED,
+                b"",
+            )
             await create_children(raw, b"/p", 2_000)
-            _, single = await raw.call(6, Op.GET_CHILDREN, read(b"/p"))
+            _, single = await raw.call(6, Op.GET_CHILDREN, read_record(b"/p"))
             expected = (MULTI_HEADER.pack(Op.GET_CHILDREN, False, 0) + single) * 50 + MULTI_END
-            assert await raw.call(6, Op.MULTI_READ, ask(50, b"/p", Op.GET_CHILDREN)) == (0, expected)
-            assert await raw.call(7, Op.MULTI_READ, ask(300, b"/p", Op.GET_CHILDREN)) == (THROTTLED, b"")
+            assert await raw.call(6, Op.MULTI_READ, multi_read_record(50, b"/p", Op.GET_CHILDREN)) == (0, expected)
+            assert await raw.call(7, Op.MULTI_READ, multi_read_record(300, b"/p", Op.GET_CHILDREN)) == (THROTTLED, b"")
 
     on_simulated_loop(scenario)
 
 
-def test_watches_beyond_the_limit_are_refused_and_fewer_may_be_set_again() -> None:
+def test_watches_over_budget_are_rejected_until_budget_is_freed() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            load = cluster.nodes[1].door.watches.load
-            load.most_of_one = 3_000
-            assert (await raw.call(1, Op.EXISTS, read(b"/" + b"a" * 2_000, True)))[0] == NO_NODE
+            raw = await RawClient.open(cluster.endpoints[0])
+            budget = cluster.nodes[1].frontend.watches.budget
+            budget.max_watcher_bytes = 3_000
+            assert (await raw.call(1, Op.EXISTS, read_record(b"/" + b"a" * 2_000, True)))[0] == NO_NODE
             for op, record in (
-                (Op.EXISTS, read(b"/b", True)),
-                (Op.GET_DATA, read(b"/", True)),
-                (Op.GET_CHILDREN, read(b"/", True)),
+                (Op.EXISTS, read_record(b"/b", True)),
+                (Op.GET_DATA, read_record(b"/", True)),
+                (Op.GET_CHILDREN, read_record(b"/", True)),
                 (Op.ADD_WATCH, PathAndMode(b"/", 1).encode()),
             ):
                 assert await raw.call(2, op, record) == (THROTTLED, b"")
-            assert (await raw.call(3, Op.GET_DATA, read(b"/")))[0] == 0
-            # Spent, its room is free again.
+            assert (await raw.call(3, Op.GET_DATA, read_record(b"/")))[0] == 0
+            # Firing the watch frees its budget.
             raw.send(4, Op.CREATE, Create(b"/" + b"a" * 2_000, b"").encode())
             assert (await raw.event())[0] == 1 and (await raw.reply())[0] == 4
-            assert (await raw.call(5, Op.GET_DATA, read(b"/", True)))[0] == 0
-            other = await Raw.open(cluster.endpoints[0])
-            load.most = 1_500
-            assert (await other.call(1, Op.EXISTS, read(b"/b", True)))[0] == NO_NODE
-            assert (await other.call(2, Op.EXISTS, read(b"/c", True)))[0] == THROTTLED
-            # Here nobody would look at an error.
+            assert (await raw.call(5, Op.GET_DATA, read_record(b"/", True)))[0] == 0
+            other = await RawClient.open(cluster.endpoints[0])
+            budget.max_total_bytes = 1_500
+            assert (await other.call(1, Op.EXISTS, read_record(b"/b", True)))[0] == NO_NODE
+            assert (await other.call(2, Op.EXISTS, read_record(b"/c", True)))[0] == THROTTLED
+            # Clients ignore the reply to setWatches, so the server closes the connection instead of returning an error.
             other.send(-8, Op.SET_WATCHES, SetWatches(99, [], [b"/c", b"/d"], []).encode(Op.SET_WATCHES))
             assert await other.is_closed()
-            assert (await raw.call(6, Op.EXISTS, read(b"/c", True)))[0] == NO_NODE
+            assert (await raw.call(6, Op.EXISTS, read_record(b"/c", True)))[0] == NO_NODE
 
     on_simulated_loop(scenario)
 
 
-def test_very_many_watches_are_set_again_and_forgotten_in_steps() -> None:
+def test_many_watches_are_restored_and_removed_incrementally() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             paths = [b"/%d" % number for number in range(5_000)]
             raw.send(-8, Op.SET_WATCHES, SetWatches(0, [b"/gone"], paths, []).encode(Op.SET_WATCHES))
             raw.send_create(1, b"/4999")
@@ -147,22 +153,22 @@ def test_very_many_watches_are_set_again_and_forgotten_in_steps() -> None:
             assert (await raw.reply())[0] == -8
             assert await raw.event() == (1, b"/4999")
             assert (await raw.reply())[0] == 1
-            watches = cluster.nodes[1].door.watches
+            watches = cluster.nodes[1].frontend.watches
             assert watches.count() == 4_999
-            other = await Raw.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
             raw.close()
             assert (await other.call(1, Op.CREATE, Create(b"/4998", b"").encode()))[0] == 0
             assert await other.is_silent(0.1)
-            assert watches.count() == 0 and watches.load._total == 0
+            assert watches.count() == 0 and watches.budget._total_bytes == 0
 
     on_simulated_loop(scenario)
 
 
-@pytest.mark.parametrize("users", [[b"u%d:" % number for number in range(IDENTITIES_MOST + 1)], [b"u" * 2_000 + b":"]])
-def test_identities_without_end_are_refused(users: list[bytes]) -> None:
+@pytest.mark.parametrize("users", [[b"u%d:" % number for number in range(MAX_IDENTITIES + 1)], [b"u" * 2_000 + b":"]])
+def test_too_many_or_too_long_identities_are_rejected(users: list[bytes]) -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             for user in [*users[:-1], *users[:-1]]:
                 assert (await raw.call(-4, Op.AUTH, AuthPacket(b"digest", user).encode()))[0] == 0
             assert (await raw.call(-4, Op.AUTH, AuthPacket(b"digest", users[-1]).encode()))[0] == AUTH_FAILED
@@ -171,81 +177,81 @@ def test_identities_without_end_are_refused(users: list[bytes]) -> None:
     on_simulated_loop(scenario)
 
 
-def test_who_does_not_read_is_closed_where_too_much_waits_for_all() -> None:
+def test_slowest_reader_is_closed_when_total_buffer_limit_is_exceeded() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            door = cluster.nodes[1].door
-            door.context.unsent.most_bytes = 5_000_000
-            writing = await Raw.open(cluster.endpoints[0])
-            await writing.call(1, Op.CREATE, Create(b"/big", bytes(1_000_000)).encode())
-            lazy = [await Raw.open(cluster.endpoints[0]) for _ in range(10)]
-            for raw in lazy:
+            frontend = cluster.nodes[1].frontend
+            frontend.context.output_budget.max_bytes = 5_000_000
+            active_client = await RawClient.open(cluster.endpoints[0])
+            await active_client.call(1, Op.CREATE, Create(b"/big", bytes(1_000_000)).encode())
+            stalled_clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(10)]
+            for raw in stalled_clients:
                 raw.writer.transport.pause_reading()  # type: ignore[attr-defined]
                 for number in range(4):
                     raw.send_get(number, b"/big")
-                assert (await writing.call(2, Op.GET_DATA, read(b"/big")))[0] == 0
-            served = {connection.session for connection in door.connections}
-            assert lazy[0].session not in served
-            assert {writing.session, lazy[-1].session} < served
-            assert sum(connection.transport.get_write_buffer_size() for connection in door.connections) <= 5_000_000
+                assert (await active_client.call(2, Op.GET_DATA, read_record(b"/big")))[0] == 0
+            connected_sessions = {connection.session for connection in frontend.connections}
+            assert stalled_clients[0].session not in connected_sessions
+            assert {active_client.session, stalled_clients[-1].session} < connected_sessions
+            assert sum(connection.transport.get_write_buffer_size() for connection in frontend.connections) <= 5_000_000
 
     on_simulated_loop(scenario)
 
 
-@pytest.mark.parametrize("part", [0.9, 1.0])
-def test_who_brings_much_that_is_not_done_is_closed_where_it_is_too_much_of_all(part: float) -> None:
-    """Requests of which only a part has come, and large writes that wait."""
+@pytest.mark.parametrize("fraction", [0.9, 1.0])
+def test_clients_are_closed_when_buffered_requests_exceed_total_limit(fraction: float) -> None:
+    """The limit covers both partially received requests and large pending writes."""
 
     async def scenario() -> None:
         async with Cluster() as cluster:
-            door = cluster.nodes[1].door
-            door.context.unsent.most_bytes = 2_500_000
-            writing = await Raw.open(cluster.endpoints[0])
-            assert (await writing.call(1, Op.CREATE, Create(b"/big", b"").encode()))[0] == 0
+            frontend = cluster.nodes[1].frontend
+            frontend.context.output_budget.max_bytes = 2_500_000
+            active_client = await RawClient.open(cluster.endpoints[0])
+            assert (await active_client.call(1, Op.CREATE, Create(b"/big", b"").encode()))[0] == 0
             frame = pack_buffer(REQUEST_HEADER.pack(1, Op.SET_DATA) + SetData(b"/big", bytes(1_000_000)).encode())
-            clients = [await Raw.open(cluster.endpoints[0]) for _ in range(4)]
+            clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(4)]
             cluster.hold()
             for raw in clients:
-                raw.send_bytes(frame[: int(part * len(frame))])
+                raw.send_bytes(frame[: int(fraction * len(frame))])
                 await asyncio.sleep(0.5)
-            served = {connection.session for connection in door.connections}
-            assert [raw.session in served for raw in clients] == [False, False, True, True]
+            connected_sessions = {connection.session for connection in frontend.connections}
+            assert [raw.session in connected_sessions for raw in clients] == [False, False, True, True]
             cluster.release()
             for raw in clients[2:]:
-                raw.send_bytes(frame[int(part * len(frame)) :])
+                raw.send_bytes(frame[int(fraction * len(frame)) :])
                 assert (await raw.reply())[0] == 1
-            assert door.context.unsent._total_bytes == 0
+            assert frontend.context.output_budget._total_bytes == 0
 
     on_simulated_loop(scenario)
 
 
-def test_sessions_have_a_limit_and_expire_in_portions() -> None:
+def test_sessions_are_limited_and_expire_in_batches() -> None:
     async def scenario() -> None:
         async with Cluster(max_connections=150) as cluster:
             node: Node = cluster.nodes[1]
             for _ in range(300):
-                (await Raw.open(cluster.endpoints[0], timeout_ms=40_000)).writer.transport.abort()
+                (await RawClient.open(cluster.endpoints[0], timeout_ms=40_000)).writer.transport.abort()
                 await asyncio.sleep(0)
             await asyncio.sleep(1)
             assert len(node.store.sessions) == 300
-            raw = await Raw.dial(cluster.endpoints[0])
+            raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_frame(ConnectRequest(0, 10_000, 0, bytes(16)).encode())
             assert await raw.is_closed()
             batches = cluster.batches
-            node.door.expire(list(node.store.sessions))
+            node.frontend.expire(list(node.store.sessions))
             await asyncio.sleep(1)
-            assert cluster.batches == batches + -(-300 // EXPIRED_IN_TICK)
+            assert cluster.batches == batches + -(-300 // MAX_EXPIRIES_PER_TICK)
             assert not node.store.sessions
-            await Raw.open(cluster.endpoints[0])
+            await RawClient.open(cluster.endpoints[0])
 
     on_simulated_loop(scenario)
 
 
-def test_pings_without_end_close_the_connection() -> None:
+def test_too_many_pending_pings_close_the_connection() -> None:
     async def scenario() -> None:
         async with Cluster(max_requests_in_flight=10) as cluster:
-            cluster.lead(None)
-            raw = await Raw.open(cluster.endpoints[0])
+            cluster.set_leader(None)
+            raw = await RawClient.open(cluster.endpoints[0])
             for _ in range(11):
                 raw.send(-2, Op.PING)
             assert await raw.is_closed()
@@ -253,32 +259,34 @@ def test_pings_without_end_close_the_connection() -> None:
     on_simulated_loop(scenario)
 
 
-def test_an_acl_has_a_limit() -> None:
+def test_acl_entry_count_is_limited() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            assert (await raw.call(1, Op.CREATE, Create(b"/a", b"", ANYONE * ACL_RULES_MOST).encode()))[0] == 0
-            code, _ = await raw.call(2, Op.CREATE, Create(b"/b", b"", ANYONE * (ACL_RULES_MOST + 1)).encode())
+            raw = await RawClient.open(cluster.endpoints[0])
+            assert (await raw.call(1, Op.CREATE, Create(b"/a", b"", OPEN_ACL_UNSAFE * MAX_ACL_ENTRIES).encode()))[
+                0
+            ] == 0
+            code, _ = await raw.call(2, Op.CREATE, Create(b"/b", b"", OPEN_ACL_UNSAFE * (MAX_ACL_ENTRIES + 1)).encode())
             assert code == MARSHALLING
 
     on_simulated_loop(scenario)
 
 
-def test_clients_that_ask_for_much_take_turns() -> None:
+def test_resumed_clients_share_a_reply_budget_per_loop_iteration() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            door = cluster.nodes[1].door
-            clients = [await Raw.open(cluster.endpoints[0]) for _ in range(20)]
+            frontend = cluster.nodes[1].frontend
+            clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(20)]
             await clients[0].call(1, Op.CREATE, Create(b"/big", bytes(200_000)).encode())
-            most = 0
-            turn = door.scheduler.run
+            peak_bytes = 0
+            original_run = frontend.scheduler.run
 
-            def watched_turn() -> None:
-                nonlocal most
-                turn()
-                most = max(most, door.scheduler.made_bytes)
+            def spy_run() -> None:
+                nonlocal peak_bytes
+                original_run()
+                peak_bytes = max(peak_bytes, frontend.scheduler.produced_bytes)
 
-            door.scheduler.run = watched_turn  # type: ignore[method-assign]
+            frontend.scheduler.run = spy_run  # type: ignore[method-assign]
             cluster.hold()
             for raw in clients:
                 raw.cork()
@@ -287,35 +295,35 @@ def test_clients_that_ask_for_much_take_turns() -> None:
                     raw.send_get(number, b"/big")
                 raw.uncork()
             await asyncio.sleep(0.1)
-            # Now all may read on at the same time.
+            # Applying the writes unblocks the reads of all clients at the same time.
             cluster.release()
             for raw in clients:
                 assert [(await raw.reply())[0] for _ in range(10)] == [*range(10)]
-            assert RESUMED_BYTES < most < RESUMED_BYTES + 2 * TURN_BYTES + 400_000
+            assert RESUME_BUDGET_BYTES < peak_bytes < RESUME_BUDGET_BYTES + 2 * REPLY_BUDGET_BYTES + 400_000
 
     on_simulated_loop(scenario)
 
 
-def test_who_asks_for_a_long_list_many_times_is_answered_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though it is packed, and each answer costs nothing to make."""
-    flush, most = Connection.flush, 0
+def test_repeated_large_child_lists_are_sent_within_the_reply_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The budget applies even though the encoded list is cached, which makes each reply cheap to build."""
+    flush, peak_bytes = Connection.flush, 0
 
-    def watched_flush(connection: Connection) -> None:
-        nonlocal most
-        most = max(most, sum(map(len, connection.out)))
+    def spy_flush(connection: Connection) -> None:
+        nonlocal peak_bytes
+        peak_bytes = max(peak_bytes, sum(map(len, connection.output)))
         flush(connection)
 
-    monkeypatch.setattr(Connection, "flush", watched_flush)
+    monkeypatch.setattr(Connection, "flush", spy_flush)
 
     async def scenario() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            await create_children(raw, b"/p", 3 * NAMES_AT_ONCE)
+            raw = await RawClient.open(cluster.endpoints[0])
+            await create_children(raw, b"/p", 3 * NAME_BATCH_SIZE)
             raw.cork()
             for number in range(50):
-                raw.send(number, Op.GET_CHILDREN, read(b"/p"))
+                raw.send(number, Op.GET_CHILDREN, read_record(b"/p"))
             raw.uncork()
             assert [(await raw.reply())[0] for _ in range(50)] == [*range(50)]
-            assert TURN_BYTES < most < 2 * TURN_BYTES
+            assert REPLY_BUDGET_BYTES < peak_bytes < 2 * REPLY_BUDGET_BYTES
 
     on_simulated_loop(scenario)

@@ -1,30 +1,30 @@
-"""Znodes take no more memory than `limits.quota_bytes`."""
+"""Tests for `limits.quota_bytes`, which limits the memory that znodes use."""
 
 from __future__ import annotations
 
 import asyncio
 
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import AccessRule, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
+from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import Raw
+from tests.support.zookeeper.raw_client import RawClient
 
 
-def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
+def test_deletions_are_the_only_writes_allowed_while_quota_is_exceeded() -> None:
     async def work() -> None:
         async with Cluster(quota_bytes=100_000) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             for path, size_bytes in ((b"/a", 0), (b"/b", 0), (b"/large", 100_000)):
                 assert (await raw.call(1, Op.CREATE, Create(path, bytes(size_bytes)).encode()))[0] == 0
-            assert cluster.nodes[1].door.summary()["alarm"] == 1
-            full = ErrorCode.QUOTA_EXCEEDED
+            assert cluster.nodes[1].frontend.stats()["alarm"] == 1
+            exceeded = ErrorCode.QUOTA_EXCEEDED
             requests = (
                 (Op.DELETE, Delete(b"/a").encode(), 0),
-                (Op.CREATE, Create(b"/more", b"").encode(), full),
-                (Op.CREATE, Create(b"/more", bytes(50_000)).encode(), full),
-                (Op.SET_DATA, SetData(b"/b", b"more").encode(), full),
-                (Op.MULTI, pack_multi((Delete(b"/b"), Create(b"/more", b""))), full),
-                (Op.MULTI, b"", full),
+                (Op.CREATE, Create(b"/more", b"").encode(), exceeded),
+                (Op.CREATE, Create(b"/more", bytes(50_000)).encode(), exceeded),
+                (Op.SET_DATA, SetData(b"/b", b"more").encode(), exceeded),
+                (Op.MULTI, pack_multi((Delete(b"/b"), Create(b"/more", b""))), exceeded),
+                (Op.MULTI, b"", exceeded),
                 (Op.EXISTS, PathAndWatch(b"/b", False).encode(), 0),
                 (Op.MULTI, pack_multi((Check(b"/b", 0), Delete(b"/large"))), 0),
             )
@@ -35,20 +35,20 @@ def test_only_deletions_are_done_while_the_quota_is_used_up() -> None:
             cluster.release()
             replies = [await raw.reply() for _ in requests]
             assert [(xid, code) for xid, _, code, _ in replies] == [*enumerate(code for _, _, code in requests)]
-            shown = [zxid for _, zxid, _, _ in replies if zxid]
-            assert shown == sorted(shown)
+            zxids = [zxid for _, zxid, _, _ in replies if zxid]
+            assert zxids == sorted(zxids)
             assert (await raw.call(9, Op.CREATE, Create(b"/more", b"").encode()))[0] == 0
-            assert cluster.nodes[1].door.summary()["alarm"] == 0
+            assert cluster.nodes[1].frontend.stats()["alarm"] == 0
 
     on_simulated_loop(work)
 
 
-def test_access_lists_count_for_the_quota() -> None:
+def test_acls_count_towards_the_quota() -> None:
     async def work() -> None:
         async with Cluster(quota_bytes=100_000) as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
-            rules = (AccessRule(1, b"digest", b"x" * 100_000 + b":x"),)
-            assert (await raw.call(1, Op.CREATE, Create(b"/guarded", b"", rules).encode()))[0] == 0
+            raw = await RawClient.open(cluster.endpoints[0])
+            acl = (AclEntry(1, b"digest", b"x" * 100_000 + b":x"),)
+            assert (await raw.call(1, Op.CREATE, Create(b"/guarded", b"", acl).encode()))[0] == 0
             assert (await raw.call(2, Op.CREATE, Create(b"/more", b"").encode()))[0] == ErrorCode.QUOTA_EXCEEDED
 
     on_simulated_loop(work)

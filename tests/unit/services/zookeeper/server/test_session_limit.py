@@ -1,41 +1,41 @@
-"""One host cannot use up the sessions of all others."""
+"""Tests for `SessionLimit`, which prevents one host from using up all of a node's sessions."""
 
 from __future__ import annotations
 
-from quorate.services.zookeeper.server.session_limit import SessionRoom
+from quorate.services.zookeeper.server.session_limit import SessionLimit
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
 
 NODE = 1
 
 
-def open_all(store: Store, room: SessionRoom, host: str) -> list[int]:
-    """As many sessions as the room takes."""
+def open_until_limit(store: Store, limit: SessionLimit, host: str) -> list[int]:
+    """Open sessions from `host` until the limit is reached, and return their IDs."""
     opened: list[int] = []
-    while room.takes(f"{host}:{len(opened)}"):
+    while limit.can_open(f"{host}:{len(opened)}"):
         session = len(store.sessions) + 1
         store.apply([commands.create_session(session, 10_000, bytes(16), NODE)], 0)
-        room.opened(session, f"{host}:{len(opened)}")
-        room.count()
+        limit.on_opened(session, f"{host}:{len(opened)}")
+        limit.recount()
         opened.append(session)
     return opened
 
 
 def test_hosts_with_few_sessions_share_a_reserve() -> None:
     store = Store()
-    room = SessionRoom(store, NODE, max_connections=200)
-    assert [len(open_all(store, room, host)) for host in "abcd"] == [400, 60, 40, 0]
+    limit = SessionLimit(store, NODE, max_connections=200)
+    assert [len(open_until_limit(store, limit, host)) for host in "abcd"] == [400, 60, 40, 0]
 
 
-def test_sessions_that_ended_count_for_their_host_no_more() -> None:
+def test_ended_sessions_no_longer_count_against_their_host() -> None:
     store = Store()
-    room = SessionRoom(store, NODE, max_connections=200)
-    open_all(store, room, "hasty")
-    first, second, *_ = open_all(store, room, "other")
-    room.ended(first)
-    assert room.takes("other:1")
-    room.opened(first, "other:1")
+    limit = SessionLimit(store, NODE, max_connections=200)
+    open_until_limit(store, limit, "hasty")
+    first, second, *_ = open_until_limit(store, limit, "other")
+    limit.on_ended(first)
+    assert limit.can_open("other:1")
+    limit.on_opened(first, "other:1")
     del store.sessions[second]
-    assert not room.takes("other:1")
-    room.restored()
-    assert room.takes("other:1")
+    assert not limit.can_open("other:1")
+    limit.on_restored()
+    assert limit.can_open("other:1")

@@ -1,15 +1,15 @@
-"""The log limiter and the counters: small pure parts of the door."""
+"""Tests for the log limiter and the server statistics that the ZooKeeper frontend uses."""
 
 from __future__ import annotations
 
 import pytest
 
 from quorate.runtime.log_throttle import LogLimiter
-from quorate.services.zookeeper.server.stats import Counters
+from quorate.services.zookeeper.server.stats import ServerStats
 
 
-def test_the_first_lines_of_an_interval_are_written_and_the_rest_counted() -> None:
-    limiter = LogLimiter(interval_ms=1_000, lines=2)
+def test_limiter_allows_first_lines_of_an_interval_and_counts_the_rest() -> None:
+    limiter = LogLimiter(interval_ms=1_000, max_lines=2)
     assert [limiter.allow("a", 0) for _ in range(5)] == [0, 0, None, None, None]
     assert limiter.allow("b", 10) == 0
     assert limiter.allow("a", 999) is None
@@ -17,22 +17,22 @@ def test_the_first_lines_of_an_interval_are_written_and_the_rest_counted() -> No
     assert limiter.allow("a", 1_001) == 0
 
 
-def test_latency_is_that_of_the_command_that_was_noted() -> None:
-    counters = Counters()
-    counters.submitted(3, now_ms=100)
-    counters.submitted(2, now_ms=150)
-    counters.answered(2, now_ms=160)
-    assert counters.latency_samples == 0
-    counters.answered(1, now_ms=170)
-    assert (counters.latency_samples, counters.latency_max_ms) == (1, 70)
-    counters.answered(2, now_ms=180)
-    counters.submitted(1, now_ms=200)
-    counters.answered(1, now_ms=210)
-    assert (counters.latency_min_ms, counters.latency_max_ms, counters.latency_average_ms()) == (10, 70, 40)
+def test_latency_is_measured_for_the_sampled_command() -> None:
+    stats = ServerStats()
+    stats.record_submitted(3, now_ms=100)
+    stats.record_submitted(2, now_ms=150)
+    stats.record_completed(2, now_ms=160)
+    assert stats.latency_samples == 0
+    stats.record_completed(1, now_ms=170)
+    assert (stats.latency_samples, stats.latency_max_ms) == (1, 70)
+    stats.record_completed(2, now_ms=180)
+    stats.record_submitted(1, now_ms=200)
+    stats.record_completed(1, now_ms=210)
+    assert (stats.latency_min_ms, stats.latency_max_ms, stats.latency_average_ms()) == (10, 70, 40)
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_no_sample_is_no_latency(count: int) -> None:
-    counters = Counters()
-    counters.submitted(count, now_ms=0)
-    assert counters.latency_average_ms() == 0
+def test_average_latency_is_zero_without_samples(count: int) -> None:
+    stats = ServerStats()
+    stats.record_submitted(count, now_ms=0)
+    assert stats.latency_average_ms() == 0

@@ -1,18 +1,21 @@
-"""Watch events on the wire: before any reply that shows the change, once, and not lost by a reconnection."""
+"""Tests for the delivery of ZooKeeper watch events to clients.
+
+An event arrives exactly once, before any reply that reflects the change, and is not lost when the client reconnects.
+"""
 
 from __future__ import annotations
 
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import Delete, EventType, Op, PathAndMode, PathAndWatch, SetWatches
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import Raw, data_of
+from tests.support.zookeeper.raw_client import RawClient, data_of
 
 
-def test_the_event_comes_before_the_reply_of_the_write_and_of_any_read_that_shows_it() -> None:
+def test_event_precedes_any_reply_that_reflects_the_change() -> None:
     async def work() -> None:
         async with Cluster(2) as cluster:
-            writer = await Raw.open(cluster.endpoints[0])
-            watcher = await Raw.open(cluster.endpoints[1])
+            writer = await RawClient.open(cluster.endpoints[0])
+            watcher = await RawClient.open(cluster.endpoints[1])
             writer.send_create(1, b"/a", b"0")
             await writer.reply()
             for number in range(1, 30):
@@ -27,14 +30,14 @@ def test_the_event_comes_before_the_reply_of_the_write_and_of_any_read_that_show
                 writer.send_set(3, b"/a", b"%d" % number)
                 assert await writer.event() == (EventType.DATA_CHANGED, b"/a")
                 assert (await writer.reply())[0] == 3
-                told = False
+                notified = False
                 for _ in range(49):
                     xid, _, _, record = await watcher.reply()
                     if xid == -1:
-                        told = True
+                        notified = True
                     else:
-                        assert data_of(record) == (b"%d" % number if told else b"%d" % (number - 1))
-                assert told
+                        assert data_of(record) == (b"%d" % number if notified else b"%d" % (number - 1))
+                assert notified
 
     on_simulated_loop(work)
 
@@ -42,7 +45,7 @@ def test_the_event_comes_before_the_reply_of_the_write_and_of_any_read_that_show
 def test_exists_on_a_missing_node_watches_its_creation() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             assert (await raw.call(1, Op.EXISTS, PathAndWatch(b"/a", True).encode()))[0] == ErrorCode.NO_NODE
             raw.send_create(2, b"/a")
             assert await raw.event() == (EventType.CREATED, b"/a")
@@ -53,21 +56,21 @@ def test_exists_on_a_missing_node_watches_its_creation() -> None:
     on_simulated_loop(work)
 
 
-def test_get_data_of_a_missing_node_watches_nothing() -> None:
+def test_get_data_and_get_children_on_missing_node_set_no_watch() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             for op in (Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2):
                 assert (await raw.call(1, op, PathAndWatch(b"/a", True).encode()))[0] == ErrorCode.NO_NODE
-            assert cluster.nodes[1].door.summary()["watches"] == 0
+            assert cluster.nodes[1].frontend.stats()["watches"] == 0
 
     on_simulated_loop(work)
 
 
-def test_child_watches_and_deletion() -> None:
+def test_child_watches_fire_on_creation_and_deletion() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             await raw.reply()
             await raw.call(2, Op.GET_CHILDREN2, PathAndWatch(b"/a", True).encode())
@@ -85,13 +88,13 @@ def test_child_watches_and_deletion() -> None:
     on_simulated_loop(work)
 
 
-def test_the_end_of_a_session_tells_the_watchers_of_its_ephemerals() -> None:
+def test_session_expiry_notifies_watchers_of_its_ephemerals() -> None:
     async def work() -> None:
         async with Cluster(2) as cluster:
-            owner = await Raw.open(cluster.endpoints[0], 1_000)
+            owner = await RawClient.open(cluster.endpoints[0], 1_000)
             owner.send_create(1, b"/lock", flags=1)
             await owner.reply()
-            waiter = await Raw.open(cluster.endpoints[1])
+            waiter = await RawClient.open(cluster.endpoints[1])
             await waiter.call(1, Op.EXISTS, PathAndWatch(b"/lock", True).encode())
             owner.writer.transport.abort()
             assert await waiter.event() == (EventType.DELETED, b"/lock")
@@ -99,14 +102,14 @@ def test_the_end_of_a_session_tells_the_watchers_of_its_ephemerals() -> None:
     on_simulated_loop(work)
 
 
-def test_watches_set_again_elsewhere_tell_what_was_missed_before_their_reply() -> None:
+def test_set_watches_on_another_node_sends_missed_events_before_its_reply() -> None:
     async def work() -> None:
         async with Cluster(2) as cluster:
-            other = await Raw.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
             for number, path in enumerate((b"/same", b"/changed", b"/gone", b"/parent")):
                 other.send_create(number, path)
                 await other.reply()
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             raw.send_get(1, b"/same", watch=True)
             _, seen_zxid, _, _ = await raw.reply()
             raw.writer.transport.abort()
@@ -116,53 +119,53 @@ def test_watches_set_again_elsewhere_tell_what_was_missed_before_their_reply() -
             other.send_create(8, b"/new")
             for _ in range(4):
                 await other.reply()
-            again = await Raw.open(cluster.endpoints[1], 10_000, raw.session, raw.password, seen_zxid)
+            reconnected = await RawClient.open(cluster.endpoints[1], 10_000, raw.session, raw.password, seen_zxid)
             record = SetWatches(
                 seen_zxid, [b"/same", b"/changed", b"/gone"], [b"/new", b"/absent"], [b"/parent", b"/same"]
             )
-            again.send(-8, Op.SET_WATCHES, record.encode(Op.SET_WATCHES))
-            assert [await again.event() for _ in range(4)] == [
+            reconnected.send(-8, Op.SET_WATCHES, record.encode(Op.SET_WATCHES))
+            assert [await reconnected.event() for _ in range(4)] == [
                 (EventType.DATA_CHANGED, b"/changed"),
                 (EventType.DELETED, b"/gone"),
                 (EventType.CREATED, b"/new"),
                 (EventType.CHILDREN_CHANGED, b"/parent"),
             ]
-            xid, _, code, _ = await again.reply()
+            xid, _, code, _ = await reconnected.reply()
             assert (xid, code) == (-8, 0)
             other.send_set(9, b"/same", b"x")
-            assert await again.event() == (EventType.DATA_CHANGED, b"/same")
+            assert await reconnected.event() == (EventType.DATA_CHANGED, b"/same")
 
     on_simulated_loop(work)
 
 
-def test_persistent_watches_stay_and_are_set_again_on_reconnect() -> None:
+def test_persistent_watches_fire_repeatedly_and_are_restored_on_reconnect() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             assert await raw.call(1, Op.ADD_WATCH, PathAndMode(b"/a", 0).encode()) == (0, bytes(4))
             assert await raw.call(2, Op.ADD_WATCH, PathAndMode(b"/b", 1).encode()) == (0, bytes(4))
             assert (await raw.call(3, Op.ADD_WATCH, PathAndMode(b"/b", 2).encode()))[0] == ErrorCode.BAD_ARGUMENTS
-            await all_but_the_changes_below_a(raw)
-            again = await Raw.open(cluster.endpoints[0])
+            await assert_persistent_watch_events(raw)
+            reconnected = await RawClient.open(cluster.endpoints[0])
             watches = SetWatches(0, [], [b"/c"], [], [b"/a"], [b"/b"])
-            assert await again.call(-8, Op.SET_WATCHES2, watches.encode(Op.SET_WATCHES2)) == (0, b"")
+            assert await reconnected.call(-8, Op.SET_WATCHES2, watches.encode(Op.SET_WATCHES2)) == (0, b"")
             raw.close()
-            await all_but_the_changes_below_a(again)
-            again.send_create(5, b"/c")
-            assert await again.event() == (EventType.CREATED, b"/c")
+            await assert_persistent_watch_events(reconnected)
+            reconnected.send_create(5, b"/c")
+            assert await reconnected.event() == (EventType.CREATED, b"/c")
 
     on_simulated_loop(work)
 
 
-async def all_but_the_changes_below_a(raw: Raw) -> None:
-    """What a persistent watch of /a and a recursive one of /b tell, twice."""
+async def assert_persistent_watch_events(raw: RawClient) -> None:
+    """Check twice that a persistent watch on /a and a recursive watch on /b deliver the expected events."""
     for _ in range(2):
         for path in (b"/a", b"/a/x", b"/b", b"/b/x"):
             raw.send_create(4, path)
         for path in (b"/b/x", b"/b", b"/a/x", b"/a"):
             raw.send(4, Op.DELETE, Delete(path).encode())
-        seen = [await raw.event_or_code() for _ in range(16)]
-        assert [event for event in seen if event != 0] == [
+        received = [await raw.event_or_code() for _ in range(16)]
+        assert [event for event in received if event != 0] == [
             (EventType.CREATED, b"/a"),
             (EventType.CHILDREN_CHANGED, b"/a"),
             (EventType.CREATED, b"/b"),
@@ -174,10 +177,10 @@ async def all_but_the_changes_below_a(raw: Raw) -> None:
         ]
 
 
-def test_watches_can_be_looked_up_and_taken_back() -> None:
+def test_watches_can_be_checked_and_removed() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.GET_DATA, PathAndWatch(b"/", True).encode())
             assert (await raw.call(2, Op.CHECK_WATCHES, PathAndMode(b"/", 2).encode()))[0] == 0
             assert (await raw.call(3, Op.CHECK_WATCHES, PathAndMode(b"/", 1).encode()))[0] == ErrorCode.NO_WATCHER
@@ -189,15 +192,15 @@ def test_watches_can_be_looked_up_and_taken_back() -> None:
     on_simulated_loop(work)
 
 
-def test_a_closed_connection_takes_its_watches_with_it() -> None:
+def test_closing_a_connection_removes_its_watches() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            raw = await Raw.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.GET_DATA, PathAndWatch(b"/", True).encode())
-            assert cluster.nodes[1].door.summary()["watches"] == 1
+            assert cluster.nodes[1].frontend.stats()["watches"] == 1
             raw.writer.transport.abort()
-            other = await Raw.open(cluster.endpoints[0])
+            other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.EXISTS, PathAndWatch(b"/", False).encode())
-            assert cluster.nodes[1].door.summary()["watches"] == 0
+            assert cluster.nodes[1].frontend.stats()["watches"] == 0
 
     on_simulated_loop(work)

@@ -1,4 +1,4 @@
-"""Siblings that are created or deleted together: what comes of it is what comes of one after another."""
+"""Tests that creating or deleting sibling znodes in bulk has the same result as doing so one at a time."""
 
 from __future__ import annotations
 
@@ -7,9 +7,14 @@ from itertools import repeat
 import pytest
 
 from quorate.services.zookeeper.store.acls import OPEN_ACL
-from quorate.services.zookeeper.store.bulk_children import create_siblings, delete_siblings, end_ephemerals, events_of
+from quorate.services.zookeeper.store.bulk_children import (
+    create_siblings,
+    delete_ephemerals,
+    delete_siblings,
+    sibling_events,
+)
 from quorate.services.zookeeper.store.store import Store
-from quorate.services.zookeeper.store.tree import CREATED, DELETED, EventItem, NotYet
+from quorate.services.zookeeper.store.tree import CREATED, DELETED, EventItem, StoreBusy
 from quorate.wire.zookeeper.jute import pack_buffer
 from quorate.wire.zookeeper.protocol import Check, Create, Delete, MultiItem, Op, pack_multi
 from tests.support.zookeeper.store_helpers import SESSION, Writer
@@ -20,10 +25,10 @@ PATHS = (
     *(b"//x", b"/p//x", b"/p/", b"p", b"", b"/", b"/p/e/1", b"/p/\xc3\xa9/\xc3\xa9", b"/none/1", b"/p/" + b"n" * 4090),
     *(b"/zookeeper", b"/zookeeper/quota", b"/zookeeper/config", b"/zookeeper/1", b"/zookeeper/2", b"/z", b"/p/old"),
 )
-"""Names of every kind, in an order that joins and parts siblings."""
+"""Valid and invalid paths, ordered so that some siblings are adjacent and others are not."""
 
 
-def prepared() -> Writer:
+def make_writer() -> Writer:
     writer = Writer()
     writer.create(b"/p")
     writer.create(b"/p/e", flags=1)
@@ -33,60 +38,60 @@ def prepared() -> Writer:
 
 @pytest.mark.parametrize("owner", [0, SESSION])
 @pytest.mark.parametrize("with_stat", [False, True])
-def test_created_together(owner: int, with_stat: bool) -> None:
-    together, alone = prepared().store, prepared().store
+def test_bulk_create_matches_sequential_creates(owner: int, with_stat: bool) -> None:
+    bulk, sequential = make_writer().store, make_writer().store
     data = [pack_buffer(b"x" * (number % 3 // 2)) for number in range(len(PATHS))]
     events: list[EventItem] = []
     bodies: list[bytes] = []
-    done = 0
-    while done < len(PATHS):
-        rest = [*PATHS[done:]]
-        found = create_siblings(together.tree, rest, data[done:], OPEN_ACL, owner, ZXID, TIME_MS, with_stat)
-        events += events_of(CREATED, rest[: len(found)])
-        bodies += found
-        # One that it leaves alone is refused.
-        done += len(found) or 1
+    offset = 0
+    while offset < len(PATHS):
+        rest = [*PATHS[offset:]]
+        created = create_siblings(bulk.tree, rest, data[offset:], OPEN_ACL, owner, ZXID, TIME_MS, with_stat)
+        events += sibling_events(CREATED, rest[: len(created)])
+        bodies += created
+        # If the bulk operation cannot create a path, a regular create rejects it too.
+        offset += len(created) or 1
     results = [
-        alone.tree.create(path, buffer, OPEN_ACL, int(owner > 0), SESSION, ZXID, TIME_MS, with_stat)
+        sequential.tree.create(path, buffer, OPEN_ACL, int(owner > 0), SESSION, ZXID, TIME_MS, with_stat)
         for path, buffer in zip(PATHS, data, strict=True)
     ]
     assert bodies == [body for error, _, body, _ in results if not error] and len(bodies) >= 10
     assert events == [event for result in results for event in result[3]]
-    assert together.digest() == alone.digest() and together.tree.node_count == alone.tree.node_count
+    assert bulk.digest() == sequential.digest() and bulk.tree.node_count == sequential.tree.node_count
 
 
-def test_deleted_together() -> None:
-    together, alone = prepared(), prepared()
-    for writer in (together, alone):
+def test_bulk_delete_matches_sequential_deletes() -> None:
+    bulk, sequential = make_writer(), make_writer()
+    for writer in (bulk, sequential):
         for number, path in enumerate(PATHS):
             writer.create(path, b"x" * (number % 2), flags=int(number % 3 == 1))
         writer.create(b"/b-1/box", flags=4)
     order = sorted([*PATHS, b"/b-1/box", b"/p/e"])
-    tree = together.store.tree
+    tree = bulk.store.tree
     tree.start_undo(ZXID)
     events: list[EventItem] = []
-    left = []
-    done = 0
-    while done < len(order):
-        deleted = delete_siblings(tree, order[done:], ZXID)
-        events += events_of(DELETED, order[done : done + deleted])
-        done += deleted
+    skipped = []
+    offset = 0
+    while offset < len(order):
+        deleted = delete_siblings(tree, order[offset:], ZXID)
+        events += sibling_events(DELETED, order[offset : offset + deleted])
+        offset += deleted
         if not deleted:
-            left.append(order[done])
-            events += tree.delete(order[done], -1, ZXID)[3]
-            done += 1
-    results = [alone.store.tree.delete(path, -1, ZXID) for path in order]
+            skipped.append(order[offset])
+            events += tree.delete(order[offset], -1, ZXID)[3]
+            offset += 1
+    results = [sequential.store.tree.delete(path, -1, ZXID) for path in order]
     assert events == [event for result in results for event in result[3]] and len(events) > 20
-    assert left == [path for path, result in zip(order, results, strict=True) if result[0] or path == b"/b-1/box"]
+    assert skipped == [path for path, result in zip(order, results, strict=True) if result[0] or path == b"/b-1/box"]
     tree.stop_undo()
-    assert together.store.digest() == alone.store.digest() and tree.node_count == alone.store.tree.node_count
+    assert bulk.store.digest() == sequential.store.digest() and tree.node_count == sequential.store.tree.node_count
 
 
-def test_taken_back_and_hidden_until_then() -> None:
-    writer, other = prepared(), prepared()
-    for each in (writer, other):
+def test_bulk_changes_are_hidden_from_reads_and_can_be_rolled_back() -> None:
+    writer, reference = make_writer(), make_writer()
+    for target in (writer, reference):
         for number in range(20):
-            each.create(b"/p/%d" % number, b"old", flags=number % 2)
+            target.create(b"/p/%d" % number, b"old", flags=number % 2)
     tree = writer.store.tree
     paths = [b"/p/%d" % number for number in range(20)]
     tree.start_undo(ZXID)
@@ -97,59 +102,62 @@ def test_taken_back_and_hidden_until_then() -> None:
         )
         assert len(created) == 21
         assert tree.set_data(b"/p/3", pack_buffer(b"newer"), -1, ZXID, 1)[0] == 0
-        former = tree.read(b"/p/3")
-        assert former is not None and former.data_buffer == pack_buffer(b"old") and tree.read(b"/p/new") is None
+        visible = tree.read(b"/p/3")
+        assert visible is not None and visible.data_buffer == pack_buffer(b"old") and tree.read(b"/p/new") is None
         assert delete_siblings(tree, [b"/p/new"], ZXID) == 1 and tree.read(b"/p/new") is None
-    assert sum(tree.take_back()) > 80
+    assert sum(tree.roll_back()) > 80
     tree.stop_undo()
-    assert writer.store.digest() == other.store.digest()
+    assert writer.store.digest() == reference.store.digest()
 
 
-def test_a_multi_of_siblings_that_fails_behind_them() -> None:
-    writer, other = prepared(), prepared()
-    news = tuple(Create(b"/p/%d" % number, b"", flags=1) for number in range(300))
-    gone = tuple(Delete(item.path) for item in news)
-    items: tuple[MultiItem, ...] = (*news, *gone, *news, Delete(b"/p/old"), Check(b"/none", 0), Delete(b"/p"))
+def test_multi_that_fails_after_bulk_changes_is_rolled_back() -> None:
+    writer, reference = make_writer(), make_writer()
+    creates = tuple(Create(b"/p/%d" % number, b"", flags=1) for number in range(300))
+    deletes = tuple(Delete(item.path) for item in creates)
+    items: tuple[MultiItem, ...] = (*creates, *deletes, *creates, Delete(b"/p/old"), Check(b"/none", 0), Delete(b"/p"))
     assert writer.write(Op.MULTI, pack_multi(items))[2].count(b"\xff\xff\xff\x9b") == 2
-    other.create(b"bad")  # as many zxids
-    assert writer.store.digest() == other.store.digest()
+    reference.create(b"bad")  # consume a zxid, so that both stores have the same one
+    assert writer.store.digest() == reference.store.digest()
 
 
-def test_ephemerals_end_together_as_they_would_one_by_one() -> None:
-    """All, most and few of the children of their parents.  A snapshot goes on, and clients see them to the last."""
-    writer, other = prepared(), prepared()
-    for each in (writer, other):
+def test_bulk_ephemeral_deletion_matches_sequential_deletes() -> None:
+    """The ephemerals make up all, most or few of their parents' children.
+
+    A snapshot is in progress throughout, and the znodes stay visible to reads until the deletion is complete.
+    """
+    writer, reference = make_writer(), make_writer()
+    for target in (writer, reference):
         for parent in (b"/all", b"/all/3b", b"/most", b"/few"):
-            each.create(parent)
+            target.create(parent)
         for number in range(40):
             for parent, flags in ((b"/all", 1), (b"/most", int(number % 3 > 0)), (b"/few", int(number == 7)), (b"", 1)):
-                each.create(parent + b"/%d" % number, b"x" * (number % 2), flags=flags)
-        each.create(b"/all/3b/1", flags=1)
+                target.create(parent + b"/%d" % number, b"x" * (number % 2), flags=flags)
+        target.create(b"/all/3b/1", flags=1)
     store, tree = writer.store, writer.store.tree
     digest = store.digest()
-    slices = store.snapshot()
-    slices.nodes_per_slice = 1
-    taken = [next(slices) for _ in range(9)]
+    snapshot = store.snapshot()
+    snapshot.nodes_per_chunk = 1
+    chunks = [next(snapshot) for _ in range(9)]
     paths = sorted(tree.ephemerals[SESSION])
     tree.start_undo(ZXID)
     del tree.ephemerals[SESSION]
-    for _ in end_ephemerals(tree, SESSION, paths, ZXID):
+    for _ in delete_ephemerals(tree, SESSION, paths, ZXID):
         assert all(tree.read(path) is not None for path in paths)
-        taken += [next(slices)]
-    assert tree.undo is not None and len(tree.undo.swept) == 5
-    tree.undo.is_told = True
+        chunks += [next(snapshot)]
+    assert tree.undo is not None and len(tree.undo.replaced_children) == 5
+    tree.undo.events_sent = True
     for path in paths:
-        with pytest.raises(NotYet):
+        with pytest.raises(StoreBusy):
             tree.read(path)
     assert tree.read(b"/most/0") is not None and tree.read(b"/most/new") is None
     tree.stop_undo()
-    assert [*events_of(DELETED, paths)] == [
-        event for path in paths for event in other.store.tree.delete(path, -1, ZXID)[3]
+    assert [*sibling_events(DELETED, paths)] == [
+        event for path in paths for event in reference.store.tree.delete(path, -1, ZXID)[3]
     ]
-    assert store.digest() == other.store.digest() and tree.node_count == other.store.tree.node_count
+    assert store.digest() == reference.store.digest() and tree.node_count == reference.store.tree.node_count
     restored = Store()
     loader = restored.restore()
-    for slice_ in (*taken, *slices):
-        loader.feed(slice_)
+    for chunk in (*chunks, *snapshot):
+        loader.feed(chunk)
     loader.finish()
     assert restored.digest() == digest

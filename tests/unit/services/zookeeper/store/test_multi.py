@@ -1,3 +1,5 @@
+"""Tests for multi (transaction) requests in the ZooKeeper store."""
+
 from __future__ import annotations
 
 import pytest
@@ -5,9 +7,9 @@ import pytest
 from quorate.services.zookeeper.store.tree import Result
 from quorate.wire.zookeeper.jute import Reader
 from quorate.wire.zookeeper.protocol import (
-    ANYONE,
     MULTI_END,
     MULTI_HEADER,
+    OPEN_ACL_UNSAFE,
     Check,
     Create,
     Delete,
@@ -32,7 +34,7 @@ def errors(result: Result) -> list[int]:
     return [item.error for item in results]
 
 
-def test_all_under_one_zxid() -> None:
+def test_all_operations_share_one_zxid() -> None:
     writer = Writer()
     result = multi(
         writer,
@@ -52,12 +54,12 @@ def test_all_under_one_zxid() -> None:
     assert (stat.czxid, stat.mzxid, stat.pzxid, stat.cversion) == (2, 2, 2, 2)
 
 
-def test_failure_leaves_nothing_behind() -> None:
-    writer, other = Writer(), Writer()
-    for each in (writer, other):
-        each.create(b"/a", b"old")
-        each.create(b"/a/e", flags=1)
-        each.create(b"/d")
+def test_failed_multi_is_fully_rolled_back() -> None:
+    writer, reference = Writer(), Writer()
+    for target in (writer, reference):
+        target.create(b"/a", b"old")
+        target.create(b"/a/e", flags=1)
+        target.create(b"/d")
     result = multi(
         writer,
         Create(b"/new", b"", flags=1),
@@ -70,36 +72,36 @@ def test_failure_leaves_nothing_behind() -> None:
     )
     assert result[0] == 0 and result[3] == ()
     assert errors(result) == [0, 0, 0, 0, 0, -103, -2]
-    other.create(b"bad")  # as many zxids
-    assert writer.store.digest() == other.store.digest()
-    assert writer.store.tree.node_count == other.store.tree.node_count
+    reference.create(b"bad")  # consume a zxid, so that both stores have the same one
+    assert writer.store.digest() == reference.store.digest()
+    assert writer.store.tree.node_count == reference.store.tree.node_count
     assert writer.create(b"/a/e")[0] == -110
 
 
-def test_sequence_numbers_inside_one_multi() -> None:
+def test_sequence_numbers_increase_within_one_multi() -> None:
     writer = Writer()
     result = multi(writer, Create(b"/n", b"", flags=2), Create(b"/n", b"", flags=2))
     paths = [item.path for item in read_multi_results(Reader(result[2]))]
     assert paths == [b"/n0000000000", b"/n0000000001"]
 
 
-def test_what_one_operation_makes_the_next_sees() -> None:
+def test_operations_see_effects_of_earlier_operations() -> None:
     writer = Writer()
     assert errors(multi(writer, Delete(b"/a"), Create(b"/a", b""))) == [-101, -2]
     assert multi(writer, Create(b"/a", b""), Create(b"/a/b", b""), Delete(b"/a/b"), Delete(b"/a"))[0] == 0
     assert writer.store.tree.get(b"/a") is None
 
 
-def test_empty_multi() -> None:
+def test_empty_multi_succeeds() -> None:
     assert multi(Writer()) == (0, 2, MULTI_END, ())
 
 
 @pytest.mark.parametrize(("flags", "error"), [(5, -6), (9, -8)])
-def test_create_that_is_refused_for_its_flags(flags: int, error: int) -> None:
+def test_create_with_unsupported_flags_is_rejected(flags: int, error: int) -> None:
     assert errors(multi(Writer(), Create(b"/a", b"", flags=flags))) == [error]
 
 
-def test_a_container_inside_a_multi_is_answered_as_create2() -> None:
+def test_create_container_in_multi_returns_create2_result() -> None:
     writer = Writer()
     result = multi(writer, Create(b"/box", b"", flags=4, op=Op.CREATE_CONTAINER), Create(b"/box/a", b""))
     (box, child) = read_multi_results(Reader(result[2]))
@@ -107,7 +109,7 @@ def test_a_container_inside_a_multi_is_answered_as_create2() -> None:
     assert child == MultiResult(Op.CREATE, path=b"/box/a")
 
 
-def test_times_to_live_inside_a_multi_are_unimplemented() -> None:
+def test_create_ttl_in_multi_is_unimplemented() -> None:
     items = MULTI_HEADER.pack(Op.CREATE_TTL, False, -1) + Create(b"/a", b"").encode() + bytes(8)
     result = Writer().write(
         Op.MULTI, items + MULTI_HEADER.pack(Op.DELETE, False, -1) + Delete(b"/").encode() + MULTI_END
@@ -115,6 +117,6 @@ def test_times_to_live_inside_a_multi_are_unimplemented() -> None:
     assert read_multi_results(Reader(result[2])) == [MultiResult(Op.ERROR, -6), MultiResult(Op.ERROR, -2)]
 
 
-def test_other_operations_do_not_belong_in_a_multi() -> None:
-    body = MULTI_HEADER.pack(Op.SET_ACL, False, -1) + SetACL(b"/", ANYONE).encode() + MULTI_END
+def test_set_acl_in_multi_is_a_marshalling_error() -> None:
+    body = MULTI_HEADER.pack(Op.SET_ACL, False, -1) + SetACL(b"/", OPEN_ACL_UNSAFE).encode() + MULTI_END
     assert Writer().write(Op.MULTI, body)[0] == -5

@@ -1,18 +1,20 @@
+"""Tests for znode path validation, ACL validation and the ACL cache."""
+
 from __future__ import annotations
 
 import pytest
 
 from quorate.services.zookeeper.store.acls import OPEN_ACL, AclCache
-from quorate.services.zookeeper.store.paths import is_path
+from quorate.services.zookeeper.store.paths import is_valid_path
 from quorate.wire.zookeeper.jute import NULL, Reader
-from quorate.wire.zookeeper.protocol import ANYONE, AccessRule, pack_acl
+from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl
 
 
 @pytest.mark.parametrize(
     "path", ["/", "/a", "/a/b", "/...", "/..a", "/a..", "/.a", "/ ", "/~", "/é", "/\u00a0", "/\uf900", "/\uffef"]
 )
-def test_valid_paths(path: str) -> None:
-    assert is_path(path.encode())
+def test_valid_paths_are_accepted(path: str) -> None:
+    assert is_valid_path(path.encode())
 
 
 @pytest.mark.parametrize(
@@ -34,17 +36,17 @@ def test_valid_paths(path: str) -> None:
         b"/" + b"a" * 4_096,
     ],
 )
-def test_invalid_paths(path: bytes) -> None:
-    assert not is_path(path)
+def test_invalid_paths_are_rejected(path: bytes) -> None:
+    assert not is_valid_path(path)
 
 
-def test_a_path_has_a_limit() -> None:
-    assert is_path(b"/" + b"a" * 4_095) and not is_path(b"/" + b"a" * 4_096)
+def test_path_length_is_limited() -> None:
+    assert is_valid_path(b"/" + b"a" * 4_095) and not is_valid_path(b"/" + b"a" * 4_096)
 
 
 @pytest.mark.parametrize("character", ["\u0080", "\u009f", "\ue000", "\uf8ff", "\ufff0", "\uffff", "\U0001f600"])
-def test_characters_that_zookeeper_refuses(character: str) -> None:
-    assert not is_path(b"/a" + character.encode())
+def test_characters_forbidden_by_zookeeper_are_rejected(character: str) -> None:
+    assert not is_valid_path(b"/a" + character.encode())
 
 
 @pytest.mark.parametrize(
@@ -65,30 +67,30 @@ def test_characters_that_zookeeper_refuses(character: str) -> None:
         (b"x", b"y", False),
     ],
 )
-def test_schemes(scheme: bytes, identity: bytes, valid: bool) -> None:
-    sent = pack_acl((AccessRule(1, scheme, identity),))
-    assert AclCache().read(Reader(sent)) == (sent if valid else None)
+def test_acl_identity_is_validated_per_scheme(scheme: bytes, identity: bytes, valid: bool) -> None:
+    encoded = pack_acl((AclEntry(1, scheme, identity),))
+    assert AclCache().read(Reader(encoded)) == (encoded if valid else None)
 
 
-def test_empty_and_null_lists_are_invalid() -> None:
+def test_empty_and_null_acls_are_invalid() -> None:
     assert AclCache().read(Reader(bytes(4))) is None
     assert AclCache().read(Reader(NULL)) is None
 
 
-def test_repeated_rules_are_dropped_and_equal_lists_are_one_object() -> None:
+def test_duplicate_entries_are_dropped_and_equal_acls_are_interned() -> None:
     acls = AclCache()
-    first = acls.read(Reader(pack_acl(ANYONE)))
-    twice = pack_acl(ANYONE + ANYONE)
+    first = acls.read(Reader(pack_acl(OPEN_ACL_UNSAFE)))
+    duplicated = pack_acl(OPEN_ACL_UNSAFE + OPEN_ACL_UNSAFE)
     assert first == OPEN_ACL
-    assert acls.read(Reader(twice)) is first
-    assert acls.known(twice) is first
+    assert acls.read(Reader(duplicated)) is first
+    assert acls.lookup(duplicated) is first
 
 
-def test_table_of_lists_is_bounded() -> None:
+def test_acl_cache_is_bounded() -> None:
     acls = AclCache()
     for number in range(10_000):
-        acls.read(Reader(pack_acl((AccessRule(1, b"digest", b"user:%d" % number),))))
-    assert len(acls._known) <= 4098
-    long = pack_acl((AccessRule(1, b"digest", b"user:" + b"x" * 2000),))
-    assert acls.read(Reader(long)) == long
-    assert acls.known(long) is None
+        acls.read(Reader(pack_acl((AclEntry(1, b"digest", b"user:%d" % number),))))
+    assert len(acls._cache) <= 4098
+    long_acl = pack_acl((AclEntry(1, b"digest", b"user:" + b"x" * 2000),))
+    assert acls.read(Reader(long_acl)) == long_acl
+    assert acls.lookup(long_acl) is None

@@ -1,4 +1,4 @@
-"""Snapshots are exact: a store restored from one equals the store as it was when the snapshot was begun."""
+"""Tests for snapshots of the ZooKeeper store, which must capture exactly the state at which they were started."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.runtime.format_version import UnknownFormat
+from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.zookeeper.store import commands, snapshot
 from quorate.services.zookeeper.store.snapshot import SnapshotLoader
 from quorate.services.zookeeper.store.store import Store
 from quorate.wire.zookeeper.protocol import (
-    ANYONE,
-    AccessRule,
+    OPEN_ACL_UNSAFE,
+    AclEntry,
     Check,
     Create,
     Delete,
@@ -28,18 +28,18 @@ from quorate.wire.zookeeper.protocol import (
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
 PATHS = [b"/a", b"/b", b"/a/a", b"/a/b", b"/b/a", b"/b/b", b"/a/a/a", b"/a/a/b", b"/b/b/c"]
-OWN_ACL = (AccessRule(31, b"digest", b"user:hash"),)
+DIGEST_ACL = (AclEntry(31, b"digest", b"user:hash"),)
 
 paths = st.sampled_from(PATHS)
 changes = st.one_of(
-    st.builds(Create, paths, st.binary(max_size=3), st.sampled_from([ANYONE, OWN_ACL]), st.integers(0, 4)),
+    st.builds(Create, paths, st.binary(max_size=3), st.sampled_from([OPEN_ACL_UNSAFE, DIGEST_ACL]), st.integers(0, 4)),
     st.builds(Create, paths, st.binary(max_size=3)),
     st.builds(Delete, paths),
     st.builds(SetData, paths, st.none() | st.binary(max_size=3)),
 )
 writes = st.one_of(
     changes,
-    st.builds(SetACL, paths, st.just(OWN_ACL)),
+    st.builds(SetACL, paths, st.just(DIGEST_ACL)),
     st.lists(st.one_of(changes, st.builds(Check, paths, st.integers(0, 1))), max_size=4),
     st.sampled_from(["end the second session", "begin a session"]),
 )
@@ -51,83 +51,83 @@ def perform(writer: Writer, write: Write) -> None:
         writer.write(Op.MULTI, pack_multi(tuple(write)))
     elif write == "end the second session":
         session = writer.store.sessions.get(SESSION + 1)
-        writer.apply(commands.expire_session(SESSION + 1, session.generation if session else 0))
+        writer.apply(commands.expire_session(SESSION + 1, session.epoch if session else 0))
     elif write == "begin a session":
         writer.apply(commands.create_session(SESSION + 2, 5000, PASSWORD, 3))
     else:
         assert not isinstance(write, str)
-        writer.do(write)
+        writer.execute(write)
 
 
-def restored(slices: list[bytes]) -> Store:
+def restore_store(chunks: list[bytes]) -> Store:
     store = Store()
     Writer(store).create(b"/gone")
     loader = store.restore()
-    for slice_ in slices:
-        loader.feed(slice_)
+    for chunk in chunks:
+        loader.feed(chunk)
     loader.finish()
     return store
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(writes, max_size=25), st.lists(st.none() | writes, max_size=60), st.integers(1, 3), st.booleans())
-def test_exact_while_changes_go_on(
-    before: list[Write], during: list[Write | None], nodes_per_slice: int, ephemeral_leaf: bool
+def test_snapshot_is_consistent_during_concurrent_writes(
+    before: list[Write], during: list[Write | None], nodes_per_chunk: int, ephemeral_leaf: bool
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        # Small slices, so that a small tree takes many.
-        patch.setattr(snapshot, "_NODES_PER_SLICE", nodes_per_slice)
-        writer, twin = Writer(), Writer()
-        for each in (writer, twin):
-            second = Writer(each.store, SESSION + 1)
+        # Use small chunks, so that even a small tree needs many of them.
+        patch.setattr(snapshot, "_NODES_PER_CHUNK", nodes_per_chunk)
+        writer, reference = Writer(), Writer()
+        for target in (writer, reference):
+            second = Writer(target.store, SESSION + 1)
             second.create(b"/a", flags=int(ephemeral_leaf))
             second.create(b"/b/b", flags=1)
             for write in before:
-                perform(each, write)
-        expected = twin.store.digest()
-        writing = writer.store.snapshot()
-        slices: list[bytes] = []
-        # None in `during` stands for a slice: changes come before, between and after slices.
+                perform(target, write)
+        expected = reference.store.digest()
+        stream = writer.store.snapshot()
+        chunks: list[bytes] = []
+        # None in `during` means "take the next chunk", so writes occur before, between and after chunks.
         for step in during:
             if step is None:
-                slices.extend([slice_] if (slice_ := next(writing, None)) is not None else [])
+                chunks.extend([chunk] if (chunk := next(stream, None)) is not None else [])
             else:
                 perform(writer, step)
-                perform(twin, step)
-        slices.extend(writing)
-        copy = restored(slices)
+                perform(reference, step)
+        chunks.extend(stream)
+        copy = restore_store(chunks)
         assert copy.digest() == expected
         assert copy.tree.node_count == sum(1 for _ in copy._walk())
-        assert writer.store.digest() == twin.store.digest()
-        # The copy takes up where the original was.
-        assert copy.summary()["zxid"] == copy.zxid
+        assert writer.store.digest() == reference.store.digest()
+        # The copy's statistics reflect the restored zxid.
+        assert copy.stats()["zxid"] == copy.zxid
         assert writer.store.tree.overlay is None
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(writes, max_size=30), st.randoms(use_true_random=False))
-def test_parents_and_children_in_any_order(before: list[Write], shuffler: random.Random) -> None:
+def test_parents_and_children_can_be_restored_in_any_order(before: list[Write], shuffler: random.Random) -> None:
     writer = Writer()
     for write in before:
         perform(writer, write)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot, "_NODES_PER_SLICE", 1)
-        head, *rest = writer.store.snapshot()
+        patch.setattr(snapshot, "_NODES_PER_CHUNK", 1)
+        header, *rest = writer.store.snapshot()
     shuffler.shuffle(rest)
-    assert restored([head, *rest]).digest() == writer.store.digest()
+    assert restore_store([header, *rest]).digest() == writer.store.digest()
 
 
-def test_znodes_that_changed_after_the_walk_had_passed_may_come_twice() -> None:
+def test_znode_changed_after_being_written_may_appear_twice() -> None:
     writer = Writer()
     writer.create(b"/a", b"old")
     expected = writer.store.digest()
-    writing = writer.store.snapshot()
-    writing.nodes_per_slice = 1
-    slices = [next(writing) for _ in range(5)]
+    stream = writer.store.snapshot()
+    stream.nodes_per_chunk = 1
+    chunks = [next(stream) for _ in range(5)]
     writer.set_data(b"/a", b"new")
-    slices += writing
-    assert sum(slice_.count(b"old") for slice_ in slices) == 2
-    assert restored(slices).digest() == expected
+    chunks += stream
+    assert sum(chunk.count(b"old") for chunk in chunks) == 2
+    assert restore_store(chunks).digest() == expected
 
 
 def small_snapshot() -> list[bytes]:
@@ -135,87 +135,87 @@ def small_snapshot() -> list[bytes]:
     for path in (b"/a", b"/a/a", b"/a/b"):
         writer.create(path)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot, "_NODES_PER_SLICE", 2)
+        patch.setattr(snapshot, "_NODES_PER_CHUNK", 2)
         return list(writer.store.snapshot())
 
 
-def test_a_missing_slice_is_noticed() -> None:
-    slices = small_snapshot()
+def test_missing_chunk_is_detected() -> None:
+    chunks = small_snapshot()
     store = Store()
-    untouched = store.digest()
-    for missing in range(len(slices)):
-        part = msgspec.msgpack.decode(slices[missing])
-        if part[0] == 3 and not any(nodes[0] for _, nodes in part[2]):
-            continue  # nothing was in it
+    initial_digest = store.digest()
+    for missing in range(len(chunks)):
+        decoded = msgspec.msgpack.decode(chunks[missing])
+        if decoded[0] == 3 and not any(nodes[0] for _, nodes in decoded[2]):
+            continue  # the chunk is empty
         with pytest.raises(ValueError, match="snapshot"):
             loader = store.restore()
-            for slice_ in slices[:missing] + slices[missing + 1 :]:
-                loader.feed(slice_)
+            for chunk in chunks[:missing] + chunks[missing + 1 :]:
+                loader.feed(chunk)
             loader.finish()
-    assert store.digest() == untouched
+    assert store.digest() == initial_digest
 
 
-def test_no_slices_are_noticed() -> None:
-    with pytest.raises(ValueError, match="head is missing"):
+def test_snapshot_without_chunks_is_rejected() -> None:
+    with pytest.raises(ValueError, match="header is missing"):
         Store().restore().finish()
 
 
 @given(st.binary(max_size=60), st.integers(0, 20), st.data())
-def test_bytes_that_are_no_slice_change_nothing(noise: bytes, which: int, data: st.DataObject) -> None:
-    slices = small_snapshot()
-    good = slices[which % len(slices)]
-    at = data.draw(st.integers(0, len(good)))
-    for bad in (noise, good[:at], good[:at] + noise, good[:at] + noise + good[at + len(noise) :]):
+def test_malformed_chunk_leaves_store_unchanged(noise: bytes, chunk_index: int, data: st.DataObject) -> None:
+    chunks = small_snapshot()
+    good = chunks[chunk_index % len(chunks)]
+    offset = data.draw(st.integers(0, len(good)))
+    for bad in (noise, good[:offset], good[:offset] + noise, good[:offset] + noise + good[offset + len(noise) :]):
         store = Store()
-        untouched = store.digest()
+        initial_digest = store.digest()
         loader: SnapshotLoader = store.restore()
-        loader.feed(slices[0])
+        loader.feed(chunks[0])
         try:
             loader.feed(bad)
             loader.finish()
         except ValueError:
-            assert store.digest() == untouched
+            assert store.digest() == initial_digest
 
 
-def test_another_format_is_refused() -> None:
-    """Whatever else stands in its head."""
-    with pytest.raises(UnknownFormat, match="the snapshot of zookeeper has format 3"):
+def test_unknown_format_is_rejected() -> None:
+    """The format is checked before the other header fields are decoded."""
+    with pytest.raises(UnknownFormatError, match="the ZooKeeper snapshot has format 3"):
         Store().restore().feed(msgspec.msgpack.encode((1, 3, "a zxid of another kind")))
 
 
-def test_a_snapshot_from_before_containers_is_read() -> None:
+def test_format_1_snapshot_without_containers_is_readable() -> None:
     writer = Writer()
     writer.create(b"/a", b"data", flags=1)
-    head, *rest = writer.store.snapshot()
-    _, version, *others = msgspec.msgpack.decode(head)
+    header, *rest = writer.store.snapshot()
+    _, version, *other_fields = msgspec.msgpack.decode(header)
     assert version == 2
-    assert restored([msgspec.msgpack.encode([1, 1, *others]), *rest]).digest() == writer.store.digest()
+    assert restore_store([msgspec.msgpack.encode([1, 1, *other_fields]), *rest]).digest() == writer.store.digest()
 
 
-def test_closed_early_nothing_is_kept_any_more() -> None:
+def test_closing_snapshot_early_releases_overlay() -> None:
     writer = Writer()
-    writing = writer.store.snapshot()
-    next(writing)
+    stream = writer.store.snapshot()
+    next(stream)
     writer.create(b"/a")
     assert writer.store.tree.overlay
-    writing.close()
+    stream.close()
     assert writer.store.tree.overlay is None
-    assert list(writing) == []
-    assert restored(list(writer.store.snapshot())).digest() == writer.store.digest()
+    assert list(stream) == []
+    assert restore_store(list(writer.store.snapshot())).digest() == writer.store.digest()
 
 
-def test_closed_before_the_first_slice() -> None:
+def test_closing_snapshot_before_first_chunk_releases_overlay() -> None:
     writer = Writer()
     writer.store.snapshot().close()
     assert writer.store.tree.overlay is None
 
 
-def test_slices_are_bounded() -> None:
+def test_chunk_size_is_bounded() -> None:
     writer = Writer()
     writer.create(b"/p")
     for number in range(5000):
         writer.create(b"/p/%d" % number, b"x" * (number % 300))
-    slices = list(writer.store.snapshot())
-    assert max(map(len, slices)) <= 512 << 10
-    assert len(slices) >= 5
-    assert restored(slices).digest() == writer.store.digest()
+    chunks = list(writer.store.snapshot())
+    assert max(map(len, chunks)) <= 512 << 10
+    assert len(chunks) >= 5
+    assert restore_store(chunks).digest() == writer.store.digest()

@@ -1,4 +1,7 @@
-"""What each write does, as ZooKeeper 3.8 does it (compared with a real one when this was written)."""
+"""Tests for the write operations of the ZooKeeper store.
+
+The expected results are those of ZooKeeper 3.8. They were compared with a real server when the tests were written.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
 from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
-    ANYONE,
+    OPEN_ACL_UNSAFE,
     STAT,
-    AccessRule,
+    AclEntry,
     Create,
     Delete,
     Op,
@@ -34,7 +37,7 @@ def writer() -> Writer:
     return Writer()
 
 
-def test_new_store_is_as_a_new_zookeeper(writer: Writer) -> None:
+def test_new_store_matches_a_fresh_zookeeper_server(writer: Writer) -> None:
     tree = writer.store.tree
     assert sorted(tree.root.children) == [b"zookeeper"]
     assert writer.stat(b"/") == Stat(0, 0, 0, 0, 0, -1, 0, 0, 0, 1, 0)
@@ -45,17 +48,17 @@ def test_new_store_is_as_a_new_zookeeper(writer: Writer) -> None:
     assert tree.get(b"//") is tree.get(b"x") is tree.get(b"/x") is tree.get(b"/zookeeper/") is None
 
 
-def test_create(writer: Writer) -> None:
+def test_create_sets_stats_and_emits_events(writer: Writer) -> None:
     assert writer.create(b"/a", b"data") == (0, 2, pack_buffer(b"/a"), ((1, b"/a"), (4, b"/")))
     assert writer.stat(b"/a") == Stat(2, 2, 2, 2, 0, 0, 0, 0, 4, 0, 2)
     assert writer.stat(b"/") == Stat(0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 2)
     node = writer.store.tree.get(b"/a")
-    assert node is not None and node.data_buffer == pack_buffer(b"data") and node.acl == pack_acl(ANYONE)
+    assert node is not None and node.data_buffer == pack_buffer(b"data") and node.acl == pack_acl(OPEN_ACL_UNSAFE)
     assert writer.create(b"/a/b")[3] == ((1, b"/a/b"), (4, b"/a"))
 
 
-def test_create2_answers_with_the_stat_too(writer: Writer) -> None:
-    result = writer.do(Create(b"/a", b"data", op=Op.CREATE2))
+def test_create2_also_returns_the_stat(writer: Writer) -> None:
+    result = writer.execute(Create(b"/a", b"data", op=Op.CREATE2))
     assert result[2] == pack_buffer(b"/a") + writer.stat(b"/a").encode()
 
 
@@ -80,7 +83,7 @@ def test_create2_answers_with_the_stat_too(writer: Writer) -> None:
         (b"/ephemeral/x", NO_CHILDREN_FOR_EPHEMERALS),
     ],
 )
-def test_create_refused(writer: Writer, path: bytes, error: int) -> None:
+def test_invalid_create_is_rejected(writer: Writer, path: bytes, error: int) -> None:
     writer.create(b"/there")
     writer.create(b"/ephemeral", flags=1)
     before = writer.store.tree.node_count
@@ -89,30 +92,30 @@ def test_create_refused(writer: Writer, path: bytes, error: int) -> None:
 
 
 @pytest.mark.parametrize("flags", [5, 6])
-def test_times_to_live_are_unimplemented(writer: Writer, flags: int) -> None:
+def test_ttl_znodes_are_unimplemented(writer: Writer, flags: int) -> None:
     assert writer.create(b"/a", flags=flags)[0] == UNIMPLEMENTED
 
 
 @pytest.mark.parametrize("flags", [7, 8, -1])
-def test_create_with_unknown_flags(writer: Writer, flags: int) -> None:
+def test_create_with_unknown_flags_is_rejected(writer: Writer, flags: int) -> None:
     assert writer.create(b"/a", flags=flags)[0] == BAD_ARGUMENTS
 
 
-def test_the_longest_path(writer: Writer) -> None:
+def test_path_length_limit_accounts_for_sequence_suffix(writer: Writer) -> None:
     path = b"/" + b"a" * 4_085
     for too_long in (path + b"b", b"/a" * 500_000):
         for item in (Create(too_long, b""), SetData(too_long, b""), Delete(too_long)):
-            assert writer.do(item)[0] in (BAD_ARGUMENTS, NO_NODE)
+            assert writer.execute(item)[0] in (BAD_ARGUMENTS, NO_NODE)
     assert writer.create(path, flags=2)[0] == 0
     assert writer.set_data(path + b"0000000000", b"1")[0] == 0
     assert writer.delete(path + b"0000000000")[0] == 0
 
 
-def test_create_with_invalid_acl(writer: Writer) -> None:
-    assert writer.do(Create(b"/a", b"", ()))[0] == INVALID_ACL
-    assert writer.do(Create(b"/missing/a", b"", ()))[0] == INVALID_ACL
-    assert writer.do(Create(b"a", b"", ()))[0] == BAD_ARGUMENTS
-    assert writer.do(Create(b"/a", b"", (AccessRule(1, b"nobody", b""),)))[0] == INVALID_ACL
+def test_create_with_invalid_acl_is_rejected(writer: Writer) -> None:
+    assert writer.execute(Create(b"/a", b"", ()))[0] == INVALID_ACL
+    assert writer.execute(Create(b"/missing/a", b"", ()))[0] == INVALID_ACL
+    assert writer.execute(Create(b"a", b"", ()))[0] == BAD_ARGUMENTS
+    assert writer.execute(Create(b"/a", b"", (AclEntry(1, b"nobody", b""),)))[0] == INVALID_ACL
 
 
 def test_sequential_names_count_creates_and_not_deletes(writer: Writer) -> None:
@@ -141,7 +144,7 @@ def test_sequence_survives_the_wrap_of_cversion(writer: Writer, creates: int, ch
     assert writer.create(b"/q/n", flags=2)[2] == pack_buffer(b"/q/n%010d" % (creates + 1))
 
 
-def test_sequence_ends_without_starting_again(writer: Writer) -> None:
+def test_sequence_number_does_not_wrap_at_its_maximum(writer: Writer) -> None:
     writer.create(b"/q")
     node = writer.store.tree.get(b"/q")
     assert node is not None
@@ -152,7 +155,7 @@ def test_sequence_ends_without_starting_again(writer: Writer) -> None:
     assert writer.create(b"/q/n", flags=2)[0] == NODE_EXISTS
 
 
-def test_ephemeral_has_its_owner(writer: Writer) -> None:
+def test_ephemeral_znode_records_its_owner(writer: Writer) -> None:
     writer.create(b"/e", flags=1)
     assert writer.stat(b"/e").ephemeral_owner == SESSION
     assert writer.store.tree.ephemerals == {SESSION: {b"/e": None}}
@@ -160,7 +163,7 @@ def test_ephemeral_has_its_owner(writer: Writer) -> None:
     assert writer.store.tree.ephemerals == {}
 
 
-def test_delete(writer: Writer) -> None:
+def test_delete_checks_children_and_version_and_updates_parent(writer: Writer) -> None:
     writer.create(b"/a")
     writer.create(b"/a/b")
     assert writer.delete(b"/a")[0] == NOT_EMPTY
@@ -187,11 +190,11 @@ def test_delete(writer: Writer) -> None:
         (b"//zookeeper", NO_NODE),
     ],
 )
-def test_delete_refused(writer: Writer, path: bytes, error: int) -> None:
+def test_invalid_delete_is_rejected(writer: Writer, path: bytes, error: int) -> None:
     assert writer.delete(path)[0] == error
 
 
-def test_set_data(writer: Writer) -> None:
+def test_set_data_checks_version_and_updates_stat(writer: Writer) -> None:
     writer.create(b"/a", b"old")
     result = writer.set_data(b"/a", b"newer", 0)
     assert result == (0, 3, Stat(2, 3, 2, 3, 1, 0, 0, 0, 5, 0, 2).encode(), ((3, b"/a"),))
@@ -213,8 +216,8 @@ def test_null_data_stays_null(writer: Writer) -> None:
     assert node.data_buffer == NULL
 
 
-@pytest.mark.parametrize(("version", "following"), [(2**31 - 1, -(2**31)), (-2, 0), (-(2**31), -(2**31) + 1)])
-def test_version_wraps_and_leaves_out_any(writer: Writer, version: int, following: int) -> None:
+@pytest.mark.parametrize(("version", "next_version"), [(2**31 - 1, -(2**31)), (-2, 0), (-(2**31), -(2**31) + 1)])
+def test_version_wraps_and_skips_the_wildcard_version(writer: Writer, version: int, next_version: int) -> None:
     writer.create(b"/a")
     node = writer.store.tree.get(b"/a")
     assert node is not None
@@ -222,21 +225,21 @@ def test_version_wraps_and_leaves_out_any(writer: Writer, version: int, followin
     fields[4] = version
     node.stat = STAT.pack(*fields)
     assert writer.set_data(b"/a", b"", version)[0] == 0
-    assert writer.stat(b"/a").version == following
+    assert writer.stat(b"/a").version == next_version
 
 
-def test_set_acl(writer: Writer) -> None:
+def test_set_acl_checks_version_and_validates_acl(writer: Writer) -> None:
     writer.create(b"/a")
-    acl = (AccessRule(1, b"digest", b"user:hash"),)
-    result = writer.do(SetACL(b"/a", acl, 0))
+    acl = (AclEntry(1, b"digest", b"user:hash"),)
+    result = writer.execute(SetACL(b"/a", acl, 0))
     assert result == (0, 3, Stat(2, 2, 2, 2, 0, 0, 1, 0, 0, 0, 2).encode(), ())
     node = writer.store.tree.get(b"/a")
     assert node is not None and node.acl == pack_acl(acl)
-    assert writer.do(SetACL(b"/a", acl, 0))[0] == BAD_VERSION
-    assert writer.do(SetACL(b"/a", ()))[0] == INVALID_ACL
-    assert writer.do(SetACL(b"/missing", ()))[0] == INVALID_ACL
-    assert writer.do(SetACL(b"/missing", acl))[0] == NO_NODE
-    assert writer.do(SetACL(b"bad", acl))[0] == BAD_ARGUMENTS
+    assert writer.execute(SetACL(b"/a", acl, 0))[0] == BAD_VERSION
+    assert writer.execute(SetACL(b"/a", ()))[0] == INVALID_ACL
+    assert writer.execute(SetACL(b"/missing", ()))[0] == INVALID_ACL
+    assert writer.execute(SetACL(b"/missing", acl))[0] == NO_NODE
+    assert writer.execute(SetACL(b"bad", acl))[0] == BAD_ARGUMENTS
 
 
 def test_every_command_takes_one_zxid() -> None:
@@ -254,14 +257,14 @@ VALID_BODIES = [
     (Op.CREATE2, Create(b"/x", None, flags=3).encode()),
     (Op.DELETE, Delete(b"/x").encode()),
     (Op.SET_DATA, SetData(b"/x", b"data").encode()),
-    (Op.SET_ACL, SetACL(b"/x", ANYONE).encode()),
+    (Op.SET_ACL, SetACL(b"/x", OPEN_ACL_UNSAFE).encode()),
     (Op.MULTI, pack_multi((Create(b"/x", b""), SetData(b"/x", b"data"), Delete(b"/x")))),
 ]
 
 
 @pytest.mark.parametrize(("op", "body"), VALID_BODIES)
-def test_truncated_commands_are_answered(writer: Writer, op: int, body: bytes) -> None:
-    writer.write(Op.CREATE, Create(b"/other", b"").encode())  # so that its ACL is known
+def test_truncated_commands_return_marshalling_error(writer: Writer, op: int, body: bytes) -> None:
+    writer.write(Op.CREATE, Create(b"/other", b"").encode())  # puts the ACL in the cache
     for size in range(len(body)):
         assert writer.write(op, body[:size])[0] == MARSHALLING
     assert writer.store.tree.get(b"/x") is None
@@ -270,17 +273,17 @@ def test_truncated_commands_are_answered(writer: Writer, op: int, body: bytes) -
 
 
 @given(st.sampled_from([*VALID_BODIES, (Op.CLOSE_SESSION, b""), (commands.ATTACH, b"")]), st.binary(), st.data())
-def test_random_commands_are_answered(case: tuple[int, bytes], noise: bytes, data: st.DataObject) -> None:
+def test_corrupt_commands_always_produce_a_result(case: tuple[int, bytes], noise: bytes, data: st.DataObject) -> None:
     writer = Writer()
     op, body = case
-    at = data.draw(st.integers(0, len(body)))
-    writer.write(op, body[:at] + noise)
-    writer.write(op, body[:at] + noise + body[at + len(noise) :])
+    offset = data.draw(st.integers(0, len(body)))
+    writer.write(op, body[:offset] + noise)
+    writer.write(op, body[:offset] + noise + body[offset + len(noise) :])
     writer.apply(noise)
     assert writer.store.zxid == 4
 
 
-def test_two_stores_agree() -> None:
+def test_digest_is_equal_only_for_equal_stores() -> None:
     first, second = Writer(), Writer()
     for writer in (first, second):
         for number in range(20):
@@ -291,7 +294,7 @@ def test_two_stores_agree() -> None:
     assert first.store.digest() != second.store.digest()
 
 
-def test_data_bytes_are_those_of_all_paths_and_data() -> None:
+def test_data_bytes_counts_all_paths_and_data() -> None:
     writer = Writer()
     before = writer.store.tree.data_bytes
     assert before == len("/" + "/zookeeper" + "/zookeeper/quota" + "/zookeeper/config")
@@ -305,5 +308,5 @@ def test_data_bytes_are_those_of_all_paths_and_data() -> None:
     assert writer.store.tree.data_bytes == before
 
 
-def test_reader_of_a_result_body() -> None:
+def test_result_body_can_be_decoded_with_reader() -> None:
     assert Reader(Writer().create(b"/a")[2]).string("path") == b"/a"

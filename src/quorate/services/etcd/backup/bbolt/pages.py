@@ -1,4 +1,7 @@
-"""The layout of pages: all numbers little-endian, as on every machine that etcd supports."""
+"""The binary layout of bbolt pages, and functions that encode them.
+
+bbolt uses the machine's byte order. This module assumes little-endian.
+"""
 
 from __future__ import annotations
 
@@ -10,84 +13,86 @@ PAGE_BYTES: Final = 4096
 MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
 
-BRANCH: Final = 0x01
-LEAF: Final = 0x02
-META: Final = 0x04
-FREELIST: Final = 0x10
-"""Kinds of pages."""
-IS_BUCKET: Final = 0x01
-"""Flag of a leaf's element whose value is a bucket."""
+BRANCH_PAGE_FLAG: Final = 0x01
+LEAF_PAGE_FLAG: Final = 0x02
+META_PAGE_FLAG: Final = 0x04
+FREELIST_PAGE_FLAG: Final = 0x10
+"""The page types, as stored in the flags of the page header."""
+BUCKET_LEAF_FLAG: Final = 0x01
+"""Marks a leaf element whose value is a bucket."""
 
-PAGE: Final = Struct("<QHHI")
-"""id, kind, number of elements, number of overflow pages."""
+PAGE_HEADER: Final = Struct("<QHHI")
+"""The page ID, flags, element count and overflow page count."""
 META_BODY: Final = Struct("<IIIIQQQQQ")
-"""magic, version, page size, flags, root bucket's page, its sequence, freelist's page, number of pages, transaction."""
+"""The magic number, version, page size, flags, root bucket's page ID and sequence, freelist page ID, page count and
+transaction ID.
+"""
 CHECKSUM: Final = Struct("<Q")
-"""Behind the meta page's body, and of it."""
-BUCKET: Final = Struct("<QQ")
-"""A bucket as a value: its root page, or 0 where a page follows here; its sequence."""
+"""The checksum of a meta page's body, stored right after it."""
+BUCKET_HEADER: Final = Struct("<QQ")
+"""A bucket's root page ID and sequence. A root of 0 means that an inline page follows this header."""
 LEAF_ELEMENT: Final = Struct("<IIII")
-"""flags, where its key is, the key's size, the value's size; the value follows the key."""
+"""The flags, key offset, key size and value size. The value directly follows the key."""
 BRANCH_ELEMENT: Final = Struct("<IIQ")
-"""Where its key is, the key's size, the child's page.  Places count from the element's own."""
+"""The key offset, key size and child page ID. In both element types, offsets are relative to the element itself."""
 ELEMENT_BYTES: Final = 16
-"""Of either."""
+"""The size of a leaf or branch element."""
 
-_FNV_START: Final = 0xCBF29CE484222325
+_FNV_OFFSET_BASIS: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
-_SIXTY_FOUR_BITS: Final = (1 << 64) - 1
+_UINT64_MASK: Final = (1 << 64) - 1
 
 
 def checksum(body: bytes) -> int:
-    """FNV-1a, 64 bits."""
-    total = _FNV_START
+    """Return the 64-bit FNV-1a hash of `body`."""
+    digest = _FNV_OFFSET_BASIS
     for byte in body:
-        total = (total ^ byte) * _FNV_PRIME & _SIXTY_FOUR_BITS
-    return total
+        digest = (digest ^ byte) * _FNV_PRIME & _UINT64_MASK
+    return digest
 
 
 def pages_for(size_bytes: int) -> int:
-    """How many pages a page with so much in it takes."""
+    """Return the number of pages needed to hold `size_bytes`."""
     return -(-size_bytes // PAGE_BYTES)
 
 
-def meta_page(number: int, root: int, freelist: int, page_count: int) -> bytes:
-    """Number 0 or 1, which is also its transaction's."""
-    body = META_BODY.pack(MAGIC, VERSION, PAGE_BYTES, 0, root, 0, freelist, page_count, number)
-    return _padded(PAGE.pack(number, META, 0, 0) + body + CHECKSUM.pack(checksum(body)))
+def meta_page(page_id: int, root: int, freelist: int, page_count: int) -> bytes:
+    """Encode meta page 0 or 1. The page ID is also used as its transaction ID."""
+    body = META_BODY.pack(MAGIC, VERSION, PAGE_BYTES, 0, root, 0, freelist, page_count, page_id)
+    return _padded(PAGE_HEADER.pack(page_id, META_PAGE_FLAG, 0, 0) + body + CHECKSUM.pack(checksum(body)))
 
 
-def empty_freelist(number: int) -> bytes:
-    return _padded(PAGE.pack(number, FREELIST, 0, 0))
+def empty_freelist(page_id: int) -> bytes:
+    return _padded(PAGE_HEADER.pack(page_id, FREELIST_PAGE_FLAG, 0, 0))
 
 
-def leaf_page(number: int, entries: Sequence[tuple[bytes, bytes]], flags: int = 0) -> bytes:
-    """With its overflow.  `flags` are of all its elements."""
-    place = ELEMENT_BYTES * len(entries)
+def leaf_page(page_id: int, entries: Sequence[tuple[bytes, bytes]], flags: int = 0) -> bytes:
+    """Encode a leaf page and its overflow pages. `flags` applies to every element."""
+    key_offset = ELEMENT_BYTES * len(entries)
     elements: list[bytes] = []
     contents: list[bytes] = []
     for key, value in entries:
-        elements.append(LEAF_ELEMENT.pack(flags, place, len(key), len(value)))
+        elements.append(LEAF_ELEMENT.pack(flags, key_offset, len(key), len(value)))
         contents += (key, value)
-        place += len(key) + len(value) - ELEMENT_BYTES
-    return _page(number, LEAF, elements, contents)
+        key_offset += len(key) + len(value) - ELEMENT_BYTES
+    return _encode_page(page_id, LEAF_PAGE_FLAG, elements, contents)
 
 
-def branch_page(number: int, children: Sequence[tuple[bytes, int]]) -> bytes:
-    """With its overflow.  Each child with its first key."""
-    place = ELEMENT_BYTES * len(children)
+def branch_page(page_id: int, children: Sequence[tuple[bytes, int]]) -> bytes:
+    """Encode a branch page and its overflow pages. Each child is given as its first key and its page ID."""
+    key_offset = ELEMENT_BYTES * len(children)
     elements, contents = [], []
     for key, child in children:
-        elements.append(BRANCH_ELEMENT.pack(place, len(key), child))
+        elements.append(BRANCH_ELEMENT.pack(key_offset, len(key), child))
         contents.append(key)
-        place += len(key) - ELEMENT_BYTES
-    return _page(number, BRANCH, elements, contents)
+        key_offset += len(key) - ELEMENT_BYTES
+    return _encode_page(page_id, BRANCH_PAGE_FLAG, elements, contents)
 
 
-def _page(number: int, kind: int, elements: list[bytes], contents: list[bytes]) -> bytes:
+def _encode_page(page_id: int, page_flags: int, elements: list[bytes], contents: list[bytes]) -> bytes:
     body = b"".join([*elements, *contents])
-    overflow = pages_for(PAGE.size + len(body)) - 1
-    return _padded(PAGE.pack(number, kind, len(elements), overflow) + body)
+    overflow = pages_for(PAGE_HEADER.size + len(body)) - 1
+    return _padded(PAGE_HEADER.pack(page_id, page_flags, len(elements), overflow) + body)
 
 
 def _padded(page: bytes) -> bytes:

@@ -1,7 +1,7 @@
-"""Reads a database that somebody else wrote, and believes none of it.
+"""Reads a bbolt database from an untrusted file, and validates its structure.
 
-Pages have no checksums but for the meta pages.  What is read here has a sound structure: pages are what they are taken
-for, nothing lies beyond its page or the file, and keys come in order.
+Only the meta pages have checksums, so corrupt keys and values cannot be detected here. The reader checks that each page
+has the expected ID and type, that nothing extends beyond its page or the file, and that keys are sorted.
 """
 
 from __future__ import annotations
@@ -13,46 +13,46 @@ from struct import Struct
 from typing import Final, TypeAlias
 
 from quorate.services.etcd.backup.bbolt.pages import (
-    BRANCH,
     BRANCH_ELEMENT,
-    BUCKET,
+    BRANCH_PAGE_FLAG,
+    BUCKET_HEADER,
+    BUCKET_LEAF_FLAG,
     CHECKSUM,
     ELEMENT_BYTES,
-    IS_BUCKET,
-    LEAF,
     LEAF_ELEMENT,
+    LEAF_PAGE_FLAG,
     MAGIC,
     META_BODY,
-    PAGE,
+    PAGE_HEADER,
     VERSION,
     checksum,
 )
 
 _MAX_DEPTH: Final = 32
-"""Of a tree with two children to a page, which would be larger than any disk."""
-_OVERFLOW: Final = Struct("<I")
-"""The last number of a page's head."""
-_META_BYTES: Final = PAGE.size + META_BODY.size + CHECKSUM.size
+"""Even with only two children per page, a deeper tree would be larger than any disk."""
+_OVERFLOW_COUNT: Final = Struct("<I")
+"""The last field of the page header."""
+_META_BYTES: Final = PAGE_HEADER.size + META_BODY.size + CHECKSUM.size
 
-Data: TypeAlias = bytes | mmap
-
-
-class NotADatabase(Exception):
-    """The file is no bbolt database."""
+FileData: TypeAlias = bytes | mmap
 
 
-class DamagedDatabase(Exception):
-    """Something in the file cannot be."""
+class NotADatabaseError(Exception):
+    """Raised when a file is not a bbolt database."""
 
-    def __init__(self, page: int, reason: str) -> None:
-        super().__init__(f"page {page}: {reason}")
+
+class CorruptDatabaseError(Exception):
+    """Raised when a bbolt database is truncated or has an invalid structure."""
+
+    def __init__(self, page_id: int, reason: str) -> None:
+        super().__init__(f"page {page_id}: {reason}")
 
 
 @dataclass(frozen=True, slots=True)
 class Database:
-    """A file that begins as one should."""
+    """An open bbolt database: the file's contents and the fields of its newest valid meta page."""
 
-    data: Data
+    data: FileData
     page_bytes: int
     root: int
     page_count: int
@@ -60,100 +60,120 @@ class Database:
 
 @dataclass(frozen=True, slots=True)
 class _Page:
-    """A branch or a leaf, with its overflow."""
+    """A parsed branch or leaf page, including its overflow pages."""
 
-    data: Data
-    number: int
+    data: FileData
+    page_id: int
     is_leaf: bool
     count: int
     start: int
-    """Of its elements in the data."""
+    """The offset of the first element in `data`."""
     end: int
 
 
-def is_database(start: bytes) -> bool:
-    """Whether a file that begins with these bytes, 32 or more, is meant to be one."""
-    return len(start) >= PAGE.size + 4 and int.from_bytes(start[PAGE.size : PAGE.size + 4], "little") == MAGIC
+def is_database(prefix: bytes) -> bool:
+    """Return whether a file's first bytes contain bbolt's magic number. Pass at least 32 bytes."""
+    return (
+        len(prefix) >= PAGE_HEADER.size + 4
+        and int.from_bytes(prefix[PAGE_HEADER.size : PAGE_HEADER.size + 4], "little") == MAGIC
+    )
 
 
-def open_database(data: Data) -> Database:
-    """Raises NotADatabase, DamagedDatabase."""
+def open_database(data: FileData) -> Database:
+    """Open a database at its newest valid meta page.
+
+    Raises:
+        NotADatabaseError: The magic number is missing.
+        CorruptDatabaseError: No meta page is valid, or the file is truncated.
+    """
     if not is_database(data[:_META_BYTES]):
-        raise NotADatabase("the file is no bbolt database")
-    page_bytes = META_BODY.unpack_from(data, PAGE.size)[2]
-    found: list[tuple[int, int, int]] = []
-    """(transaction, root's page, number of pages) of each sound meta page."""
+        raise NotADatabaseError("the file is not a bbolt database")
+    page_bytes = META_BODY.unpack_from(data, PAGE_HEADER.size)[2]
+    valid_metas: list[tuple[int, int, int]] = []
+    """The transaction ID, root page ID and page count of each valid meta page."""
     for start in (0, page_bytes):
         if start + _META_BYTES > len(data):
             continue
-        body = data[start + PAGE.size : start + PAGE.size + META_BODY.size]
-        magic, version, size, _, root, _, _, page_count, transaction = META_BODY.unpack(body)
-        (stated,) = CHECKSUM.unpack_from(data, start + PAGE.size + META_BODY.size)
-        if (magic, version, size) == (MAGIC, VERSION, page_bytes) and stated == checksum(body):
-            found.append((transaction, root, page_count))
-    if not found:
-        raise DamagedDatabase(0, "neither of the meta pages is sound")
-    _, root, page_count = max(found)
+        body = data[start + PAGE_HEADER.size : start + PAGE_HEADER.size + META_BODY.size]
+        magic, version, size, _, root, _, _, page_count, txid = META_BODY.unpack(body)
+        (stored_checksum,) = CHECKSUM.unpack_from(data, start + PAGE_HEADER.size + META_BODY.size)
+        if (magic, version, size) == (MAGIC, VERSION, page_bytes) and stored_checksum == checksum(body):
+            valid_metas.append((txid, root, page_count))
+    if not valid_metas:
+        raise CorruptDatabaseError(0, "both meta pages are invalid")
+    _, root, page_count = max(valid_metas)
     if page_bytes < 512 or page_count * page_bytes > len(data):
-        raise DamagedDatabase(0, f"{page_count} pages of {page_bytes} bytes are more than the file has: it is cut off")
+        raise CorruptDatabaseError(0, f"the file is truncated: expected {page_count} pages of {page_bytes} bytes")
     return Database(data, page_bytes, root, page_count)
 
 
 def read_bucket(database: Database, name: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Keys and values in order; nothing where there is no such bucket.  Raises DamagedDatabase."""
-    for flags, found, value in _entries(database, _page(database, database.root)):
-        if found == name and flags & IS_BUCKET:
-            last: bytes | None = None
+    """Yield the keys and values of a bucket in order, or nothing if it does not exist.
+
+    Raises:
+        CorruptDatabaseError: The bucket or the root bucket has an invalid structure.
+    """
+    for flags, bucket_name, value in _walk_entries(database, _read_page(database, database.root)):
+        if bucket_name == name and flags & BUCKET_LEAF_FLAG:
+            last_key: bytes | None = None
             page = _bucket_page(database, value)
-            for _, key, content in _entries(database, page):
-                if last is not None and key <= last:
-                    raise DamagedDatabase(page.number, f"the keys of bucket {name!r} are not in order")
-                last = key
+            for _, key, content in _walk_entries(database, page):
+                if last_key is not None and key <= last_key:
+                    raise CorruptDatabaseError(page.page_id, f"the keys of bucket {name!r} are not in order")
+                last_key = key
                 yield key, content
 
 
 def _bucket_page(database: Database, value: bytes) -> _Page:
-    if len(value) < BUCKET.size:
-        raise DamagedDatabase(database.root, "a bucket is not where it should be")
-    root, _ = BUCKET.unpack_from(value)
-    # A small bucket has its only page in the value itself.
-    return _page(database, root) if root else _page_in(value, 0, BUCKET.size, len(value))
+    if len(value) < BUCKET_HEADER.size:
+        raise CorruptDatabaseError(database.root, "a bucket header is truncated")
+    root, _ = BUCKET_HEADER.unpack_from(value)
+    # A small bucket stores its only page inline, in the value itself.
+    return _read_page(database, root) if root else _parse_page(value, 0, BUCKET_HEADER.size, len(value))
 
 
-def _page(database: Database, number: int) -> _Page:
-    if not 2 <= number < database.page_count:
-        raise DamagedDatabase(number, f"there are pages from 2 to {database.page_count - 1}")
-    start = number * database.page_bytes
-    (overflow,) = _OVERFLOW.unpack_from(database.data, start + PAGE.size - _OVERFLOW.size)
-    if number + overflow >= database.page_count:
-        raise DamagedDatabase(number, "it goes on behind the end of the file")
-    return _page_in(database.data, number, start, start + (overflow + 1) * database.page_bytes)
+def _read_page(database: Database, page_id: int) -> _Page:
+    if not 2 <= page_id < database.page_count:
+        raise CorruptDatabaseError(page_id, f"page ID is outside the valid range of 2 to {database.page_count - 1}")
+    start = page_id * database.page_bytes
+    (overflow,) = _OVERFLOW_COUNT.unpack_from(database.data, start + PAGE_HEADER.size - _OVERFLOW_COUNT.size)
+    if page_id + overflow >= database.page_count:
+        raise CorruptDatabaseError(page_id, "overflow pages extend past the end of the file")
+    return _parse_page(database.data, page_id, start, start + (overflow + 1) * database.page_bytes)
 
 
-def _page_in(data: Data, number: int, start: int, end: int) -> _Page:
-    if start + PAGE.size > end:
-        raise DamagedDatabase(number, "it has no head")
-    stated, kind, count, _ = PAGE.unpack_from(data, start)
-    elements = start + PAGE.size
-    if stated != number or kind not in (BRANCH, LEAF) or elements + count * ELEMENT_BYTES > end:
-        raise DamagedDatabase(number, f"it says that it is page {stated}, of kind {kind}, with {count} elements")
-    return _Page(data, number, kind == LEAF, count, elements, end)
+def _parse_page(data: FileData, page_id: int, start: int, end: int) -> _Page:
+    if start + PAGE_HEADER.size > end:
+        raise CorruptDatabaseError(page_id, "the page header is truncated")
+    stored_id, page_flags, count, _ = PAGE_HEADER.unpack_from(data, start)
+    elements_start = start + PAGE_HEADER.size
+    if (
+        stored_id != page_id
+        or page_flags not in (BRANCH_PAGE_FLAG, LEAF_PAGE_FLAG)
+        or elements_start + count * ELEMENT_BYTES > end
+    ):
+        raise CorruptDatabaseError(
+            page_id, f"invalid page header: ID {stored_id}, flags {page_flags}, {count} elements"
+        )
+    return _Page(data, page_id, page_flags == LEAF_PAGE_FLAG, count, elements_start, end)
 
 
-def _entries(database: Database, page: _Page, depth: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
-    """(flags, key, value) of all leaves below a page."""
+def _walk_entries(database: Database, page: _Page, depth: int = 0) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yield the flags, key and value of every leaf element in the subtree of `page`, in order."""
     data, end = page.data, page.end
-    contents = page.start + page.count * ELEMENT_BYTES
+    elements_end = page.start + page.count * ELEMENT_BYTES
     if not page.is_leaf:
         if depth > _MAX_DEPTH:
-            raise DamagedDatabase(page.number, "it is its own child")
-        for place in range(page.start, contents, ELEMENT_BYTES):
-            yield from _entries(database, _page(database, BRANCH_ELEMENT.unpack_from(data, place)[2]), depth + 1)
+            raise CorruptDatabaseError(page.page_id, "the tree is too deep and probably contains a cycle")
+        for offset in range(page.start, elements_end, ELEMENT_BYTES):
+            yield from _walk_entries(
+                database, _read_page(database, BRANCH_ELEMENT.unpack_from(data, offset)[2]), depth + 1
+            )
         return
-    for place in range(page.start, contents, ELEMENT_BYTES):
-        flags, key_place, key_bytes, value_bytes = LEAF_ELEMENT.unpack_from(data, place)
-        key = place + key_place
-        value = key + key_bytes
-        if key < contents or value + value_bytes > end:
-            raise DamagedDatabase(page.number, "one of its elements lies outside of it")
-        yield flags, data[key:value], data[value : value + value_bytes]
+    for offset in range(page.start, elements_end, ELEMENT_BYTES):
+        flags, key_offset, key_bytes, value_bytes = LEAF_ELEMENT.unpack_from(data, offset)
+        key_start = offset + key_offset
+        value_start = key_start + key_bytes
+        if key_start < elements_end or value_start + value_bytes > end:
+            raise CorruptDatabaseError(page.page_id, "an element points outside the page")
+        yield flags, data[key_start:value_start], data[value_start : value_start + value_bytes]

@@ -1,4 +1,4 @@
-"""Writes a database from its first page to its last."""
+"""Writes a bbolt database sequentially, so that the file can be streamed without holding it in memory."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final, NamedTuple, TypeAlias
 
 from quorate.runtime.steps import Steps
 from quorate.services.etcd.backup.bbolt.pages import (
-    BUCKET,
+    BUCKET_HEADER,
+    BUCKET_LEAF_FLAG,
     ELEMENT_BYTES,
-    IS_BUCKET,
-    PAGE,
     PAGE_BYTES,
+    PAGE_HEADER,
     branch_page,
     empty_freelist,
     leaf_page,
@@ -21,24 +21,26 @@ from quorate.services.etcd.backup.bbolt.pages import (
     pages_for,
 )
 
-WRITTEN_AT_ONCE: Final = 32 << 10
-"""Bytes of pages, and one page more: about a millisecond."""
-MEASURED_AT_ONCE: Final = 500
-MEASURED_BYTES: Final = 1 << 20
-FREELIST_PAGE: Final = 2
+WRITE_BATCH_BYTES: Final = 32 << 10
+"""A batch ends with the leaf that reaches this size. It takes about a millisecond to encode."""
+MEASURE_BATCH_SIZE: Final = 500
+MEASURE_BATCH_BYTES: Final = 1 << 20
+FREELIST_PAGE_ID: Final = 2
 
-Entries: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
+EntrySource: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
 
 
 class Bucket(NamedTuple):
-    """What is to be written."""
+    """The name and entries of a bucket to write."""
 
     name: bytes
-    entries: Entries
-    """Keys and values in the order of keys: the same ones, however often it is called."""
+    entries: EntrySource
+    """Returns the keys and values, sorted by key. Every call must return the same entries."""
 
 
 class _Leaf(NamedTuple):
+    """The planned layout of one leaf page: its first key, entry count and size in pages."""
+
     first_key: bytes
     entry_count: int
     page_count: int
@@ -46,80 +48,81 @@ class _Leaf(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Tree:
-    """A bucket whose place is known."""
+    """The planned B+ tree of one bucket, with its page IDs assigned."""
 
     bucket: Bucket
     first_page: int
     leaves: list[_Leaf]
     branches: list[bytes]
-    """Encoded; they come behind the leaves."""
+    """The encoded branch pages, which follow the leaves in the file."""
     root: int
 
 
 class DatabaseWriter:
-    """Call `measure` first, then `write`; both are done in pieces."""
+    """Streams a bbolt database in two incremental passes: `measure` plans the layout, and `write` yields the pages."""
 
     def __init__(self, buckets: Sequence[Bucket]) -> None:
-        """In the order of their names."""
+        """Create a writer for `buckets`, which must be sorted by name."""
         self._buckets = buckets
         self._trees: list[_Tree] = []
         self.size_bytes = 0
-        """Of the file, once it is measured."""
+        """The size of the file, which `measure` sets."""
 
     def measure(self) -> Steps[None]:
-        next_page = FREELIST_PAGE + 1
+        """Plan the page layout of every bucket, and compute `size_bytes`."""
+        next_page = FREELIST_PAGE_ID + 1
         for bucket in self._buckets:
             leaves: list[_Leaf] = []
-            yield from _find_leaves(bucket.entries(), leaves)
-            tree = _tree(bucket, next_page, leaves)
+            yield from _plan_leaves(bucket.entries(), leaves)
+            tree = _build_tree(bucket, next_page, leaves)
             self._trees.append(tree)
-            next_page += _leaf_pages(leaves) + sum(map(len, tree.branches)) // PAGE_BYTES
+            next_page += _count_leaf_pages(leaves) + sum(map(len, tree.branches)) // PAGE_BYTES
         self._root = next_page
         self.size_bytes = next_page * PAGE_BYTES + len(self._root_page())
 
     def _root_page(self) -> bytes:
-        entries = [(tree.bucket.name, BUCKET.pack(tree.root, 0)) for tree in self._trees]
-        return leaf_page(self._root, entries, IS_BUCKET)
+        entries = [(tree.bucket.name, BUCKET_HEADER.pack(tree.root, 0)) for tree in self._trees]
+        return leaf_page(self._root, entries, BUCKET_LEAF_FLAG)
 
     def write(self) -> Iterator[bytes]:
-        """Whole pages."""
+        """Yield the file in chunks of whole pages. `measure` must have finished."""
         page_count = self.size_bytes // PAGE_BYTES
-        metas = [meta_page(number, self._root, FREELIST_PAGE, page_count) for number in (0, 1)]
-        yield b"".join([*metas, empty_freelist(FREELIST_PAGE)])
+        metas = [meta_page(page_id, self._root, FREELIST_PAGE_ID, page_count) for page_id in (0, 1)]
+        yield b"".join([*metas, empty_freelist(FREELIST_PAGE_ID)])
         for tree in self._trees:
             yield from _write_leaves(tree)
             yield from tree.branches
         yield self._root_page()
 
 
-def _find_leaves(entries: Iterable[tuple[bytes, bytes]], leaves: list[_Leaf]) -> Steps[None]:
-    """Appends the leaves: each gets as many entries as fit into a page, but at least one."""
-    first_key, count, size_bytes = b"", 0, PAGE.size
-    seen = seen_bytes = 0
+def _plan_leaves(entries: Iterable[tuple[bytes, bytes]], leaves: list[_Leaf]) -> Steps[None]:
+    """Append the planned leaves to `leaves`. Each gets as many entries as fit in a page, but at least one."""
+    first_key, count, size_bytes = b"", 0, PAGE_HEADER.size
+    batch_count = batch_bytes = 0
     for key, value in entries:
         entry_bytes = ELEMENT_BYTES + len(key) + len(value)
         if count and size_bytes + entry_bytes > PAGE_BYTES:
             leaves.append(_Leaf(first_key, count, pages_for(size_bytes)))
-            count, size_bytes = 0, PAGE.size
+            count, size_bytes = 0, PAGE_HEADER.size
         if not count:
             first_key = key
         count += 1
         size_bytes += entry_bytes
-        seen += 1
-        seen_bytes += entry_bytes
-        if seen >= MEASURED_AT_ONCE or seen_bytes >= MEASURED_BYTES:
-            yield seen
-            seen = seen_bytes = 0
+        batch_count += 1
+        batch_bytes += entry_bytes
+        if batch_count >= MEASURE_BATCH_SIZE or batch_bytes >= MEASURE_BATCH_BYTES:
+            yield batch_count
+            batch_count = batch_bytes = 0
     # An empty bucket has an empty leaf.
     leaves.append(_Leaf(first_key, count, pages_for(size_bytes)))
 
 
-def _leaf_pages(leaves: Iterable[_Leaf]) -> int:
+def _count_leaf_pages(leaves: Iterable[_Leaf]) -> int:
     return sum(leaf.page_count for leaf in leaves)
 
 
-def _tree(bucket: Bucket, first_page: int, leaves: list[_Leaf]) -> _Tree:
-    """Branches above the leaves, level by level, up to a single page."""
+def _build_tree(bucket: Bucket, first_page: int, leaves: list[_Leaf]) -> _Tree:
+    """Build the branch pages above `leaves`, level by level, until a single root page remains."""
     level: list[tuple[bytes, int]] = []
     next_page = first_page
     for leaf in leaves:
@@ -127,37 +130,37 @@ def _tree(bucket: Bucket, first_page: int, leaves: list[_Leaf]) -> _Tree:
         next_page += leaf.page_count
     branches: list[bytes] = []
     while len(level) > 1:
-        above: list[tuple[bytes, int]] = []
-        for children in _families(level):
-            above.append((children[0][0], next_page))
+        parent_level: list[tuple[bytes, int]] = []
+        for children in _group_children(level):
+            parent_level.append((children[0][0], next_page))
             branches.append(branch_page(next_page, children))
             next_page += len(branches[-1]) // PAGE_BYTES
-        level = above
+        level = parent_level
     return _Tree(bucket, first_page, leaves, branches, level[0][1])
 
 
-def _families(level: Sequence[tuple[bytes, int]]) -> Iterator[Sequence[tuple[bytes, int]]]:
-    """The children of each page of the level above: as many as fit, but at least two."""
-    start, size_bytes = 0, PAGE.size
-    for place, (key, _) in enumerate(level):
+def _group_children(level: Sequence[tuple[bytes, int]]) -> Iterator[Sequence[tuple[bytes, int]]]:
+    """Split a level into the children of each parent page: as many as fit, and at least two except in the last."""
+    start, size_bytes = 0, PAGE_HEADER.size
+    for index, (key, _) in enumerate(level):
         size_bytes += ELEMENT_BYTES + len(key)
-        if size_bytes > PAGE_BYTES and place - start >= 2:
-            yield level[start:place]
-            start, size_bytes = place, PAGE.size + ELEMENT_BYTES + len(key)
+        if size_bytes > PAGE_BYTES and index - start >= 2:
+            yield level[start:index]
+            start, size_bytes = index, PAGE_HEADER.size + ELEMENT_BYTES + len(key)
     yield level[start:]
 
 
 def _write_leaves(tree: _Tree) -> Iterator[bytes]:
     entries = iter(tree.bucket.entries())
-    number = tree.first_page
+    page_id = tree.first_page
     pages: list[bytes] = []
     size_bytes = 0
     for leaf in tree.leaves:
-        pages.append(leaf_page(number, list(islice(entries, leaf.entry_count))))
-        assert len(pages[-1]) == leaf.page_count * PAGE_BYTES, "the entries are others than when they were measured"
-        number += leaf.page_count
+        pages.append(leaf_page(page_id, list(islice(entries, leaf.entry_count))))
+        assert len(pages[-1]) == leaf.page_count * PAGE_BYTES, "the entries have changed since they were measured"
+        page_id += leaf.page_count
         size_bytes += len(pages[-1])
-        if size_bytes >= WRITTEN_AT_ONCE:
+        if size_bytes >= WRITE_BATCH_BYTES:
             yield b"".join(pages)
             pages, size_bytes = [], 0
     if pages:
