@@ -401,10 +401,11 @@ def event_lines(rounds: Sequence[ClusterSample], event: LeadershipEvent) -> Iter
         samples = node_samples(nearby, node)
         longest_ms = max((sample.max_stall_ms for sample in samples), default=0.0)
         missed_samples = len(nearby) - len(samples)
+        unresponsive = f", unresponsive in {missed_samples} of {len(nearby)} samples" if missed_samples else ""
         yield (
             f"  node {node} around it: loop stalls {_format_stalls(samples)}, longest stall {longest_ms:,.0f} ms, "
             f"slow syncs {increase([sample.slow_syncs for sample in samples])}, transfers "
-            f"{format_transfers(samples)}{f', unresponsive in {missed_samples} of {len(nearby)} samples' if missed_samples else ''}"
+            f"{format_transfers(samples)}{unresponsive}"
         )
 
 

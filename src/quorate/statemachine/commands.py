@@ -37,7 +37,9 @@ class CommandCall:
 
     def __str__(self) -> str:
         arguments = ", ".join([*map(repr, self.args), *(f"{name}={value!r}" for name, value in self.kwargs.items())])
-        return f"{self.name}({arguments if len(arguments) <= MAX_DISPLAY_CHARS else arguments[:MAX_DISPLAY_CHARS] + '...'})"
+        if len(arguments) > MAX_DISPLAY_CHARS:
+            arguments = arguments[:MAX_DISPLAY_CHARS] + "..."
+        return f"{self.name}({arguments})"
 
 
 class CommandCodec:

@@ -136,7 +136,8 @@ def write_plot(file: Path, curves: Sequence[Curve], title: str, table: str) -> N
     elif suffix == ".svg":
         content = render_figure(figure, "svg")
     else:
-        body = f"<h1>{html.escape(title)}</h1>\n{inline_svg(render_figure(figure, 'svg'))}\n<pre>{html.escape(table)}</pre>"
+        svg = inline_svg(render_figure(figure, "svg"))
+        body = f"<h1>{html.escape(title)}</h1>\n{svg}\n<pre>{html.escape(table)}</pre>"
         content = html_page("quorate availability", body).encode()
     file.write_bytes(content)
 

@@ -173,13 +173,23 @@ SERVER_VIOLATIONS = [
     Violation("5.1.1", "even stream ID", (headers(2, RESPONSE),), ErrorCode.PROTOCOL_ERROR),
     Violation("6.5.2", "ENABLE_PUSH from a server", (settings((2, 1)),), ErrorCode.PROTOCOL_ERROR),
     Violation("8.1", "data before headers", (data(1, b"x"),), ErrorCode.PROTOCOL_ERROR, 1),
-    Violation("8.1", "1xx with END_STREAM", (headers(1, encode_headers([(":status", "100")]), 5),), ErrorCode.PROTOCOL_ERROR, 1),
+    Violation(
+        "8.1",
+        "1xx with END_STREAM",
+        (headers(1, encode_headers([(":status", "100")]), 5),),
+        ErrorCode.PROTOCOL_ERROR,
+        1,
+    ),
     Violation("8.4", "PUSH_PROMISE while disabled", (Frame(5, 4, 1, bytes(4) + REQUEST),), ErrorCode.PROTOCOL_ERROR),
     Violation("8.3.2", "no status", (headers(1, TRAILERS),), ErrorCode.PROTOCOL_ERROR, 1),
-    Violation("8.3.2", "non-numeric status", (headers(1, encode_headers([(":status", "abc")])),), ErrorCode.PROTOCOL_ERROR, 1),
+    Violation(
+        "8.3.2", "non-numeric status", (headers(1, encode_headers([(":status", "abc")])),), ErrorCode.PROTOCOL_ERROR, 1
+    ),
     Violation("8.3.2", "a request as response", (headers(1),), ErrorCode.PROTOCOL_ERROR, 1),
-    Violation("8.6", "switching protocols", (headers(1, encode_headers([(":status", "101")])),), ErrorCode.PROTOCOL_ERROR, 1),
-]  # fmt: skip
+    Violation(
+        "8.6", "switching protocols", (headers(1, encode_headers([(":status", "101")])),), ErrorCode.PROTOCOL_ERROR, 1
+    ),
+]
 
 MALFORMED_REQUESTS = {
     "8.2.1 upper case": REQUEST + literal(b"Name", b"x"),

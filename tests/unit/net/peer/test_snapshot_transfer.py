@@ -200,7 +200,7 @@ def test_unresponsive_receiver_times_out(last_message: str) -> None:
     async def scenario() -> None:
         info = await write(source)
         start_s = simulation.now_s
-        with pytest.raises(SnapshotTransferError, match="timed out (connecting to|waiting for) node 1"):
+        with pytest.raises(SnapshotTransferError, match=r"timed out (connecting to|waiting for) node 1"):
             await send_snapshot(handshake(0), (FAULTY_PEER, PORT), 1, source, info, 1, 5)
         assert simulation.now_s - start_s < 60
 

@@ -362,8 +362,9 @@ def test_audit_log_is_rotated_and_old_files_are_deleted(tmp_path: Path, monkeypa
     settings = config(tmp_path, audit={"file": "a.log"})
     for number in range(audit_log.MAX_ROTATED_FILES + 3):
         run_with_audit_log(
-            settings, lambda log, n=number: log.record("admin", ANONYMOUS, "", f"call {n}", "x" * 1_000, "ok")
-        )  # type: ignore[misc]
+            settings,
+            lambda log, n=number: log.record("admin", ANONYMOUS, "", f"call {n}", "x" * 1_000, "ok"),  # type: ignore[misc]
+        )
     operations_by_file = {file.name: [line["operation"] for line in read_records(file)] for file in tmp_path.iterdir()}
     newest = audit_log.MAX_ROTATED_FILES + 2
     older = {f"a.log.{number}": [f"call {newest - number}"] for number in range(1, audit_log.MAX_ROTATED_FILES + 1)}
